@@ -7,6 +7,7 @@
     scripts/faults.py --liar             with a stranger who tells lies
     scripts/faults.py --busy-line        with a queue of 1.5 to 8 s on one uplink
     scripts/faults.py --texts            friends with their own texts: edits, pauses, new computers, slow lines
+    scripts/faults.py --storage          real files: flipped bits, kills, slow disks, exports and cut deliveries
     scripts/faults.py --long             absences that outlast what peers remember, amendments, up to 40 peers;
                                          every third schedule has liars, and with --liar all have
     scripts/faults.py --long --without one-history    the same without one safeguard, until a schedule fails
@@ -22,10 +23,12 @@ from __future__ import annotations
 import argparse
 import gc
 import importlib
+import logging
 import multiprocessing
 import os
 import signal
 import time
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -280,6 +283,22 @@ def play_evenings(seeds: Sequence[int], *, with_log: bool) -> int:
     return 1 if failed else 0
 
 
+def play_storages(seeds: Sequence[int]) -> int:
+    from swarm.testing.faults.storage import play_storage
+
+    _quiet()
+    logging.disable(logging.WARNING)  # each flipped bit causes some
+    counts = Counter[str]()
+    failed = 0
+    for seed in seeds:
+        if problem := play_storage(seed, counts):
+            failed += 1
+            print(f"seed {seed}: {problem}\n  see it again: scripts/faults.py --storage --seed {seed}", flush=True)
+    print(f"{len(seeds)} schedules: {', '.join(f'{count} {what}' for what, count in sorted(counts.items()))}")
+    print(f"failed: {failed}")
+    return 1 if failed else 0
+
+
 def play_days(size: str, seeds: Sequence[int], *, hours: float, halves: bool) -> int:
     from swarm.testing.week.day import play_day
     from swarm.testing.week.gpt_jt import play_gpt_jt_day
@@ -318,11 +337,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("format 1 does not withstand liars: leave out --liar or --format")
     if options.day in (None, "gpt-jt") and (options.hours or options.halves):
         parser.error("--hours and --halves need --day with a size")
-    if options.texts or options.day:
+    if story := next((name for name in ("texts", "day", "storage") if getattr(options, name)), None):
         is_default = options.places == MOST_PLACES and options.format == SPOKEN_FORMATS[1] and not options.homes
         if options.liar or options.long or options.busy_line or options.in_files or options.without or not is_default:
-            parser.error(f"{'--day' if options.day else '--texts'} takes only --count, --first and --seed")
+            parser.error(f"--{story} takes only --count, --first and --seed")
         seeds = range(options.first, options.first + options.count) if options.seed is None else [options.seed]
+        if options.storage:
+            return guarded(lambda: play_storages(seeds))
         if options.day:
             return guarded(lambda: play_days(options.day, seeds, hours=options.hours or 24, halves=options.halves))
         return guarded(lambda: play_evenings(seeds, with_log=options.seed is not None))
@@ -368,6 +389,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     story = parser.add_mutually_exclusive_group()
     story.add_argument("--texts", action="store_true", help="friends with their own texts, on one core")
+    story.add_argument("--storage", action="store_true", help="faults of real files, on one core")
     story.add_argument("--day", choices=("124M", "370M", "1B", "gpt-jt"), help="a day with this model, on one core")
     parser.add_argument("--hours", type=_positive, help="the length of that day (24)")
     parser.add_argument("--halves", action="store_true", help="on that day, each friend holds half of the fragments")

@@ -103,6 +103,7 @@ _MOVED = {  # (old package, new package): modules
 _RENAMED = {
     "api.loop.loop_node": "api.loop.loop_participant",
     "api.loop.loop_session": "api.loop.loop_peer",
+    "averaging.catch_up.patience": "network.chunk_transfer",
     "averaging.commits.memory_check": "averaging.state.state_store",
     "averaging.commits.oversized": "averaging.commits.result_fetcher",
     "averaging.commits.result_sources": "averaging.commits.result_fetcher",

@@ -81,6 +81,17 @@ class Activity(Event):
 
 
 @dataclass(frozen=True)
+class Operations(Event):
+    """The progress of everything that has taken more than a few seconds so far, such as a step, a checkpoint or a
+    transfer. It is repeated every two seconds, and once more when none is left."""
+
+    kind: ClassVar[str] = "operations"
+    running: list[dict[str, Any]]
+    """Each has `what`, `done` and `total` in its `unit`, `seconds`, `seconds_left`, and all of that as `text`. A total
+    of 0 and a time of null are unknown"""
+
+
+@dataclass(frozen=True)
 class Progress(Event):
     """The peer's current figures, once a second."""
 

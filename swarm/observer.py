@@ -10,24 +10,27 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import functools
 import random
 import secrets
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from swarm.averaging.catch_up.ask_credit import SwarmCredit
-from swarm.averaging.catch_up.download import DownloadTarget, download
-from swarm.averaging.catch_up.tips import ASK_S, choose_tip
+from swarm.averaging.catch_up.download import DownloadTarget, StateGone, download
+from swarm.averaging.catch_up.partial_state import StateOnDisk
+from swarm.averaging.catch_up.tips import ASK_S, choose_tip, peers_with_tip
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
 from swarm.host.program import default_home
 from swarm.host.spool import Spool
+from swarm.network.chunk_transfer import Patience
 from swarm.network.discovery import join
 from swarm.network.discovery.peer_count import PeerCount
 from swarm.network.discovery.record_tree import MAX_NEIGHBOURS
@@ -46,6 +49,8 @@ from swarm.participant.reports.stage_map import Blocks
 FORGET_S = 60.0
 """a peer that has been silent for longer is not shown"""
 TRIES = 8
+RESUMED_SHARE = 0.9
+"""While a swarm trains, a download continues with an earlier state that has this share of the newest one's tokens"""
 LAYER_SOURCES = 3
 RECOUNT_S, RECOUNT_LARGE_S = 15.0, 60.0
 """pauses between two counts of the DHT's records, in a swarm with one neighbourhood and in a larger one"""
@@ -94,6 +99,7 @@ class Observer:
         self._counting: concurrent.futures.Future[None] | None = None
         self._recount_at = 0.0
         self._blocks: Blocks = []
+        self._patience = Patience(is_large=True)
         self.notes: list[str] = []
         """notes for the user about the fetched states"""
         self._relay = chosen_relay(home or default_home(), relay_in(initial_peers))
@@ -247,33 +253,52 @@ class Observer:
         num_buffers: int,
         on_progress: Callable[[int, int], None] = lambda done, total: None,
         spool: Spool | None = None,
+        with_buffers: bool = True,
     ) -> GlobalState:
         """Download a fragment's newest attested state and check it against its digest. Raises StateError.
 
         `numel`, `num_buffers`: the shape of the state, which follows from the run config. With a `spool`, the state is
-        in its files instead of memory, which may raise OSError.
+        in its files instead of memory, which may raise OSError. Such a download outlasts a broken link, and a later
+        call continues it. Without `with_buffers`, only the weights are fetched.
         """
-        return self._network.run(self._fetch(fragment, numel, num_buffers, on_progress, spool))
+
+        def count(done: int, total: int) -> None:
+            if spool is not None:
+                self._patience.on_progress(done, total)
+            on_progress(done, total)
+
+        async def attempt() -> GlobalState:
+            return await self._fetch(DownloadTarget(fragment, "", numel, num_buffers), count, spool, with_buffers)
+
+        return self._network.run(self._patience.repeat(attempt))
 
     async def _fetch(
-        self, fragment: int, numel: int, num_buffers: int, on_progress: Callable[[int, int], None], spool: Spool | None
+        self, target: DownloadTarget, on_progress: Callable[[int, int], None], spool: Spool | None, with_buffers: bool
     ) -> GlobalState:
+        endpoint = self._network.endpoint
+        fetch = functools.partial(download, endpoint, on_progress=on_progress, spool=spool, with_buffers=with_buffers)
         problem: StateError | None = None
         for _ in range(TRIES):
-            tip, donors = await self._choose(fragment)
+            tip, donors = await self._choose(target.fragment)
+            earlier = None if spool is None else StateOnDisk.find(spool, target.shape)
             try:
-                return await download(
-                    self._network.endpoint,
-                    DownloadTarget(fragment, tip.digest, numel, num_buffers),
-                    donors,
-                    on_progress=on_progress,
-                    spool=spool,
-                )
+                if earlier is not None and await self._may_continue(target.fragment, earlier.tip, tip, donors):
+                    with contextlib.suppress(StateGone):
+                        return await fetch(replace(target, digest=earlier.tip.digest), donors)
+                return await fetch(replace(target, digest=tip.digest), donors)
             except StateError as error:  # the swarm replaced this version before the download: take the next one
                 problem = error
                 await self._ask(set(donors), ASK_S)
         assert problem is not None
         raise problem
+
+    async def _may_continue(self, fragment: int, earlier: Tip, newest: Tip, donors: list[str]) -> bool:
+        """Whether an earlier state will do. The final weights are never replaced by earlier ones."""
+        alive = self._network.directory.alive()
+        is_training = any(not alive[donor].leaving for donor in donors if donor in alive)
+        if earlier == newest or not is_training or not RESUMED_SHARE * newest.tokens <= earlier.tokens <= newest.tokens:
+            return False
+        return bool(await peers_with_tip(self._network.endpoint, donors, fragment=fragment, tip=earlier))
 
     async def _choose(self, fragment: int) -> tuple[Tip, list[str]]:
         """The tip that the swarm attests, and the peers that can give it."""
@@ -295,5 +320,6 @@ class Observer:
             )
         if len(found.peers) == 1:
             why = "there is no other to ask" if found.num_holders == 1 else "no other knows it"
-            self.notes.append(f"fragment {fragment} is attested by one peer only: {why}")
+            if (note := f"fragment {fragment} is attested by one peer only: {why}") not in self.notes:
+                self.notes.append(note)
         return found.tip, found.peers

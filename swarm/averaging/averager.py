@@ -40,6 +40,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.rules import rules_of
+from swarm.host import operations
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import Status, Tip
@@ -147,7 +148,10 @@ class Averager:
         """Bring every held fragment to the swarm's newest tip; returns how many were downloaded. Raises StateError if a
         newer tip exists and no peer can give it."""
         self.synchroniser.backlog.is_joining = not self.is_serving
-        return sum(await asyncio.gather(*(self._sync(fragment.applier) for fragment in self._fragments.values())))
+        appliers = [fragment.applier for fragment in self._fragments.values()]
+        stored = sum(one.results.log.num_commits_after(one.ledger.state.version) for one in appliers)
+        with operations.track("repeating the rounds since the checkpoint" if stored else "", stored, "rounds"):
+            return sum(await asyncio.gather(*map(self._sync, appliers)))
 
     async def _sync(self, applier: Applier) -> bool:
         """Take this peer's own spare copy, rebuild the fragment, or download it. Returns whether it was downloaded."""
@@ -242,6 +246,11 @@ class Averager:
         """Fragments of which this peer opposes no new version, since it may have missed some."""
         appliers = [fragment.applier for fragment in self._ready()]
         return [applier.fragment for applier in appliers if applier.is_damaged or applier.voters.abstains()]
+
+    def lacks_intact_copy(self) -> bool:
+        """Whether the files of a state are damaged, and no other peer holds its fragment."""
+        damaged = [state.fragment for state in self.states() if state.has_damaged_files]
+        return any(not self.synchroniser.sources.tips(index) for index in damaged)
 
     def swarm_tokens(self) -> int:
         """Tokens in committed rounds, of the fragment that has fewest. Other holders report the fragments that this

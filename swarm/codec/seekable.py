@@ -105,14 +105,15 @@ def to_seekable(wire: Blob, shape: PartShape) -> bytes:
 class SeekablePart:
     """Reads what `to_seekable` has returned. All methods raise OSError if it was damaged since."""
 
-    def __init__(self, blob: Blob) -> None:
+    def __init__(self, blob: Blob, name: str = "a stored part of a round") -> None:
         self._blob = blob
+        self._name = name
         try:
             self.shape = PartShape(*_HEADER.unpack(blob[: _HEADER.size]))
             count = -(-self.shape.quantised_bytes // FRAME_BYTES) + 1
             self._offsets = np.frombuffer(blob[_HEADER.size : _HEADER.size + 4 * count], np.uint32, count)
         except (struct.error, KeyError, ValueError):
-            raise _damaged() from None
+            raise self._damaged() from None
         self._unit = self._decompress(quantise.UNIT_BYTES, 0)  # every range needs it
         self._ahead: tuple[int, int, EncodedPart | None] = 0, 0, None
         """A range of values, and its bytes until its end is read. It is replaced as a whole, since threads share it"""
@@ -151,18 +152,17 @@ class SeekablePart:
         first, skipped = divmod(offset, FRAME_BYTES)
         edges = self._offsets[first : -(-(offset + size) // FRAME_BYTES) + 1].tolist()
         if not edges or edges != sorted(edges):
-            raise _damaged()
+            raise self._damaged()
         data = memoryview(self._blob[edges[0] : edges[-1]])
         decompress = _per_thread.decompress
         try:
             frames = [decompress(data[low - edges[0] : high - edges[0]]) for low, high in itertools.pairwise(edges)]
         except (zstandard.ZstdError, MemoryError):
-            raise _damaged() from None
+            raise self._damaged() from None
         return b"".join(frames)[skipped : skipped + size]
+
+    def _damaged(self) -> OSError:
+        return OSError(errno.EIO, f"{self._name} is damaged")
 
 
 KeptPart = EncodedPart | WirePart | SeekablePart
-
-
-def _damaged() -> OSError:
-    return OSError(errno.EIO, "a stored part of a round is damaged")

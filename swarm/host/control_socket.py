@@ -25,14 +25,12 @@ from pathlib import Path
 from typing import Any, cast
 
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
-from swarm.host import system
+from swarm.host import operations, system
 from swarm.host.files import read_file, remove_file
 from swarm.host.home import atomic_write
 
 SOCKET_FILE = "control.sock"
 MAX_COMMAND_BYTES, COMMAND_S = 65_536, 30.0
-CHECKPOINT_STALL_S = 600.0
-"""A slow disk can take minutes to sync a large file, during which no file grows"""
 CHECKPOINT_POLL_S = 1.0
 LOOPBACK = "127.0.0.1"
 SECRET_BYTES = 16
@@ -176,23 +174,31 @@ def can_hold_socket(folder: Path) -> bool:
 
 def _await_checkpoint(home: Path, link: socket.socket) -> None:
     """Return when the answer arrives. Raises TimeoutError."""
-    written = _unfinished_bytes(home)
-    deadline = time.monotonic() + CHECKPOINT_STALL_S
-    with selectors.DefaultSelector() as selector:
+    timer = operations.StallTimer()
+    waiting = operations.track("waiting for your peer's checkpoint", _stored_bytes(home), operations.WRITTEN)
+    with waiting as operation, selectors.DefaultSelector() as selector:
         selector.register(link, selectors.EVENT_READ)
         while not selector.select(CHECKPOINT_POLL_S):
-            if (now := _unfinished_bytes(home)) != written:
-                written = now
-                deadline = time.monotonic() + CHECKPOINT_STALL_S
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"its checkpoint has not advanced for {CHECKPOINT_STALL_S:.0f} s")
+            operation.done = _unfinished_bytes(home)
+            if timer.has_stalled(operation.done):
+                raise TimeoutError(f"its checkpoint has not advanced for {timer.limit_s:.0f} s")
 
 
 def _unfinished_bytes(home: Path) -> int:
+    """Peers of every release show their progress in this way."""
     from swarm.host.store.run_store import RunStore  # it would slow every other command
 
     with contextlib.suppress(OSError):  # a checkpoint has just been completed
         return sum(file.stat().st_size for one in RunStore.all_in(home) for file in one.checkpoints.glob(".*.tmp/*"))
+    return 0
+
+
+def _stored_bytes(home: Path) -> int:
+    """The size of the last checkpoint of the current run, or 0."""
+    from swarm.host.store.run_store import RunStore
+
+    with contextlib.suppress(OSError, IndexError, ValueError):
+        return sum(file.stat().st_size for file in max(RunStore.all_in(home)[0].checkpoints.glob("[0-9]*")).iterdir())
     return 0
 
 

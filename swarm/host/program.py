@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
 from swarm.errors import SwarmError, did_you_mean
-from swarm.host import system
+from swarm.host import operations, system
 from swarm.host.hardware.huge_pages import use_huge_pages
 from swarm.host.pasted import plain_addresses, plain_arguments
 
@@ -199,7 +199,8 @@ def start(main: Callable[[Sequence[str]], int], arguments: Sequence[str] | None 
     quiet_libraries(False)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that child processes are cleaned up
     try:
-        code = main(sys.argv[1:] if arguments is None else arguments)
+        with operations.reporting(operations.OperationLines(print_stderr)):
+            code = main(sys.argv[1:] if arguments is None else arguments)
         sys.stdout.flush()
     except BrokenPipeError:  # `... | head`: the reader has closed the pipe
         with contextlib.suppress(OSError):

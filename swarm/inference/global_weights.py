@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import json
-import shutil
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,19 +15,18 @@ import torch
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
-from swarm.averaging.state.state_store import StateStore
 from swarm.config import RunConfig, run_from_json
 from swarm.data.files.local_files import LocalFiles
-from swarm.errors import ConfigError, HomeError, JoinError, NetworkError, StateError, SwarmError
+from swarm.errors import ConfigError, JoinError, NetworkError, StateError, SwarmError
 from swarm.host.control_socket import ask_peer, status_in_run
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
-from swarm.host.spool import DiskSpool
 from swarm.host.store.checkpoints import MANIFEST
 from swarm.host.store.progress import StoredProgress
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.states import Schedule
 from swarm.inference.model_target import enclosing_run_folder, home_with_run
+from swarm.inference.swarm_download import fetch_model, fetch_weights
 from swarm.model.export.provenance import Provenance, stored_provenance
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.initial_weights import open_initial_weights
@@ -47,13 +43,11 @@ from swarm.participant.result.own_result import is_best_the_result
 from swarm.train.holding import held_model
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel
-from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import load_result
 from swarm.train.storage.scorecard import Scorecard, read_scorecard
 from swarm.train.storage.spare_disk import with_spares
-from swarm.train.storage.state_file import free_bytes
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.status import validation_line
 
@@ -223,9 +217,9 @@ def from_swarm(
     of a private run. Raises SwarmError."""
     with Observer(initial_peers, run_id=run_id, join_timeout_s=join_timeout_s, home=home) as observer:
         observer.ask_everybody()
-        base = fetch_model(observer, base, with_base=with_base, say=say)
+        base = fetch_model(observer, base, with_base=with_base, say=say, home=home)
         held = _unloaded(observer.run, base, with_base=with_base)
-        states = _fetch_states(observer, held, home, say)
+        states = fetch_weights(observer, {index: one.numel for index, one in held.layouts.items()}, home, say)
         for note in observer.notes:
             say(note)
         if warning := _outdated_warning(states):
@@ -246,40 +240,6 @@ def from_swarm(
             is_complete=progress.is_complete,
             provenance=provenance or Provenance(),
         )
-
-
-def _fetch_states(observer: Observer, held: HeldModel, home: Path | None, say: Say) -> list[GlobalState]:
-    """Large states go to temporary files, in `home` if possible, since the system's folder may be in memory."""
-    numels = {index: layout.numel for index, layout in held.layouts.items()}
-    num_buffers = outer_step.num_buffers(observer.run)
-    parent = home.expanduser() if home and home.expanduser().is_dir() else Path(tempfile.gettempdir())
-    spool = None
-    states = []
-    try:
-        is_large = StateStore.for_reading(numels).reads_by_range
-        if is_large and free_bytes(parent) > 4 * (1 + num_buffers) * sum(numels.values()):
-            folder = tempfile.mkdtemp(prefix=".swarm-", dir=parent)
-            atexit.register(shutil.rmtree, folder, ignore_errors=True)
-            spool = DiskSpool(Path(folder))
-        for index, numel in numels.items():
-            say(f"fragment {index + 1} of {len(numels)}")
-            states.append(observer.fetch(index, numel=numel, num_buffers=num_buffers, spool=spool))
-    except OSError as error:
-        raise HomeError(f"cannot write the model to {parent}", why=str(error), do="free some disk space") from None
-    return states
-
-
-def fetch_model(observer: Observer, base: str | None, *, with_base: bool, say: Say) -> str | None:
-    """The folder with the run's tokenizer and frozen base, where it needs one: `base`, or a temporary one with what
-    the peers send, which is deleted at exit. Raises SwarmError."""
-    temporary = tempfile.mkdtemp(prefix="swarm-")
-    atexit.register(shutil.rmtree, temporary, ignore_errors=True)
-    run = observer.run
-    folder = resolve_base_folder(run, RunStore(Path(temporary)), base)
-    if folder is not None and is_received(folder):
-        receiver = ModelReceiver(run, observer.network, Path(folder), say=say)
-        observer.network.run(receiver.fetch(range(run.fragments if with_base else 0)))
-    return folder
 
 
 def given_names(observer: Observer) -> list[str]:

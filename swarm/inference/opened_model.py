@@ -34,6 +34,7 @@ from swarm.inference.model_placement import (
 )
 from swarm.inference.model_target import check_target, is_hub_id, model_folder
 from swarm.inference.prompt_format import CAUSAL, is_pretrained, make_prompt_format, prompt_format_of_run
+from swarm.inference.swarm_download import fetch_model
 from swarm.inference.swarm_model import SwarmModel
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.adapters.peft_folder import PeftAdapter, find_adapter
@@ -189,7 +190,7 @@ def _is_model_folder(folder: Path) -> bool:
 
 def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
     run, model = observer.run, SwarmModel(observer)
-    base = global_weights.fetch_model(observer, None, with_base=False, say=say)
+    base = fetch_model(observer, None, with_base=False, say=say)
     tokenizer, vocabulary = trained_tokenizer(run, base=base), architecture(run).get_text_config().vocab_size
     return OpenedModel(
         f"the live swarm of {run.run_id}",

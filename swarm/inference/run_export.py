@@ -18,6 +18,7 @@ from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.data.shared.manifest import file_sources
 from swarm.data.text.tokenizer import BYTES, trained_tokenizer
 from swarm.errors import ConfigError
+from swarm.host import operations
 from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.inference import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights, Say
@@ -60,7 +61,8 @@ def export_run(
     it cannot be written."""
     run, weights = found.run, plain_weights(found, with_adapters=with_adapters)
     dtype = dtype or default_dtype(found, weights.num_parameters)
-    check_disk_space((out, weights.num_parameters * dtype.itemsize))
+    num_bytes = weights.num_parameters * dtype.itemsize
+    check_disk_space((out, num_bytes))
     model, tokenizer, extras = weights.model, trained_tokenizer(run, base=found.base), open_extras(run, found.base)
     limits = limits_elsewhere(run, model, is_tied=weights.is_tied)
     if extras.warning:
@@ -79,22 +81,23 @@ def export_run(
         )
     for separator in separators_of_run(run, tokenizer) - {tokenizer.eos_token_id}:
         generation["eos_token_id"] = export_settings.stop_tokens(generation.get("eos_token_id"), separator)
-    export(
-        weights,
-        _tokenizer(found, model),
-        out,
-        dtype=dtype,
-        max_shard_bytes=max_shard_bytes or MAX_SHARD_BYTES,
-        generation=generation,
-        extras=extras,
-        before_replacing=partial(_keep_earlier_export, say=say),
-        more_files={
-            **exported_tokenizer.vocabulary_files(run, found.base),
-            **exported_scores(found.scorecard),
-            RUN_FILE: canonical_json(run),
-            model_card.FILE: model_card.render_model_card(facts).encode(),
-        },
-    )
+    with operations.track("writing the model", num_bytes, operations.WRITTEN):
+        export(
+            weights,
+            _tokenizer(found, model),
+            out,
+            dtype=dtype,
+            max_shard_bytes=max_shard_bytes or MAX_SHARD_BYTES,
+            generation=generation,
+            extras=extras,
+            before_replacing=partial(_keep_earlier_export, say=say),
+            more_files={
+                **exported_tokenizer.vocabulary_files(run, found.base),
+                **exported_scores(found.scorecard),
+                RUN_FILE: canonical_json(run),
+                model_card.FILE: model_card.render_model_card(facts).encode(),
+            },
+        )
 
 
 def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: None) -> None:

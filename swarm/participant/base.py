@@ -18,7 +18,7 @@ import statistics
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -32,6 +32,7 @@ from swarm.codec.compiled import use_kernels
 from swarm.config import SPOKEN_FORMATS, PeerConfig
 from swarm.errors import HomeError, NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
+from swarm.host import operations
 from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
 from swarm.host.hardware.device import available_bytes
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
@@ -39,6 +40,7 @@ from swarm.host.home import Home
 from swarm.model.specs import FragmentSpec
 from swarm.network.discovery import join
 from swarm.network.network import Network
+from swarm.network.progress_exchange import serve_progress
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.records import Status
 from swarm.participant import leave
@@ -59,7 +61,7 @@ from swarm.participant.result.retirement import Retirement
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.storage.amendment_file import save_if_newer
-from swarm.train.storage.autosave import Autosave
+from swarm.train.storage.autosave import Autosave, save_position
 from swarm.train.storage.paused import PausedState
 from swarm.units import format_bytes
 
@@ -68,7 +70,6 @@ T = TypeVar("T")
 PROGRESS_S, REACHABILITY_CHECK_S = 1.0, 15.0
 MAX_OWN_MADDRS = 8
 LONG_HAND_OVER_S = 30.0
-LAST_CHECKPOINT_S = 300.0
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,6 @@ class BaseParticipant(ABC):
         """Whether this is an owner that trains nothing, even while it joins or only serves a stored result"""
         self.is_pausing = False
         """Whether it leaves to free the computer, and so does not stay for other peers' downloads"""
-        self._handing_over_at = -math.inf
         self.handover: Handover | None = None
         """Set from the phase AGREEING on"""
         self.averager: Averager | None = None
@@ -151,6 +151,7 @@ class BaseParticipant(ABC):
                 self.run, self.entry.store, self.network, self._own_fragments(), config.spare_disk
             )
             self._retirement.listen()
+            serve_progress(self.network.endpoint)
             self._join_command = JoinCommand(self.entry, self.network, self.home, self.bus.emit)
             self._load(choice)
         except BaseException as error:
@@ -201,7 +202,7 @@ class BaseParticipant(ABC):
             context.at_boundary = self._at_boundary_in_thread
         restored = restore_state(weights, context, self.network, self.entry.store, spare_disk=spare_disk)
         self._paused = restored.paused
-        self._saving = Autosave(self.bus.emit, store=restored.averager.context.states)
+        self._saving = Autosave(self.bus.emit, store=restored.averager.context.states, tokens=restored.saved_tokens)
         self._check("state", restored.summary, began)
         self._install(restored.averager)
         return restored.stream_position
@@ -345,10 +346,23 @@ class BaseParticipant(ABC):
 
     async def _save_regularly(self) -> None:
         """This is a task of its own, since a large checkpoint takes minutes."""
+        noted: list[str] = []
         while True:
             await asyncio.sleep(PROGRESS_S)
-            if self._saving.is_due(self.averager) and self.phase is PeerPhase.ACTIVE:
+            if self.phase is not PeerPhase.ACTIVE:
+                continue
+            if self._saving.is_due(self.averager):
                 await asyncio.to_thread(self.write_checkpoint, is_regular=True)
+            if self.averager is not None and self.trainer is not None:
+                noted = await asyncio.to_thread(self._save_position, self.averager, noted)
+
+    def _save_position(self, averager: Averager, noted: list[str]) -> list[str]:
+        """Takes and returns the digests of the states for which it is saved."""
+        states = averager.states()
+        digests = [state.digest for state in states]
+        if digests != noted and any(state.num_replayed_steps for state in states):
+            save_position(self.entry.store, states, self._data_position())
+        return digests
 
     async def _tick(self) -> None:
         if self._amendments is not None:
@@ -429,24 +443,27 @@ class BaseParticipant(ABC):
 
     async def _hand_over(self, averager: Averager) -> int:
         task = averager.context.spawn(leave.hand_over(averager, self.network.directory, stays=not self.is_pausing))
-        await asyncio.wait([task], timeout=LONG_HAND_OVER_S)
-        if not task.done():  # a person or a service manager may soon lose patience
-            await asyncio.to_thread(self.write_checkpoint)
-        while not task.done():
-            self._handing_over_at = time.monotonic()
-            await asyncio.wait([task], timeout=PROGRESS_S)
+        save_at = time.monotonic() + LONG_HAND_OVER_S
+        with operations.track("finishing the last round", len(averager.held()), "fragments") as operation:
+            while not task.done():
+                operation.done = operation.total - sum(map(bool, averager.pending()))
+                operations.advance()  # the waits of a hand-over have limits of their own
+                if time.monotonic() >= save_at:  # a person or a service manager may soon lose patience
+                    save_at = math.inf
+                    await asyncio.to_thread(self.write_checkpoint)
+                await asyncio.wait([task], timeout=PROGRESS_S)
         return task.result()
 
-    def is_handing_over(self) -> bool:
-        """Whether the shutdown is only slow, because of the line, the disk or a long step. Any thread may call it."""
-        return time.monotonic() - max(self._progress_times()) < LAST_CHECKPOINT_S or self._saving.is_writing()
-
-    def _progress_times(self) -> Iterator[float]:
-        yield self._handing_over_at
-        if self.phase is PeerPhase.STOPPED:
-            yield self.boundary.last_run_at
-        if self._paused is not None:
-            yield self._paused.last_write_at
+    def unsaved_tokens(self) -> int:
+        """At most the training that would be lost if this process ended now."""
+        if self.averager is None:
+            return 0
+        tokens = max(self.averager.pending(), default=0)
+        if self.trainer is not None and self.trainer.is_computing:
+            tokens += self.run.train.step_tokens
+        if not any(status.held() for status in self.network.directory.alive().values()):
+            tokens += self._saving.unsaved_tokens(self.averager.states())
+        return tokens
 
     def retire(self) -> Handover | None:
         """Stop averaging, and propose a result. Call it when the run is complete and its last checkpoint is written.

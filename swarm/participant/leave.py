@@ -33,6 +33,8 @@ async def hand_over(averager: Averager, directory: PeerDirectory, *, stays: bool
     """Called after training has ended. Returns the number of tokens that no round took in time. With `stays`,
     the last peer with the newest weights serves them for as long as their transfer advances."""
     await directory.exchange_all_statuses()
+    if averager.lacks_intact_copy():  # no round can succeed, and no drift can be saved
+        return 0
     await averager.wait_until_committed(deadline_s=FINAL_ROUND_S + averager.slowest_round_s())
     if averager.standby.duty == "surplus":  # it would wait for rounds that it does not follow
         return max(averager.pending(), default=0)

@@ -14,7 +14,7 @@ import dataclasses
 import functools
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -417,12 +417,6 @@ class Participant(BaseParticipant):
         for text in self.shared_text, self.text_balance:
             if text is not None and not self.is_complete():
                 text.warn_before_leaving()
-
-    def _progress_times(self) -> Iterator[float]:
-        yield from super()._progress_times()
-        if self.trainer is not None and self.trainer.is_finishing_step:
-            yield self.trainer.step.compute.last_pass_at
-            yield self.boundary.last_run_at
 
     def close(self) -> None:
         if self.shared_text is not None:

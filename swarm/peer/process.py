@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from swarm.config import PeerConfig
 from swarm.errors import SwarmError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
-from swarm.host import system
+from swarm.host import operations, system
 from swarm.host.first_command import record_first_command
 from swarm.host.home import Home
 from swarm.host.hub.download_progress import redirect_download_progress
@@ -56,6 +56,7 @@ from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal, json_line
 from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
+from swarm.units import format_count
 
 if TYPE_CHECKING:
     from swarm.evaluation.online.score_exchange import ScoreExchange
@@ -142,6 +143,17 @@ def _report(error: SwarmError, config: PeerConfig) -> int:
         with contextlib.suppress(OSError):  # the reader may have gone
             print(json_line(Failed(kind, error.what, error.why, error.do)), end="", flush=True)
     return error.exit_code
+
+
+def _damage_of(participant: Participant) -> str:
+    """Why the peer has to start again, or an empty string. Only a start verifies and loads checkpoints."""
+    is_damaged = participant.averager is not None and participant.averager.lacks_intact_copy()
+    return "to return to an intact checkpoint" if is_damaged else ""
+
+
+def _leaving_text(unsaved_tokens: int) -> str:
+    text = "finishing the round; Ctrl+C again stops at once"
+    return f"{text}, and loses up to {format_count(unsaved_tokens)} tokens of training" if unsaved_tokens else text
 
 
 def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
@@ -235,6 +247,7 @@ class Peer:
         """Wait while paused, join, train and leave. Returns the exit code. Raises SwarmError."""
         reason, code = TOLD_TO_STOP, 0
         with contextlib.ExitStack() as stack:  # ends before `Left`, which must be the last event
+            stack.enter_context(operations.reporting(self._bus.emit))
             notice = PauseNotice(self._home, self._config.run_id or self._home.last_run_id)
             stack.callback(notice.close)
             try:
@@ -274,7 +287,8 @@ class Peer:
 
         config, bus = with_mdns_choice(with_group_rendezvous(self._steering.config)), self._bus
         with watch_first_contact(config, bus):
-            load_libraries()
+            with operations.track("loading torch and transformers"):
+                load_libraries()
             if config.model is not None:
                 config = write_run_file(config, self._home, bus.emit)
             participant = join_swarm(config, self._home, bus, on_run=self._begin_records)
@@ -371,16 +385,18 @@ class Peer:
                 participant.set_limits(self._steering.config)
                 time.sleep(POLL_S)
                 reason = participant.leave_reason()
-                pause = self._steering.pause_reason() or reason_to_rejoin(participant)
+                pause = self._steering.pause_reason() or reason_to_rejoin(participant) or _damage_of(participant)
                 if participant.text_balance is not None:
                     overdue = participant.text_balance.overdue(text_timeout_s(self._config))
             if self._stop.asked:
-                self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
+                self._bus.emit(Check("leaving", _leaving_text(participant.unsaved_tokens()), 0.0))
             elif pause and not (reason or overdue) and participant.text_balance is not None:
                 participant.text_balance.announce_pause(self._steering.paused_until())
             participant.is_pausing = bool(pause)
             self._shut_down(participant, participant.leave)
             save_last_checkpoint(participant, participant.config, self._bus, self._stop)
+            if damage := _damage_of(participant):
+                return (TOLD_TO_STOP, 0) if self._stop.asked else (f"paused {damage}", PAUSED)
             if reason:
                 reason = participant.leave_reason() or reason  # with the tokens of the last round
                 self._validate_final_weights(participant, validator, members)
@@ -399,12 +415,7 @@ class Peer:
             members.wait_for_final_scores(participant.swarm_tokens() if participant.is_complete() else None)
 
     def _shut_down(self, participant: Participant, step: Callable[[], None]) -> None:
-        run_or_exit(
-            step,
-            save=participant.write_checkpoint,
-            report=lambda error: _report(error, self._config),
-            is_advancing=participant.is_handing_over,
-        )
+        run_or_exit(step, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
 
     def _wait_for_viewers(self) -> None:
         if self._page is not None:

@@ -6,8 +6,6 @@ spans (train/step/), and a pipeline stage is a span whose neighbors are on other
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -17,6 +15,7 @@ import torch
 from torch.func import functional_call
 
 from swarm.data.base.batch import Batch
+from swarm.host import operations
 from swarm.host.hardware.device import copies_async, is_out_of_memory
 from swarm.host.hardware.memory import LARGE_TABLE_VALUES
 from swarm.model.compute import compiled
@@ -108,8 +107,6 @@ class SpanCompute:
         self.oom_splitter = oom_splitter or OomSplitter()
         self.precision = MixedPrecision(device, autocast, self.oom_splitter.warn)
         self.trials = trials or CompileTrials(device)
-        self.last_pass_at = -math.inf
-        """When the newest forward pass began, by `time.monotonic`"""
 
     def retrying(self, attempt: Callable[[int], T], is_finite: Callable[[T], bool], *, rows: int, tokens: int) -> T:
         """Call `attempt(rows at once)`, and repeat it if memory runs out, float16 overflows or compiled code fails.
@@ -195,7 +192,7 @@ class SpanCompute:
         return Graph(inputs, outputs, loss_scale, compiled.is_enabled())
 
     def _run(self, span: Span, microbatch: Microbatch, inputs: torch.Tensor) -> torch.Tensor:
-        self.last_pass_at = time.monotonic()
+        operations.advance()
         with _dropout(span.stage, microbatch.trains), self.precision.autocast():
             if not span.has_loss:
                 return self._call_stage(span, microbatch, inputs)

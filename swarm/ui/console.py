@@ -24,12 +24,14 @@ from swarm.events import (
     Event,
     Left,
     MemberScore,
+    Operations,
     Progress,
     Ready,
     Round,
     Validation,
     Warning,
 )
+from swarm.host.operations import OperationLines
 from swarm.host.program import runnable
 from swarm.ui.blocks import ending_block, join_block
 from swarm.ui.journal import json_line
@@ -140,8 +142,12 @@ class JsonView:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
+        self._has_begun = False
 
     def show(self, event: Event, now: float) -> None:
+        if isinstance(event, Operations) and not self._has_begun:  # scripts expect the checklist first
+            return
+        self._has_begun = True
         self._stream.write(json_line(event))
         self._stream.flush()
 
@@ -161,6 +167,7 @@ class PlainView:
         self._next_status = float("-inf")
         self._shown: str | None = None
         self._warned: dict[str, tuple[float, int]] = {}
+        self._write_operations = OperationLines(self._write)
 
     def show(self, event: Event, now: float) -> None:
         before, self._status = self._status, apply_event(self._status, event)
@@ -177,6 +184,8 @@ class PlainView:
             self._write(round_line(event))
         elif isinstance(event, Activity):
             self._write(activity_line(event))
+        elif isinstance(event, Operations):
+            self._write_operations(event)
         elif isinstance(event, Validation):
             self._write(f"held out, after {event.swarm_tokens:,} tokens: {validation_line(event)}")
             for line in sample_lines(event):

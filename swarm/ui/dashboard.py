@@ -201,6 +201,7 @@ def page_data(
     return {
         "headline": headline(status),
         "activity": status.activity.as_json(),
+        "operations": status.operations.running,
         "model": ready.model if ready else "",
         "trend": trend_of(status.validations),
         "can_invite": bool(ready and ready.can_invite),

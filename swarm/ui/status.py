@@ -18,12 +18,14 @@ from swarm.events import (
     Event,
     Left,
     MemberScore,
+    Operations,
     Progress,
     Ready,
     Round,
     Validation,
     Warning,
 )
+from swarm.host.operations import texts_of
 from swarm.host.program import runnable
 from swarm.train.storage.validation_record import change_of, extend_curve
 from swarm.units import format_bytes, format_count, format_time_left, printable
@@ -52,6 +54,7 @@ class UiState:
     warned: tuple[tuple[float, Warning], ...] = ()
     """The most recent unresolved warnings with their times, oldest first"""
     activity: Activity = field(default_factory=lambda: Activity("starting"))
+    operations: Operations = field(default_factory=lambda: Operations([]))
     validations: tuple[Validation, ...] = ()
     """the curve of the held-out loss"""
     members: tuple[MemberScore, ...] = ()
@@ -93,6 +96,8 @@ def apply_event(status: UiState, event: Event, now: float = 0.0) -> UiState:
         return replace(status, warned=others if event.is_over else (*others, (now, event))[-KEPT_WARNINGS:])
     if isinstance(event, Activity):
         return replace(status, activity=event)
+    if isinstance(event, Operations):
+        return replace(status, operations=event)
     if isinstance(event, Validation):
         return replace(status, validations=extend_curve(status.validations, event))
     if isinstance(event, MemberScore):
@@ -159,13 +164,14 @@ def arrival_lines(before: Progress | None, now: Progress) -> list[str]:
 
 
 def answer_rows(status: UiState, *, verbose: bool = False) -> list[tuple[str, str]]:
-    """Whether the model is getting better, who is online and who holds what, as (label, text). Without `verbose`,
-    the stages are listed only if the model is split."""
+    """What takes long, whether the model is getting better, who is online and who holds what, as (label, text).
+    Without `verbose`, the stages are listed only if the model is split."""
     score = "  ".join(score_fields(status.validations, status.complete))
     is_there = status.left is None and status.activity.state not in ("paused", "stopped", "complete")
     helpers = helpers_line(status.progress) if status.progress is not None and is_there else ""
     members = [("member", one.text) for one in status.members[:SHOWN_MEMBERS] if status.complete is None]
-    rows = [("held out", score), *members, ("online", helpers)]
+    busy = [("busy", printable(text)) for text in texts_of(status.operations.running) if status.left is None]
+    rows = [*busy, ("held out", score), *members, ("online", helpers)]
     if status.progress is not None and is_there and (verbose or len(status.progress.stages) > 1):
         rows.append(("stages", "  ".join(map(printable, status.progress.stages))))
     return [(label, text) for label, text in rows if text]

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import functools
 import json
-import math
 import os
 import signal
 import threading
@@ -13,8 +12,8 @@ import time
 import pytest
 
 from swarm.averaging.spares.keeper import SpareKeeper
+from swarm.host import operations
 from swarm.inference.global_weights import from_home
-from swarm.participant.participant import Participant
 from swarm.peer.supervision import shutdown_deadline
 from swarm.pipeline.span import SpanCompute
 from swarm.testing import forked
@@ -46,34 +45,48 @@ def peer_with_a_stuck_trainer(arguments):
 
 
 def stuck_peer_with_a_short_deadline(arguments):
+    """Its training thread never returns from the first backward pass after the end of the run."""
     shutdown_deadline.SHUTDOWN_DEADLINE_S = 1.0
-    return peer_with_a_stuck_trainer(arguments)
+    is_stuck = threading.Event()
+    stop = Trainer.stop
+
+    def hang(*given):
+        is_stuck.set()
+        threading.Event().wait()
+
+    def stop_when_stuck(self):
+        SpanCompute.backward = hang
+        while not is_stuck.wait(0.05):
+            operations.advance()
+        stop(self)
+
+    Trainer.stop = stop_when_stuck
+    return cheap_peer(arguments)
 
 
 def peer_with_a_slow_shutdown(arguments):
-    """Its last step and the writing of its drift each exceed the deadline."""
-    shutdown_deadline.SHUTDOWN_DEADLINE_S = 2.0
+    """Its last step and the writing of its drift each exceed the deadline, but advance."""
+    shutdown_deadline.SHUTDOWN_DEADLINE_S = 4.0
     backward = SpanCompute.backward
     write = PausedState._write
-    close = Participant.close
+
+    def work_slowly(seconds):
+        for _ in range(10 * seconds):
+            operations.advance()
+            time.sleep(0.1)
 
     def slow_backward(*given):
         SpanCompute.backward = backward
         os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(5)
+        work_slowly(6)
         return backward(*given)
 
     def slow_write(*given):
-        time.sleep(1.5)
+        work_slowly(3)
         return write(*given)
-
-    def close_much_later(self):
-        self._handing_over_at = -math.inf
-        close(self)
 
     SpanCompute.backward = slow_backward
     PausedState._write = slow_write
-    Participant.close = close_much_later
     return cheap_peer(arguments)
 
 
@@ -118,6 +131,7 @@ def test_a_peer_that_misses_the_shutdown_deadline_saves_its_model_and_exits(tmp_
         process.kill()
     errors = process.stderr.read()
     assert "did not shut down within 1 s" in errors and "_stop_training" in errors
+    assert "stuck in taking a step" in errors
     assert from_home(tmp_path / "home", say=print).tokens >= TOTAL_TOKENS
 
 

@@ -1,14 +1,18 @@
 """Real peers whose global states are in files."""
 
+import json
 import os
 import signal
+import struct
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from swarm.host.control_socket import ask_peer
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.store.checkpoints import intact_checkpoints
+from swarm.inference.global_weights import from_home
 from swarm.testing.forked import Forked
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import Swarm, write_run
@@ -34,7 +38,11 @@ def peer_in_files(arguments):
     state_file._pieces = pieces_until_killed
     memory_modes.LEAST_RETENTIONS = (FILE_RETENTION,)
     memory_modes.FEWEST_FILE_ROUND_BYTES = 0
-    autosave.MAX_APPENDED_ROUNDS = 3
+    if trigger.with_name("rare-checkpoints").exists():
+        autosave.AUTOSAVE_S = 3600
+        autosave.MAX_APPENDED_ROUNDS = 10**6
+    else:
+        autosave.MAX_APPENDED_ROUNDS = 3
     return cheap_peer([*arguments, "--no-validation"])
 
 
@@ -71,3 +79,51 @@ def test_a_peer_joins_late_is_killed_while_it_saves_and_returns(tmp_path):
         assert stored_digests(owner) == stored_digests(friend) == [owner.tips[index][1] for index in range(2)]
         assert leftovers and not any(path.exists() for path in leftovers)
         assert not [text for one in swarm.peers for text in one.warnings if "disk" in text or "damaged" in text]
+
+
+def start_alone(swarm, folder):
+    (folder / "peer-0").mkdir()
+    (folder / "peer-0" / "rare-checkpoints").touch()
+    run = write_run(folder, averaging={"tokens_per_round": 500, "max_round_s": 1})
+    owner = swarm.start_peer("--new-swarm", "--run", str(run))
+    swarm.wait_for(lambda: min(owner.last("progress", "versions", [0])) >= 3, timeout_s=WAIT_S, what="rounds")
+    return owner
+
+
+@pytest.mark.slow
+def test_a_lone_peer_that_is_killed_keeps_its_rounds_and_its_place_in_the_text(tmp_path):
+    with SwarmInFiles(tmp_path) as swarm:
+        killed = start_alone(swarm, tmp_path)
+        swarm.wait_for(lambda: list(killed.home.glob("runs/*/position.json")), timeout_s=WAIT_S, what="its position")
+        killed.process.kill()
+        killed.process.wait()
+        while swarm.pump():
+            pass
+        position = json.loads(next(killed.home.glob("runs/*/position.json")).read_bytes())["stream"]
+        again = swarm.start_peer("--until-tokens", "1", number=0)
+        swarm.wait_for(lambda: "left" in again.newest, timeout_s=WAIT_S, what="the restart")
+    assert killed.digests.items() <= again.digests.items() and not again.warnings
+    newest = json.loads(max(again.home.glob("runs/*/checkpoints/0*/manifest.json")).read_bytes())
+    assert all(entry["version"] >= killed.tips[entry["fragment"]][0] for entry in newest["fragments"])
+    assert position and newest["stream"]
+
+
+@pytest.mark.slow
+def test_a_lone_peer_returns_to_an_intact_checkpoint(tmp_path):
+    with SwarmInFiles(tmp_path) as swarm:
+        owner = start_alone(swarm, tmp_path)
+        ask_peer(owner.home, "checkpoint")
+        version = owner.tips[0][0]
+        swarm.wait_for(lambda: owner.tips[0][0] > version + 1, timeout_s=WAIT_S, what="more rounds")
+        ask_peer(owner.home, "checkpoint")
+        damaged = max(owner.home.glob("runs/*/checkpoints/0*/fragment-000.safetensors"))
+        with damaged.open("r+b") as file:
+            file.seek(-400, os.SEEK_END)
+            file.write(struct.pack("<f", 1e30))
+        swarm.wait_for(lambda: "was ignored" in " ".join(owner.warnings), timeout_s=WAIT_S, what="the return")
+        version = max(version for fragment, version in owner.digests if fragment == 0)
+        swarm.wait_for(lambda: owner.tips[0][0] > version, timeout_s=WAIT_S, what="new rounds")
+        swarm.finish()
+    assert f"{damaged} is damaged" in owner.warnings[0] and "learning rate" not in " ".join(owner.warnings)
+    assert owner.process.returncode == 0 and stored_digests(owner) == [owner.tips[index][1] for index in range(2)]
+    assert from_home(owner.home, say=print).states[0].read_weights(0, None).abs().max() < 100

@@ -1,20 +1,22 @@
 """Downloads a fragment's state, which is its weights and outer optimizer buffers, in hashed chunks from several peers
 at once (donor.py).
 
-If a donor dies or sends wrong chunks, they are fetched from another one, so a download fails only when all donors fail
-at the same time. The state is used only after its digest was compared with the one that the swarm attests.
+The digest that the swarm attests covers the hash of each chunk, so a donor that sends a wrong one is known at once.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import json
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from swarm.averaging.catch_up.ask_credit import ask_credit
-from swarm.averaging.catch_up.partial_state import PartialState, StateShape, temporary_state
+from swarm.averaging.catch_up.partial_state import PartialState, StateInMemory, StateOnDisk, StateShape
 from swarm.averaging.commits.network import Messenger
 from swarm.averaging.commits.request_windows import CHUNKS_IN_FLIGHT, RequestWindows
 from swarm.averaging.state import contributor_history
@@ -24,19 +26,17 @@ from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest
 from swarm.codec import byte_floats
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.host.spool import Spool
+from swarm.host.store.states import MAX_HEADER_BYTES
+from swarm.network.chunk_transfer import ChunkTransfer, OnProgress
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import MAX_TOKENS, Tip
 
 MAX_VERSION = 2**40
 CHUNK_S = 30.0
-DONOR_RETRY_S, MAX_DONOR_RETRY_S = 2.0, 30.0
-"""pause after a donor's failure, which doubles. It may be about to reach that version, or asleep"""
+OFFER_PREFIX = "offer-"
 CREDIT_S = (5.0, 25.0)
 """deadlines of two attempts: a state that arrives without its credit table loses the older entries for good"""
-
-OnProgress = Callable[[int, int], None]
-"""Called with the number of chunks that have arrived, and their total"""
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +50,10 @@ class DownloadTarget:
     numel: int
     num_buffers: int
 
+    @property
+    def shape(self) -> StateShape:
+        return StateShape(self.fragment, self.numel, self.num_buffers)
+
 
 class Offer(NamedTuple):
     """A donor's description of one state."""
@@ -58,25 +62,27 @@ class Offer(NamedTuple):
     hashes: bytes
     snapshot: Tip | None
     """An earlier state that the donor keeps, if it has no room to keep this one"""
+    header: dict[str, Any]
+    """As the donor has sent it"""
 
 
 class StateGone(StateError):
     """No donor that answers has the state any more."""
 
 
-class Download:
+class Download(ChunkTransfer):
     def __init__(self, endpoint: Messenger, shape: StateShape, offer: Offer, witnesses: Sequence[str]) -> None:
         """`witnesses` are asked for the credit table."""
+        super().__init__(shape.num_chunks)
+        self.window = CHUNKS_IN_FLIGHT
         self.offer = offer
         self.manifest = offer.manifest
         self._endpoint = endpoint
         self._shape = shape
         self._witnesses = witnesses
         self._credit: list[Credit] = []
-        self._todo: asyncio.Queue[int] = asyncio.Queue()
-        self._num_missing = shape.num_chunks
-        self._num_working = 0
-        """calls of `_fetch_from` whose last request has not failed"""
+        self._partial: PartialState
+        self._windows: RequestWindows
 
     @classmethod
     async def begin(cls, endpoint: Messenger, shape: StateShape, digest: str, donors: Sequence[str]) -> Download:
@@ -102,36 +108,27 @@ class Download:
     ) -> None:
         """Add the chunks that `partial` lacks. Raises StateError and OSError."""
         fragment = self._shape.fragment
-        for index in await partial.missing(self._is_right):
-            self._todo.put_nowait(index)
-        self._num_missing = self._todo.qsize()
+        self._partial = partial
+        self._windows = windows
+        self.missing = set(await partial.missing(self._is_right))
         credit = asyncio.ensure_future(
             ask_credit(self._endpoint, fragment, self._witnesses, digest=self.manifest.digest, deadlines_s=CREDIT_S)
         )
-        workers = [
-            asyncio.ensure_future(self._fetch_from(donor, partial, windows, on_progress))
-            for donor in donors
-            for _ in range(min(CHUNKS_IN_FLIGHT, self._num_missing))
-        ]
-        self._num_working = len(workers)
         try:
-            pending = set(workers)
-            while self._num_missing and self._num_working:
-                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-                for worker in done:
-                    worker.result()
-            if self._num_missing:
-                raise StateError(
-                    f"fragment {fragment}: {self._num_missing} of {self._shape.num_chunks} chunks are missing",
-                    why="every peer that had this version has stopped sending it",
-                    do="start again when one of them is back",
-                )
+            await self.attempt(donors, on_progress)
             self._credit = await credit
+        except NetworkError:
+            raise StateError(
+                f"fragment {fragment}: {len(self.missing)} of {self.num_chunks} chunks are missing",
+                why="every peer that had this version has stopped sending it",
+                do="start again when one of them is back",
+            ) from None
         finally:
-            await cancel_and_wait([credit, *workers])
+            await cancel_and_wait([credit])
 
     async def load(self, partial: PartialState) -> GlobalState:
-        """The state, after `fetch`. Raises StateError and OSError."""
+        """The state, after `fetch`. One without its buffers still has the digest of the whole. Raises StateError and
+        OSError."""
         manifest = self.manifest
         state = replace(
             await partial.load(),
@@ -141,55 +138,30 @@ class Download:
             credit=agreed_credit(self._credit, manifest.contributor_history, manifest.tokens),
             control=manifest.control,
         )
-        if await asyncio.to_thread(lambda: state.digest) != manifest.digest:
+        if not self.offer.hashes.startswith(await asyncio.to_thread(lambda: state.chunk_hashes)):
             raise StateError(f"fragment {state.fragment}: the downloaded state does not match its digest")
+        vars(state)["chunk_hashes"] = self.offer.hashes
         return state
 
-    async def _fetch_from(
-        self, donor: str, partial: PartialState, windows: RequestWindows, on_progress: OnProgress
-    ) -> None:
-        """Returns when the download is complete, this donor has lied, or all donors have failed."""
-        total = self._shape.num_chunks
-        pause_s = 0.0
-        while self._num_missing:
-            try:
-                index, data = await self._next_chunk(donor, windows)
-            except NetworkError as error:
-                self._num_working -= not pause_s
-                if isinstance(error, BadMessage) or not self._num_working:
-                    return
-                pause_s = min(max(DONOR_RETRY_S, 2 * pause_s), MAX_DONOR_RETRY_S)
-                await asyncio.sleep(pause_s)
-                continue
-            self._num_working += bool(pause_s)
-            pause_s = 0.0
-            await partial.write(index, data)
-            self._num_missing -= 1
-            on_progress(total - self._num_missing, total)
+    def reserve(self, source: str) -> AbstractAsyncContextManager[object]:
+        return self._windows.reserve([source], chunk_length(self._shape.numel, 0))
 
-    async def _next_chunk(self, donor: str, windows: RequestWindows) -> tuple[int, bytes]:
-        """A chunk is assigned only once the donor has room, so that the last ones do not wait for a slow donor."""
-        while True:
-            async with windows.reserve([donor], chunk_length(self._shape.numel, 0)):
-                if not self._todo.empty():
-                    index = self._todo.get_nowait()
-                    return index, await self._ask_chunk(donor, index)
-            self._todo.put_nowait(await self._todo.get())  # waits until another donor fails
-
-    async def _ask_chunk(self, donor: str, index: int) -> bytes:
+    async def request(self, source: str, index: int) -> bytes:
         header = {"fragment": self._shape.fragment, "digest": self.manifest.digest, "index": index, "packed": True}
         size = chunk_length(self._shape.numel, index)
-        try:
-            _, data = await self._endpoint.call(donor, "chunk", header, deadline_s=CHUNK_S, max_answer=size)
-            if 4 * len(data) == size:
-                data = byte_floats.unpack(data)
-            if not self._is_right(index, data):
-                raise BadMessage(f"chunk {index} does not match its hash, or the run config's shape")
-        except NetworkError as error:
-            log.info("chunk %d from %s: %s", index, donor[-6:], error)
-            self._todo.put_nowait(index)
-            raise
+        _, data = await self._endpoint.call(source, "chunk", header, deadline_s=CHUNK_S, max_answer=size)
+        if 4 * len(data) == size:
+            data = byte_floats.unpack(data)
+        if not self._is_right(index, data):
+            raise BadMessage(f"chunk {index} does not match its hash, or the run config's shape")
         return data
+
+    async def keep(self, index: int, data: bytes) -> None:
+        await self._partial.write(index, data)
+
+    async def is_complete(self, partial: PartialState) -> bool:
+        """Raises OSError."""
+        return not await partial.missing(self._is_right)
 
     def _is_right(self, index: int, data: bytes) -> bool:
         if len(data) != chunk_length(self._shape.numel, index):
@@ -205,13 +177,42 @@ async def download(
     *,
     on_progress: OnProgress = lambda done, total: None,
     spool: Spool | None = None,
+    with_buffers: bool = True,
 ) -> GlobalState:
-    """For a peer outside the rounds: fetch one state, into memory or into a `spool`. Raises StateError and OSError."""
-    shape = StateShape(wanted.fragment, wanted.numel, wanted.num_buffers)
-    transfer = await Download.begin(endpoint, shape, wanted.digest, donors)
-    partial = temporary_state(shape, spool)
+    """For a peer outside the rounds: fetch one state into memory, or into a `spool`, where the next call continues.
+    The file has room for the header of a checkpoint's. Raises StateError and OSError."""
+    shape = wanted.shape
+    kept_shape = shape if with_buffers else replace(shape, num_buffers=0)
+    partial: PartialState
+    if spool is None:
+        transfer = await Download.begin(endpoint, shape, wanted.digest, donors)
+        partial = StateInMemory(kept_shape)
+    else:
+        transfer, partial = await _resume(endpoint, wanted, donors, spool, kept_shape)
+        transfer.waits_for_space = True
     await transfer.fetch(partial, donors, RequestWindows(), on_progress)
     return await transfer.load(partial)
+
+
+async def _resume(
+    endpoint: Messenger, wanted: DownloadTarget, donors: list[str], spool: Spool, kept_shape: StateShape
+) -> tuple[Download, StateOnDisk]:
+    """The offer is stored too, since donors drop a state long before a large model's last fragment has arrived."""
+    shape = wanted.shape
+    name = f"{OFFER_PREFIX}{shape.fragment}"
+    earlier = StateOnDisk.find(spool, kept_shape, start=MAX_HEADER_BYTES)
+    if earlier is not None and earlier.tip.digest != wanted.digest:
+        await earlier.remove()
+    elif earlier is not None:
+        with contextlib.suppress(OSError, ValueError, BadMessage):
+            header, _, hashes = spool.open(name)[:].partition(b"\n")
+            stored = Download(endpoint, shape, parse_offer(shape, dict(json.loads(header)), hashes), donors)
+            if stored.manifest.digest == wanted.digest and await stored.is_complete(earlier):
+                return stored, earlier
+    transfer = await Download.begin(endpoint, shape, wanted.digest, donors)
+    spool.remove(name)
+    spool.write(name, json.dumps(transfer.offer.header).encode() + b"\n" + transfer.offer.hashes)
+    return transfer, StateOnDisk(spool, kept_shape, transfer.manifest.tip, start=MAX_HEADER_BYTES)
 
 
 async def ask_offer(endpoint: Messenger, donor: str, shape: StateShape, **which: str) -> Offer:
@@ -220,13 +221,18 @@ async def ask_offer(endpoint: Messenger, donor: str, shape: StateShape, **which:
     asked = {"fragment": shape.fragment, **which}
     size = shape.num_chunks * HASH_BYTES
     header, hashes = await endpoint.call(donor, "state", asked, deadline_s=CHUNK_S, max_answer=size)
+    return parse_offer(shape, header, hashes)
+
+
+def parse_offer(shape: StateShape, header: dict[str, Any], hashes: bytes) -> Offer:
+    """Raises BadMessage."""
     version, tokens = header.get("version"), header.get("tokens")
     if not (type(version) is int and type(tokens) is int and version >= 0 and tokens >= 0):  # True is an int too
         raise BadMessage("a manifest without version and tokens")
-    if len(hashes) != size or version > MAX_VERSION or tokens > MAX_TOKENS:
+    if len(hashes) != shape.num_chunks * HASH_BYTES or version > MAX_VERSION or tokens > MAX_TOKENS:
         raise BadMessage("a manifest that does not fit the run config")
     control = records.parse(ControlState, header.get("course", {}))
     contributors = contributor_history.from_json(header.get("roll", []))
     digest = digest_of(shape.fragment, version, tokens, hashes, contributors, control)
     snapshot = records.parse(Tip, header["snapshot"]) if "snapshot" in header else None
-    return Offer(Manifest(version, tokens, digest, contributors, control), hashes, snapshot)
+    return Offer(Manifest(version, tokens, digest, contributors, control), hashes, snapshot, header)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -62,12 +63,14 @@ class PartialState(Protocol):
 class StateInMemory:
     def __init__(self, shape: StateShape) -> None:
         self._state = shape.allocate()
+        self._missing = set(range(shape.num_chunks))
 
     async def missing(self, is_right: Callable[[int, bytes], bool]) -> list[int]:
-        return list(range(self._state.num_chunks))
+        return sorted(self._missing)
 
     async def write(self, index: int, data: bytes) -> None:
         self._state.chunk(index)[:] = data
+        self._missing.discard(index)
 
     async def load(self) -> GlobalState:
         return self._state
@@ -96,6 +99,15 @@ class StateInFile:
     async def remove(self) -> None:
         await self._spool.run(lambda: self._spool.remove(self.name))
 
+    async def move_to_memory(self, missing: Collection[int]) -> StateInMemory:
+        """Take the chunks that have arrived, and delete the file."""
+        state = StateInMemory(self._shape)
+        for index in range(self._shape.num_chunks):
+            if index not in missing:
+                await state.write(index, await self._spool.run(functools.partial(self._read, index)))
+        await self.remove()
+        return state
+
     def _load(self) -> GlobalState:
         blob = self._spool.open(self.name)
         numel = self._shape.numel
@@ -119,12 +131,12 @@ class StateOnDisk(StateInFile):
         self.tip = tip
 
     @classmethod
-    def find(cls, spool: Spool, shape: StateShape) -> StateOnDisk | None:
+    def find(cls, spool: Spool, shape: StateShape, *, start: int = 0) -> StateOnDisk | None:
         """What an earlier download of the fragment has left."""
         for name in spool.sizes(f"{PARTIAL_PREFIX}{shape.fragment}-"):
             if found := re.fullmatch(r"\w+-\d+-(\d{1,12})-(\d{1,15})-([0-9a-f]{64})", name):
                 tip = Tip(version=int(found[1]), tokens=int(found[2]), digest=found[3])
-                return cls(spool, shape, tip)
+                return cls(spool, shape, tip, start=start)
         return None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -9,7 +10,8 @@ from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.commits.result_fetcher import FETCH_S
-from swarm.errors import BadMessage
+from swarm.errors import BadMessage, NetworkError
+from swarm.host import operations
 from swarm.network.wire import frames, records
 from swarm.network.wire.records import Tip
 
@@ -34,6 +36,18 @@ async def replay_commits(applier: Applier, peer_id: str) -> bool:
     for step in await fetch_steps(applier, peer_id):
         is_there = await step.apply(applier, peer_id)
     return is_there
+
+
+async def replay_stored_commits(applier: Applier) -> None:
+    """Apply the commits that a killed process had applied since its last checkpoint, as far as they are intact."""
+    log = applier.results.log
+    me = applier.context.keypair.peer_id
+    with contextlib.suppress(NetworkError):
+        while stored := await log.stored_commit(applier.ledger.state.version + 1):
+            commit, digest = stored
+            if not await applier.try_apply(commit, backers=[me], makes=digest):
+                return
+            operations.advance(1, "rounds")
 
 
 async def fetch_steps(applier: Applier, peer_id: str) -> list[ReplayStep]:

@@ -15,11 +15,10 @@ from contextlib import ExitStack
 
 from swarm.averaging.catch_up.backlog import Backlog, Lag
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
-from swarm.averaging.catch_up.download import Download, Offer, OnProgress
+from swarm.averaging.catch_up.download import Download, Offer
 from swarm.averaging.catch_up.partial_state import StateOnDisk, StateShape
-from swarm.averaging.catch_up.patience import Patience
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
-from swarm.averaging.catch_up.replay import furthest_holder
+from swarm.averaging.catch_up.replay import furthest_holder, replay_stored_commits
 from swarm.averaging.catch_up.replayer import Replayer, is_large
 from swarm.averaging.catch_up.rewind import replay_from_common_state
 from swarm.averaging.catch_up.sources import Sources
@@ -31,6 +30,7 @@ from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.state.global_state import GlobalState, Manifest, Ranked, outranks
 from swarm.errors import NetworkError, StateError
 from swarm.events import Activity, Warning
+from swarm.network.chunk_transfer import OnProgress, Patience
 from swarm.network.wire.records import Tip
 
 SWITCHING_S = 5.0
@@ -86,6 +86,7 @@ class Synchroniser:
                 while self._joining and self.replayer.is_costly(applier):  # or it would fall behind again
                     await asyncio.sleep(SPOOL_POLL_S)
                     await self._replay_newest(applier)
+        await replay_stored_commits(applier)
         await self.discard_download(StateShape.of(applier.ledger.state))
         return is_behind
 

@@ -11,16 +11,19 @@ import logging
 from collections.abc import Sequence
 
 from swarm.averaging.catch_up.backlog import Lag
-from swarm.averaging.catch_up.download import Download, Offer, OnProgress, StateGone
-from swarm.averaging.catch_up.partial_state import PartialState, StateOnDisk, temporary_state
+from swarm.averaging.catch_up.download import Download, Offer, StateGone
+from swarm.averaging.catch_up.partial_state import PartialState, StateInFile, StateOnDisk, temporary_state
 from swarm.averaging.catch_up.replay import fetch_commits, furthest_holder
 from swarm.averaging.catch_up.tips import peers_with_tip
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
+from swarm.events import Warning
+from swarm.network.chunk_transfer import OnProgress, is_disk_full
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import Tip
+from swarm.units import format_bytes
 
 SPOOL_POLL_S = 1.0
 
@@ -55,6 +58,10 @@ class Transfer:
             await earlier.remove()
             earlier = None
         needed_spool = context.states.download_spool
+        if needed_spool and not earlier and not needed_spool.has_room(self._shape.num_bytes):
+            size = format_bytes(self._shape.num_bytes)
+            text = f"a download of {size} leaves too little disk space for the next checkpoint. Free some disk space"
+            context.emit(Warning(text))
         if self._uses_disk and (earlier or needed_spool or context.spool.has_room(self._shape.num_bytes)):
             self._partial = StateOnDisk(context.spool, self._shape, tip, start=context.saved.header_bytes)
         else:
@@ -75,7 +82,7 @@ class Transfer:
             lag.state_bytes = round(size - min(1.0, vectors) * weight_bytes - buffer_share * (size - weight_bytes))
             on_progress(done, total)
 
-        tasks = [asyncio.ensure_future(self._download.fetch(self._partial, self._donors, self._context.windows, count))]
+        tasks = [asyncio.ensure_future(self._fetch_chunks(count))]
         if lag.applier is not None and not self._is_exact:
             tasks.append(asyncio.ensure_future(self._spool_results(lag.applier, lag.tip)))
         try:
@@ -98,6 +105,20 @@ class Transfer:
         if isinstance(file, StateOnDisk):
             with contextlib.suppress(OSError):
                 await self._context.spool.run(lambda: self._context.saved.complete(file.name, state))
+
+    async def _fetch_chunks(self, on_progress: OnProgress) -> None:
+        """If the disk fills, the download continues in memory, or waits for space if the state must be in a file."""
+        context = self._context
+        download = self._download
+        download.waits_for_space = context.states.download_spool is not None
+        try:
+            await download.fetch(self._partial, self._donors, context.windows, on_progress)
+        except OSError as error:
+            if download.waits_for_space or not is_disk_full(error) or not isinstance(self._partial, StateInFile):
+                raise
+            context.emit(Warning("the disk is full, so a download continues in memory. Free some disk space"))
+            self._partial = await self._partial.move_to_memory(download.missing)
+            await download.fetch(self._partial, self._donors, context.windows, on_progress)
 
     async def _begin_at(self, tip: Tip) -> bool:
         """Begin with an earlier state, if it belongs to the donors' history and one of them still has it."""

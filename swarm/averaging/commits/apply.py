@@ -204,6 +204,8 @@ class Applier:
                     return False
                 results = {result.hash: data for result, data in zip(commit.results, encoded, strict=True)}
                 await self.results.log.on_commit(commit, results)
+                if state.num_replayed_steps:
+                    await self.results.log.store_commit(commit, state.digest)
                 kept = await self._install(commit, state, shift, replaces=replaces)
             if replaces:
                 self.voters.on_history_switched()

@@ -48,7 +48,7 @@ MAX_LOADED_BODIES = 12
 """Parts that are read into memory at the same time to be sent, each for another peer"""
 DISK_WARNING_S = 600.0
 FULL_DISK_ADVICE = "Free some disk space, or check the disk; its checkpoints are kept"
-DAMAGE_ADVICE = "Check the disk. If no other peer has the weights, restart this one to return to an intact checkpoint"
+DAMAGE_ADVICE = "Check the disk. The weights are restored from another peer, or else from an intact checkpoint"
 
 
 class DiskUnusable(PeerRefused):

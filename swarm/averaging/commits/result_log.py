@@ -4,13 +4,15 @@ Writing all results would wear out the disk. So writing begins when a peer misse
 are deleted when it is back, or once they are as large as the state: by then a download is cheaper than a replay.
 
 A state in files consists of a checkpoint and the results since (state_source.py). Those are always written, in a
-seekable form, and stay for as long as a state reads them. After a crash, they are replayed without being fetched.
+seekable form, and stay for as long as a state reads them. Their commits are stored too, so that a peer that was killed
+replays them even if no other peer has them.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import logging
 import re
 from collections.abc import Mapping
@@ -20,9 +22,11 @@ from weakref import WeakValueDictionary
 
 from swarm.averaging.commits.messages import Commit
 from swarm.codec.seekable import SeekablePart
+from swarm.errors import BadMessage
 from swarm.host.blobs import Blob, LazyBytes
 from swarm.host.hardware.write_budget import ALL_WRITES, PRECAUTION_BYTES, DailyAllowance
 from swarm.host.spool import Spool
+from swarm.network.wire import records
 
 MAX_LOGGED_STATES = 3
 """The limit of a log, in sizes of the state. A download stays within it if results take up to 3/4 of its rate"""
@@ -50,6 +54,9 @@ class ResultLog:
         for name, size in spool.sizes(self._prefix).items():
             if found := re.fullmatch(r"(\d+)-(\w+)", name.removeprefix(self._prefix).removesuffix(SEEKABLE_SUFFIX)):
                 self._files[found[2]] = _File(int(found[1]), name, size)
+        self._commit_prefix = f"commit-{fragment}-"
+        numbers = (name.removeprefix(self._commit_prefix) for name in spool.sizes(self._commit_prefix))
+        self._commit_versions = set(map(int, filter(str.isdecimal, numbers)))
         self._wanted_bytes: dict[str, int] = {}
         """peer id -> how many more bytes of results are written for it"""
         self._is_requested = False
@@ -108,8 +115,41 @@ class ResultLog:
             await self._spool.run(lambda: self._spool.write(file.name, seekable))
         finally:
             self._files[result_hash] = file
-        part = self._in_use[result_hash] = SeekablePart(LazyBytes(file.size, partial(self._spool.read, file.name)))
+        part = SeekablePart(LazyBytes(file.size, partial(self._spool.read, file.name)), file.name)
+        self._in_use[result_hash] = part
         return part
+
+    async def store_commit(self, commit: Commit, digest: str) -> None:
+        """Write a commit whose results were appended, with the digest of the state that it makes."""
+        version = commit.proposal.version
+        name = f"{self._commit_prefix}{version}"
+        content = json.dumps({"commit": commit.document, "digest": digest}, separators=(",", ":")).encode()
+
+        def write() -> None:
+            self._spool.remove(name)
+            self._spool.write(name, content)
+
+        self._commit_versions.add(version)
+        with contextlib.suppress(OSError):  # only a replay after a kill needs it
+            await self._spool.run(write)
+
+    def num_commits_after(self, version: int) -> int:
+        return sum(stored > version for stored in self._commit_versions)
+
+    async def stored_commit(self, version: int) -> tuple[Commit, str] | None:
+        """What `store_commit` has written, if it and all its results are intact."""
+        if version not in self._commit_versions:
+            return None
+        try:
+            stored = json.loads(await self._spool.run(lambda: self._spool.open(f"{self._commit_prefix}{version}")[:]))
+            commit = records.parse(Commit, stored["commit"])
+            digest = str(stored["digest"])
+        except (OSError, ValueError, KeyError, TypeError, BadMessage):
+            return None
+        for result in commit.results:
+            if await self.read(result.hash) is None:
+                return None
+        return commit, digest
 
     async def on_commit(self, commit: Commit, results: Mapping[str, Blob]) -> None:
         """This peer has applied a commit, whose `results` are given by their hashes."""
@@ -161,6 +201,10 @@ class ResultLog:
     async def clear(self, *, until: int) -> None:
         """Delete the results up to a version. Later ones belong to a download that may be resumed."""
         await self._remove([key for key, file in self._files.items() if file.version <= until])
+        oldest = min((file.version for file in self._files.values()), default=until + 1)
+        if unused := {version for version in self._commit_versions if version < min(oldest, until + 1)}:
+            self._commit_versions -= unused
+            await self._spool.run(lambda: self._spool.remove(*(f"{self._commit_prefix}{one}" for one in unused)))
 
     async def _trim(self) -> None:
         excess = self.bytes_after(0) - MAX_LOGGED_STATES * self._state_bytes
@@ -175,5 +219,6 @@ class ResultLog:
         await self._remove(oldest)
 
     async def _remove(self, hashes: list[str]) -> None:
-        if names := [self._files.pop(key).name for key in hashes if key in self._files and key not in self._in_use]:
+        names = [self._files.pop(key).name for key in hashes if key in self._files and key not in self._in_use]
+        if names:
             await self._spool.run(lambda: self._spool.remove(*names))

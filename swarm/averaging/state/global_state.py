@@ -25,6 +25,7 @@ from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.state_source import UNNAMED_FILE, StateSource, StateVector
 from swarm.averaging.state.vectors import Vector, bytes_of
 from swarm.errors import HomeError
+from swarm.host import operations
 from swarm.host.blobs import temporary_blob
 from swarm.host.store.states import STATE_CHUNK_BYTES, chunk_digest, state_digest
 from swarm.network.wire.records import Tip
@@ -65,6 +66,7 @@ class GlobalState:
             yield start, end
             for vector, found in zip(self.vectors, hashes, strict=True):
                 found += hash_chunks(bytes_of(vector[start:end]), self.control)
+            operations.advance(4 * (end - start) * len(self.vectors), operations.READ)
         vars(self)["chunk_hashes"] = b"".join(hashes)
 
     @cached_property
@@ -94,6 +96,11 @@ class GlobalState:
     def num_replayed_steps(self) -> int:
         """The outer steps that each read repeats."""
         return 0 if self.source is None else self.source.num_steps
+
+    @property
+    def has_damaged_files(self) -> bool:
+        """Whether a read has found that."""
+        return self.source is not None and self.source.has_changed
 
     def with_vectors(self, values: Sequence[Vector]) -> GlobalState:
         unchanged = self.contributor_history, self.credit, self.control  # `replace` would take as long as a window

@@ -24,6 +24,7 @@ from torch import Tensor
 
 from swarm.averaging.state import vectors
 from swarm.averaging.state.vectors import LazyVector, Vector
+from swarm.host import operations
 
 Window = tuple[Tensor, ...]
 """The same range of the weights and of each buffer"""
@@ -151,6 +152,7 @@ class StateSource:
         if self._cache and len(steps) >= FEWEST_CACHED_STEPS:
             self._cache.put((self._key, start), window)
         _last_read.entry = (self._key, start, end), window
+        operations.advance()
         return window
 
     def _read_stored(self, base: _Base, start: int, end: int) -> Window:

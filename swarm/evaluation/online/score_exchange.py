@@ -9,8 +9,10 @@ import time
 from typing import Any
 
 from swarm.errors import HomeError, NetworkError
-from swarm.events import Activity, Bus, Event, MemberScore, Validation
+from swarm.events import Activity, Bus, Check, Event, MemberScore, Validation
+from swarm.host import operations
 from swarm.network.network import Network
+from swarm.network.progress_exchange import RemoteStallTimer
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
@@ -21,6 +23,7 @@ from swarm.participant.text.own_text import has_own_text, own_validation_files
 from swarm.train.storage.member_scores import MemberScores, read_member_scores, write_member_scores
 from swarm.train.storage.validation_record import extend_curve, read_validations
 from swarm.ui.status import member_line
+from swarm.units import printable
 
 CALLS = CallRate(10.0, burst=20)
 CALL_S = 10.0
@@ -28,7 +31,7 @@ MAX_SCORES_BYTES = 64 * 1024
 POLL_S = 0.25
 RETRY_S = 2.0
 FINAL_SCORES_S = 60.0
-"""How long the owner waits for members that are measuring the final weights"""
+"""How long the owner waits for the final scores of a member at which nothing advances"""
 
 
 class ScoreExchange:
@@ -59,15 +62,22 @@ class ScoreExchange:
 
     def wait_for_final_scores(self, final_tokens: int | None) -> None:
         """Call it on the main thread, before the result is chosen. `final_tokens` is None if the run is incomplete."""
-        deadline = time.monotonic() + FINAL_SCORES_S
         record = read_validations(self._store)
         if record is not None and record.prefers_best:
             time.sleep(max(0.0, self._all_heard_at - time.monotonic()))
-        if final_tokens is None or not self._lacks_scores(final_tokens):
+        if final_tokens is None or not (awaited := self._awaited(final_tokens)):
             return
         self._bus.emit(Activity("waiting", "for the scores of your friends; Ctrl+C goes on without them"))
-        while self._lacks_scores(final_tokens) and time.monotonic() < deadline:
-            time.sleep(POLL_S)
+        timers = {one: RemoteStallTimer(self._network.endpoint, one, limit_s=FINAL_SCORES_S) for one in awaited}
+        with operations.track("collecting the final scores", len(awaited), "friends") as operation:
+            while awaited := [one for one in self._awaited(final_tokens) if one in timers]:
+                operation.done = operation.total - len(awaited)
+                for peer_id in awaited:
+                    if self._network.run(timers[peer_id].has_stalled()):
+                        del timers[peer_id]
+                        name = printable(self._members[peer_id].name)
+                        self._bus.emit(Check("held out", f"the last validation of {name} does not advance", 0.0))
+                time.sleep(POLL_S)
 
     def _start_receiving(self) -> None:
         self._all_heard_at = time.monotonic() + 2 * RETRY_S
@@ -83,14 +93,15 @@ class ScoreExchange:
             self._bus.listen(self._on_event)
         self._sending = self._network.submit(self._send_forever(name, owner))
 
-    def _lacks_scores(self, tokens: int) -> bool:
-        """Whether a live member that validates the whole model has not yet reported on the one with these tokens."""
+    def _awaited(self, tokens: int) -> list[str]:
+        """The live members that validate the whole model, and have not yet reported on the one with these tokens."""
+        awaited = []
         for peer_id, status in self._network.directory.alive().items():
             scores = self._members.get(peer_id)
             can_measure = len(status.held()) == self._run.fragments and not status.is_dormant
             if can_measure and scores and scores.curve and scores.curve[-1].swarm_tokens < tokens:
-                return True
-        return False
+                awaited.append(peer_id)
+        return awaited
 
     def _on_event(self, event: Event) -> None:
         if not isinstance(event, Validation) or not math.isfinite(event.loss):

@@ -18,6 +18,8 @@ from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.time_budget import QUIET_S
 from swarm.events import Activity, Check
+from swarm.host import operations
+from swarm.network.progress_exchange import RemoteStallTimer
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
@@ -32,8 +34,8 @@ from swarm.units import format_time_left
 
 SCORECARD_CALLS, MAX_SCORECARD_BYTES, CALL_S = CallRate(10.0, burst=20), 128 * 1024, 10.0
 POLL_S, MAX_ASKED = 0.25, 3
-PATIENCE_S, NEEDY_PATIENCE_S = 180.0, 1_000.0
-"""How long a peer waits for one that is measuring, if it could and if it could not measure by itself"""
+PATIENCE_S = 1_000.0
+"""How long a peer waits for one at which nothing advances. Release 0.8 reports no progress, and may take 900 s"""
 LINGER_S = 4.0
 """How long a peer that has measured stays for those that have not fetched its scorecard"""
 WORSE = "training has made the model worse. Try a lower learning rate, or more text"
@@ -82,7 +84,8 @@ class SharedScorecard:
             self._own_rows = self._digest_of_own_rows()
             if self._fetch(self._partners()[:MAX_ASKED] if self._is_fallback else [self._owner or ""], digests):
                 return
-            has_measured = self._will_measure and self._measure()
+            with operations.track("measuring the finished model"):
+                has_measured = self._will_measure and self._measure()
         finally:
             self._will_measure = False
             self.evaluator.close()
@@ -146,12 +149,13 @@ class SharedScorecard:
 
     def _fetch(self, peer_ids: Sequence[str], digests: list[str]) -> bool:
         """Ask each of these peers for the scorecard of these weights, for as long as it is working on it."""
-        network, is_patient = self._peer.network, not self._peer.config.no_validation
-        deadline = time.monotonic() + is_patient * (
-            PATIENCE_S if self._will_measure and not self._is_fallback else NEEDY_PATIENCE_S
-        )
+        network = self._peer.network
         for peer_id in peer_ids:
-            with contextlib.suppress(NetworkError, ValueError):
+            timer = RemoteStallTimer(network.endpoint, peer_id, limit_s=PATIENCE_S)
+            with (
+                operations.track("waiting for another peer's scorecard"),
+                contextlib.suppress(NetworkError, ValueError),
+            ):
                 while peer_id in self._partners():
                     header, body = network.run(
                         network.endpoint.call(peer_id, "scorecard", deadline_s=CALL_S, max_answer=MAX_SCORECARD_BYTES)
@@ -165,7 +169,10 @@ class SharedScorecard:
                         self._keep(card.model_copy(update={"warnings": warnings}))
                         return True
                     is_coming = header.get("pending") or (header.get("fallback") and not self._will_measure)
-                    if not is_coming or time.monotonic() > deadline:
+                    if not is_coming or self._peer.config.no_validation:
+                        break
+                    if network.run(timer.has_stalled()):
+                        self._peer.bus.emit(Check("held out", "the other peer's scorecard does not advance", 0.0))
                         break
                     time.sleep(POLL_S)
         return False

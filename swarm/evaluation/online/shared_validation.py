@@ -17,7 +17,9 @@ from pydantic import Field
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import NetworkError
 from swarm.events import Validation
+from swarm.host import operations
 from swarm.network.network import Network
+from swarm.network.progress_exchange import RemoteStallTimer
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
@@ -26,7 +28,7 @@ from swarm.network.wire.records import Strict
 CALLS, CALL_S, MAX_RESULT_BYTES = CallRate(10.0, burst=20), 10.0, 256 * 1024
 POLL_S, MAX_ASKED = 0.25, 3
 PATIENCE_S = 180.0
-"""How long a peer waits for one that is measuring"""
+"""How long a peer waits for one whose measurement does not advance, or has not begun"""
 
 
 class SharedResult(Strict):
@@ -59,10 +61,12 @@ class SharedValidation:
     ) -> SharedResult | None:
         """Another peer's newest result, as soon as it is of weights with at least these `tokens`, and with these
         `digests` if they are given. None if this peer has to measure. `between` may raise to end the wait."""
-        deadline = time.monotonic() + PATIENCE_S
         for peer_id in self._peers_before():
-            with contextlib.suppress(NetworkError, ValueError):  # it has left, or is of an earlier release
-                while time.monotonic() < deadline:
+            timer = RemoteStallTimer(self._network.endpoint, peer_id, operations.SCORING, PATIENCE_S)
+            waiting = operations.track(topic=operations.SCORING)
+            with waiting, contextlib.suppress(NetworkError, ValueError):  # it has left, or is of an earlier release
+                while not self._network.run(timer.has_stalled()):
+                    operations.advance()
                     between()
                     found, is_validating = self.ask(peer_id)
                     if found is not None and found.result.swarm_tokens >= tokens:

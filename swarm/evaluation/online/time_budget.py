@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from swarm.evaluation.generation import FIRST_BATCH_ROWS
 from swarm.evaluation.online.measured_peer import TimedPeer
 from swarm.events import Activity, Check, Event, Progress
+from swarm.host import operations
 from swarm.units import format_count
 
 LOSS_SHARE = 0.007
@@ -23,8 +24,8 @@ TOTAL_SHARE = 0.13
 SCORED_PARTS = 4
 SHORTEST_LOSS_S = 10.0
 SHORTEST_S, LONGEST_VALIDATION_S, LONGEST_SCORECARD_S = 30.0, 300.0, 900.0
-QUIET_S, STATUS_S = 5.0, 15.0
-"""When a measurement first appears in the status, and how often its progress is updated"""
+QUIET_S = 5.0
+"""When a measurement appears in the status"""
 
 
 class OutOfTime(Exception):
@@ -99,17 +100,21 @@ class TimeBudget:
             nonlocal show_at
             now = self._clock()
             self.spent_s = spent_s + now - began
+            operation.done = done
+            operation.total = total
+            operations.advance()
             if now < show_at:
                 return
-            show_at, text = now + STATUS_S, f"{what} ({done:,} of {total:,}, {now - began:.0f} s)"
-            waiting = Activity("waiting", f"for the scores of {text}")
+            show_at = math.inf
+            waiting = Activity("waiting", f"for the scores of {what}")
             if trainer is None or not self.is_training:
                 self._peer.bus.emit(waiting)
             else:
-                trainer.scoring = waiting if blocks_training else Activity("training", f"and scoring {text}")
+                trainer.scoring = waiting if blocks_training else Activity("training", f"and scoring {what}")
 
         try:
-            yield on_progress
+            with operations.track(f"scoring {what}", topic=operations.SCORING) as operation:
+                yield on_progress
         finally:
             self.spent_s = spent_s + self._clock() - began
             if trainer is not None:

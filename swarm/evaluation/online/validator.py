@@ -37,6 +37,7 @@ from swarm.evaluation.online.shared_validation import SharedResult, SharedValida
 from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.online.time_budget import skipped_validation
 from swarm.events import Check, Event, Round, Validation, Warning
+from swarm.host import operations
 from swarm.host.hardware.malloc import trim_heaps
 from swarm.host.hardware.memory import MemoryPlan
 from swarm.host.hardware.write_budget import ALL_WRITES, best_bytes_allowed
@@ -64,8 +65,8 @@ SHOWN_PROMPT_CHARS, SHOWN_ANSWER_CHARS, POLL_S = 200, 1_000, 0.25
 BEST_BYTES_PER_S = 50e3
 """limits how often a measurement between two milestones writes a best checkpoint: 4.3 GB a day"""
 MAX_WAITING_BYTES = 1_000_000_000
-BACKLOG_S, LAST_VALIDATION_S, ABANDON_S = 20.0, 900.0, 30.0
-"""timeouts: for pending milestones and for the final weights after training, and for the thread when closing"""
+BACKLOG_S, ABANDON_S = 20.0, 30.0
+"""timeouts: for pending milestones after training, and for the thread when closing"""
 
 log = logging.getLogger(__name__)
 
@@ -164,7 +165,12 @@ class Validator:
         """Measure the final weights after training, and wait for the result."""
         self._finished_at, self._budget.is_training = time.monotonic(), False
         self._wake.set()
-        self._has_ended.wait(LAST_VALIDATION_S)
+        timer = operations.StallTimer()
+        with operations.track("validating the final weights"):
+            while not self._has_ended.wait(POLL_S):
+                if timer.has_stalled(operations.count()):
+                    self._say_not_measured(f"its last validation has not advanced for {timer.limit_s:.0f} s")
+                    return
 
     def close(self) -> None:
         self._is_closed = True

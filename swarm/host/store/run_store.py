@@ -49,6 +49,7 @@ class RunStore:
     left_histories = Folder("left-histories", "Checkpoints with work that the swarm has discarded", SKIP)
     spares = Folder("spares", "Spare copies of other peers' fragments, one file each as in a checkpoint", REBUILD)
     paused = Folder("paused", "Drift and inner optimizer state after a clean stop. Used at most once", SKIP)
+    position = File("position.json", "The position in the text after the newest round of a state in files", IGNORE)
     received = Folder(
         "received-from-peers",
         "The frozen base, tokenizer and untrained tensors of a model from a folder, also at the starter. Runs share "
@@ -66,7 +67,7 @@ class RunStore:
     )
 
     # Transfers
-    downloads = Folder("downloads", "Fragments of the result that have arrived", REBUILD)
+    downloads = Folder("downloads", "The chunks and fragments of the result that have arrived", REBUILD)
     catch_up = Folder(
         "catch-up",
         "States and results of rounds for catching up, and the results and buffers of a state in files",
@@ -74,6 +75,7 @@ class RunStore:
     )
     delivery = Folder("delivery", "The files of a running delivery to the owner", REBUILD)
     mailbox_transfer = Folder("mailbox-transfer", "The files of a running transfer to or from the mailbox", REBUILD)
+    partial = Folder("partial-files", "The chunks of a delivery or of the mailbox's files that have arrived", REBUILD)
     pending = Folder(PENDING_FOLDER, "A verified checkpoint and its scores, while they are moved into place", SKIP)
     pending_lock = File(LOCK_FILE, "Held during that move", NOT_READ)
 

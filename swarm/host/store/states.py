@@ -13,6 +13,8 @@ from typing import Any
 
 from blake3 import blake3
 
+from swarm.host import operations
+
 MAX_HEADER_BYTES = 64 * 1024
 STATE_CHUNK_BYTES = 256 * 1024
 LARGE_FILE_BYTES = 1024 * 1024
@@ -106,6 +108,7 @@ def sha256(path: Path) -> str:
     with open(path, "rb") as file:
         while piece := file.read(1024 * 1024):
             digest.update(piece)
+            operations.advance(len(piece), operations.READ)
     return digest.hexdigest()
 
 
@@ -143,6 +146,7 @@ def _chunks(state: StoredState) -> Iterator[bytes]:
             file.seek(span.start)
             for position in span[::STATE_CHUNK_BYTES]:
                 yield file.read(min(STATE_CHUNK_BYTES, span.stop - position))
+                operations.advance(STATE_CHUNK_BYTES, operations.READ)
 
 
 def _hash_of(path: Path, compute: Callable[[Path], str]) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 
+from swarm.host import operations
 from swarm.model.safetensors_reader import INDEX, ONE
 
 SAFETENSORS_DTYPES = {
@@ -65,6 +66,7 @@ class ShardWriter:
             for values in slices:
                 assert values.dtype == like.dtype, f"{name} does not match the layout"
                 file.write(values.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+                operations.advance(values.nbytes, operations.WRITTEN)
             assert file.tell() == offset + like.nbytes, f"{name} does not match the layout"
 
     def finish(self) -> None:

@@ -4,7 +4,8 @@ NetworkError."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+import itertools
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -80,12 +81,28 @@ class MailboxClient:
         others = {peer_id: through(via, peer_id) for peer_id in opened.members if _is_peer_id(via, peer_id)}
         return OpenedBox(opened.generation, body[opened.notice_bytes :], others)
 
+    async def reconnect(self, known_generation: int) -> None:
+        """Open the box again if the link has broken."""
+        if self._link is None or self._link.closed.is_set() or self._link.is_silent:
+            await self.find()
+            await self.open(known_generation)
+
     async def read(self, piece: str) -> bytes:
         await asyncio.sleep(1 / PIECE_CALLS.per_s)
         _, content = await self._call("mailbox_read", {"piece": piece}, max_answer=PIECE_BYTES)
         if piece_id(content) != piece:
             raise BadMessage("the mailbox has sent a damaged piece")
         return content
+
+    async def claim(self, pieces: Sequence[str]) -> set[str]:
+        """Add those of these pieces to this peer's upload that the box has, and return them."""
+        if not pieces:
+            return set()
+        try:
+            _, found = await self._call("mailbox_claim", {}, bytes.fromhex("".join(pieces)), max_answer=len(pieces))
+        except PeerRefused:  # a mailbox before release 0.9 keeps no interrupted upload
+            return set()
+        return set(itertools.compress(pieces, found))
 
     async def begin(self, num_bytes: int, *, may_evict: bool = True) -> None:
         await self._call("mailbox_begin", {"size": num_bytes, "may_evict": may_evict})

@@ -2,6 +2,7 @@
 
     mailbox_open     {ticket, generation} + notice     ->  {generation, members, notice_bytes} + notice + index
     mailbox_read     {piece}                           ->  the piece
+    mailbox_claim    the ids of pieces                 ->  a byte for each: whether it is there
     mailbox_begin    {size, may_evict}
     mailbox_write    a piece
     mailbox_commit   {after, pieces} + their ids + index  ->  {is_stored}
@@ -85,6 +86,7 @@ class MailboxServer:
         endpoint.hints[MAILBOX_HINT] = 1
         endpoint.register_handler("mailbox_open", self._on_open, rate=BOX_CALLS, max_body=MAX_NOTICE_BYTES)
         endpoint.register_handler("mailbox_read", self._on_read, rate=PIECE_CALLS, steady=True)
+        endpoint.register_handler("mailbox_claim", self._on_claim, rate=BOX_CALLS, max_body=MAX_PIECES * PIECE_ID_BYTES)
         endpoint.register_handler("mailbox_begin", self._on_begin, rate=BOX_CALLS)
         endpoint.register_handler("mailbox_write", self._on_write, rate=PIECE_CALLS, max_body=PIECE_BYTES)
         endpoint.register_handler("mailbox_commit", self._on_commit, rate=BOX_CALLS, max_body=commit_bytes)
@@ -124,6 +126,10 @@ class MailboxServer:
         content = await self._on_disk(self._store.read, self._box_of(link), parse(_Read, header).piece)
         self._check_backlog(link)
         return {}, content
+
+    async def _on_claim(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        found = await self._on_disk(self._store.claim, self._box_of(link), link.peer_id, split_piece_ids(body))
+        return {}, bytes(found)
 
     async def _on_begin(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         asked = parse(_Begin, header)

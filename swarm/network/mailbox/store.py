@@ -4,19 +4,20 @@
     mailbox/OWNER.RUN_ID/head         a generation number, the ids of the pieces in use, and a sealed index
     mailbox/OWNER.RUN_ID/notice       the owner's newest removal notice
 
-A writer uploads pieces and then replaces the head in one step, so an interrupted upload changes nothing. Pieces that
-neither the head nor a running upload uses are deleted.
+A writer uploads pieces and then replaces the head in one step, so an interrupted upload changes nothing. Its pieces
+stay for a day, so that it can continue, but give way to any other upload. A new head deletes those that it replaces.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import os
 import shutil
 import struct
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -59,6 +60,9 @@ class _Box:
     num_bytes: int = 0
     uploads: dict[str, set[str]] = field(default_factory=dict)
     """peer id -> the pieces of its running upload"""
+    unused_bytes: int = 0
+    """of the pieces of interrupted uploads"""
+    interrupted_at: float = 0.0
 
 
 class MailboxStore:
@@ -67,7 +71,7 @@ class MailboxStore:
     def __init__(self, folder: Path, quota_bytes: int, *, clock: Callable[[], float] = time.time) -> None:
         self._folder, self.quota_bytes, self._clock = folder, quota_bytes, clock
         folder.mkdir(mode=0o700, exist_ok=True)
-        self._boxes = {path.name: _Box() for path in folder.iterdir() if path.is_dir()}
+        self._boxes = {path.name: _Box(interrupted_at=clock()) for path in folder.iterdir() if path.is_dir()}
         for name in list(self._boxes):
             self._collect(name)
         self.expire()
@@ -109,10 +113,20 @@ class MailboxStore:
         except FileNotFoundError:
             raise PeerRefused("that piece has been replaced") from None
 
+    def claim(self, name: str, peer_id: str, pieces: Sequence[str]) -> list[bool]:
+        """Which of these pieces the box has. They become part of this peer's upload."""
+        found = [(self._folder / name / "pieces" / piece).exists() for piece in pieces]
+        if any(found):
+            self._boxes[name].uploads.setdefault(peer_id, set()).update(itertools.compress(pieces, found))
+            self._collect(name)
+        return found
+
     def begin(self, name: str, peer_id: str, num_bytes: int, may_evict: bool = True) -> None:
         """Begin an upload of about `num_bytes`, or continue this peer's. It fails at once if there is no room.
         `may_evict`: whether the owner's idle runs, whose results may be only here, can be deleted for it."""
         self._make_room(name, num_bytes, may_evict)
+        if len(self._boxes) >= MAX_BOXES:
+            self._drop_unused()
         if name not in self._boxes and len(self._boxes) >= MAX_BOXES:
             raise PeerRefused(f"the mailbox is full: it keeps at most {MAX_BOXES} runs")
         (self._folder / name / "pieces").mkdir(parents=True, exist_ok=True)
@@ -142,17 +156,21 @@ class MailboxStore:
         if pieces or len(content) > BLOCK_BYTES * len(head.pieces):  # a full mailbox must let a box be emptied
             self._make_room(name, _counted(len(content)))
         atomic_write(self._folder / name / "head", content)
-        self.end_upload(name, peer_id)
+        del self._boxes[name].uploads[peer_id]
+        self._collect(name, dropped=head.pieces if pieces else None)
         return True
 
     def end_upload(self, name: str, peer_id: str) -> None:
         if name in self._boxes and self._boxes[name].uploads.pop(peer_id, None) is not None:
+            self._boxes[name].interrupted_at = self._clock()
             self._collect(name)
 
     def expire(self) -> None:
-        for name in list(self._boxes):
+        for name, box in list(self._boxes.items()):
             if self._clock() - self._used_at(name) > UNUSED_S:
                 self._delete(name)
+            elif box.unused_bytes and self._clock() - box.interrupted_at > IDLE_S:
+                self._collect(name, dropped=None)
 
     def _upload(self, name: str, peer_id: str) -> set[str]:
         if name not in self._boxes or peer_id not in self._boxes[name].uploads:
@@ -160,7 +178,10 @@ class MailboxStore:
         return self._boxes[name].uploads[peer_id]
 
     def _make_room(self, name: str, num_bytes: int, may_evict: bool = True) -> None:
-        """Delete the same owner's idle runs, if that helps. No run displaces another owner's."""
+        """Delete interrupted uploads, and then the same owner's idle runs if that helps. No run displaces another
+        owner's."""
+        if self.used_bytes + num_bytes > self.quota_bytes:
+            self._drop_unused()
         missing = self.used_bytes + num_bytes - self.quota_bytes
         if missing <= 0:
             return
@@ -188,15 +209,26 @@ class MailboxStore:
     def _used_at(self, name: str) -> float:
         return (self._folder / name).stat().st_mtime
 
-    def _collect(self, name: str) -> None:
-        """Delete what the box does not use, and count the rest."""
-        box, head, folder = self._boxes[name], self.head(name), self._folder / name
-        if not head.generation and not box.uploads:
-            return self._delete(name)
+    def _drop_unused(self) -> None:
+        for name in [name for name, box in self._boxes.items() if box.unused_bytes]:
+            self._collect(name, dropped=None)
+
+    def _collect(self, name: str, dropped: Collection[str] | None = ()) -> None:
+        """Delete those of the `dropped` pieces that the box does not use, or with None all such. Count the rest."""
+        box = self._boxes[name]
+        head = self.head(name)
+        folder = self._folder / name
         used = head.pieces.union(*box.uploads.values())
+        box.unused_bytes = 0
         for path in [*folder.glob("pieces/*"), *folder.glob(".*.tmp")]:
-            if path.name not in used:
+            if path.name in used:
+                continue
+            if dropped is None or path.name in dropped or path.suffix == ".tmp":
                 path.unlink()
+            else:
+                box.unused_bytes += _counted(path.stat().st_size)
+        if not (head.generation or box.uploads or box.unused_bytes):
+            return self._delete(name)
         box.num_bytes = sum(_counted(path.stat().st_size) for path in folder.rglob("*") if path.is_file())
 
     def _delete(self, name: str) -> None:

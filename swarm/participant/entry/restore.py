@@ -27,6 +27,7 @@ from swarm.model.specs import FragmentSpec
 from swarm.network.network import Network
 from swarm.participant.reports.stage_map import format_stage
 from swarm.train.storage import checkpoint
+from swarm.train.storage.autosave import position_after
 from swarm.train.storage.colleague_file import load_colleagues, save_colleagues_forever
 from swarm.train.storage.left_histories import keep_left_history
 from swarm.train.storage.paused import PausedState
@@ -65,6 +66,8 @@ class RestoredState:
     """where this peer was in its text"""
     paused: PausedState | None = None
     """None in `sync` runs, which have neither drift nor inner optimizers"""
+    saved_tokens: int = 0
+    """The progress of the checkpoint that the peer has started from"""
 
 
 def _is_source_of_initial_states(run: RunConfig, peer_id: str) -> bool:
@@ -129,6 +132,7 @@ def restore_state(
         if state is not held.states[state.fragment]:
             layouts[state.fragment].write(state.weights, held.parameters)
     held.states.update(states)
+    saved_tokens = min(state.tokens for state in held.states.values())
 
     paused = PausedState(store, warn=warn) if run.averaging.method.has_inner_steps else None
     position = saved.stream if saved is not None else {}
@@ -160,6 +164,9 @@ def restore_state(
 
     with stay_awake():
         averager, downloaded = network.run(join())
+    saved_versions = {index: state.version for index, state in held.states.items()}
+    reached = {state.fragment: state.version for state in averager.states()}
+    position = position_after(store, saved_versions, reached) or position
     versions = ", ".join(str(state.version) for state in averager.states())
     spare = [state.fragment for state in averager.states() if state.digest != held.states[state.fragment].digest]
     rebuilt = averager.rebuilt
@@ -168,6 +175,8 @@ def restore_state(
         origin = f"the trained weights of {layers} were lost, and have been rebuilt"
     elif downloaded:
         origin = f"downloaded {downloaded} fragment{'' if downloaded == 1 else 's'} from others"
+    elif any(state.num_replayed_steps for state in averager.states()):
+        origin = "from this peer's checkpoint and the rounds since"
     else:
         own = "this peer's checkpoint" if states else "a spare copy of this peer's"
         origin = f"from {own}" if states or spare else "nothing is trained yet"
@@ -178,4 +187,4 @@ def restore_state(
     tokens = min(state.tokens for state in averager.states())
     model = f"the model after {format_count(tokens)} tokens" if tokens else "the initial model"
     summary = f"{model}: {origin}{one}\nversions of the fragments: {versions}"
-    return RestoredState(averager, summary, position, paused)
+    return RestoredState(averager, summary, position, paused, saved_tokens)

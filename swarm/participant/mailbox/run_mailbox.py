@@ -18,8 +18,9 @@ from pathlib import Path
 from swarm.averaging.state.control import Amendment
 from swarm.config import RunConfig, canonical_json
 from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
-from swarm.errors import DiskFull, SwarmError
+from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
+from swarm.host.files import remove_folder
 from swarm.host.store.adoption import PARCEL_GROUPS, DamagedCheckpoint
 from swarm.host.store.run_store import RunStore, scratch_folder
 from swarm.network.mailbox.client import MailboxClient
@@ -31,7 +32,6 @@ from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunCipher, Ru
 from swarm.participant.mailbox.snapshot_files import progress_of
 from swarm.train.storage.amendment_file import load_amendment, save_if_newer
 from swarm.train.storage.left_histories import export_command
-from swarm.train.storage.state_file import free_bytes
 from swarm.units import format_bytes, format_count, printable
 
 MAILBOX_POLL_S = 10.0
@@ -131,7 +131,7 @@ class RunMailbox:
                 await self._look()
                 if self._box is None:
                     return False
-                await self._box.upload({}, {})
+                await self._box.upload({})
                 if await self._box.commit(note):
                     return True
             raise SwarmError("other peers keep replacing its content")
@@ -218,7 +218,7 @@ class RunMailbox:
         if files := {path: stored[name] for path in paths if (name := base_files.snapshot_name(path)) in stored}:
             self._emit(Check("model", f"getting {what} from the mailbox", 0.0))
             with self._reporting("cannot be read"):
-                await self._download(files)
+                await self._download(files, "model")
 
     def _take_amendment(self, snapshot: RunSnapshot) -> None:
         if snapshot.amendment is not None:
@@ -227,7 +227,9 @@ class RunMailbox:
     async def _collect_text(self, run: RunConfig, files: Mapping[str, SnapshotFile], max_bytes: float) -> None:
         folder = self._store.shared_text
         missing = {name: file for name, file in files.items() if not (folder / name).is_file()}
-        await self._download({folder / name: one for name, one in missing.items() if not name.endswith(CHUNK_ENDING)})
+        await self._download(
+            {folder / name: one for name, one in missing.items() if not name.endswith(CHUNK_ENDING)}, "lists"
+        )
         store = await asyncio.to_thread(ChunkStore.open, folder, run.text_digest) if missing else None
         if store is None:
             return
@@ -236,7 +238,7 @@ class RunMailbox:
         for name in dict.fromkeys([*needed, *missing]):
             if name in missing and name.endswith(CHUNK_ENDING) and (name in needed or missing[name].size <= room):
                 chosen[folder / name], room = missing[name], room - missing[name].size
-        await self._download(chosen)
+        await self._download(chosen, "text")
 
     async def _collect_state(self, run: RunConfig, snapshot: RunSnapshot) -> None:
         if not await asyncio.to_thread(snapshot_files.wants_state, self._store, run, snapshot.progress):
@@ -245,10 +247,12 @@ class RunMailbox:
         size = format_bytes(sum(file.size for file in files.values()))
         tokens = format_count(snapshot.progress.tokens)
         self._emit(Check("mailbox", f"getting the model after {tokens} tokens ({size})", 0.0))
+        assert self._box is not None
+        chunks = self._store.partial / "mailbox-state"
         with scratch_folder(self._store.mailbox_transfer) as stage:
-            await self._download({stage / name: file for name, file in files.items()})
+            await self._box.download({stage / name: file for name, file in files.items()}, chunks)
             try:
-                adopted = await asyncio.to_thread(snapshot_files.install_state, self._store, run, stage)
+                adopted = await asyncio.to_thread(snapshot_files.install_download, self._store, run, stage, chunks)
             except DamagedCheckpoint:
                 self._damaged = files
                 raise
@@ -261,12 +265,13 @@ class RunMailbox:
                 )
             )
 
-    async def _download(self, files: Mapping[Path, SnapshotFile]) -> None:
+    async def _download(self, files: Mapping[Path, SnapshotFile], kind: str) -> None:
+        """Each `kind` of files keeps the chunks of its own interrupted download."""
         assert self._box is not None
-        if (size := sum(file.size for file in files.values())) > free_bytes(self._store.folder):
-            raise DiskFull(f"the disk has no room for {format_bytes(size)}")
-        for path, file in files.items():
-            await self._box.download(file, path)
+        chunks = self._store.partial / f"mailbox-{kind}"
+        if files:
+            await self._box.download(files, chunks)
+        remove_folder(chunks)
 
     # -- deposit ----------------------------------------------------------------------------------------------------
 
@@ -296,7 +301,7 @@ class RunMailbox:
         assert self._client is not None
         await self._client.begin(base_files.needed_bytes(old, uploads), may_evict=False)
         self._emit(Check("mailbox", f"leaving the base model there for friends; parts to go: {len(uploads)}", 0.0))
-        files = await box.upload(uploads[0], {})
+        files = await box.upload(uploads[0])
         for _ in range(COMMIT_TRIES):
             old = box.snapshot or old
             update = {"ticket": self._network.membership.ticket, "files": old.files | files}
@@ -310,10 +315,10 @@ class RunMailbox:
 
     async def _deposit(self, run: RunConfig, *, is_last: bool) -> None:
         assert self._box is not None
-        began, uploaded = time.monotonic(), dict[str, SnapshotFile]()
+        began = time.monotonic()
         for _ in range(COMMIT_TRIES):
             with scratch_folder(self._store.mailbox_transfer) as stage:
-                snapshot = await self._upload(run, stage, uploaded, is_last=is_last)
+                snapshot = await self._upload(run, stage, is_last=is_last)
             if snapshot is None:
                 return
             is_stored = await self._box.commit(snapshot)
@@ -323,9 +328,7 @@ class RunMailbox:
                 return
         raise SwarmError("other peers keep replacing its content")
 
-    async def _upload(
-        self, run: RunConfig, stage: Path, uploaded: dict[str, SnapshotFile], *, is_last: bool
-    ) -> RunSnapshot | None:
+    async def _upload(self, run: RunConfig, stage: Path, *, is_last: bool) -> RunSnapshot | None:
         """Upload what is newer here, and return the snapshot with it. None: nothing is."""
         assert self._box is not None
         old = self.snapshot
@@ -360,7 +363,7 @@ class RunMailbox:
             config=canonical_json(run).decode(),
             amendment=amendment,
             progress=progress,
-            files=files | await self._box.upload(paths, uploaded),
+            files=files | await self._box.upload(paths),
         )
 
     @contextlib.contextmanager

@@ -3,12 +3,13 @@
     sealed = nonce (12 bytes) | AES-GCM(content, with the run id as associated data)
     index  = sealed(signature | JSON)
 
+The nonce is a keyed hash of the content, so an interrupted upload makes the same pieces again.
 The index names each piece by the hash of its sealed bytes, so the signature covers all files.
 """
 
 from __future__ import annotations
 
-import secrets
+import hmac
 from typing import Annotated
 
 from cryptography.exceptions import InvalidTag
@@ -27,7 +28,8 @@ from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import Digest, Strict, TokenCount
 
 _NONCE_BYTES, _TAG_BYTES, _SIGNATURE_BYTES = 12, 16, 64
-PLAIN_PIECE_BYTES = PIECE_BYTES - _NONCE_BYTES - _TAG_BYTES
+SEAL_BYTES = _NONCE_BYTES + _TAG_BYTES
+PLAIN_PIECE_BYTES = PIECE_BYTES - SEAL_BYTES
 MAX_SNAPSHOT_FILES = 10_000
 SNAPSHOT_FILE_NAME = r"^[a-z]{1,20}/[a-z0-9][a-z0-9.-]{0,99}$"
 
@@ -91,9 +93,10 @@ class RunSnapshot(Strict):
 class RunCipher:
     def __init__(self, key: bytes, run_id: str) -> None:
         self._aes, self._run_id = AESGCM(key), run_id
+        self._nonce_key = hmac.digest(key, b"swarm mailbox nonce\0" + run_id.encode(), "sha256")
 
     def seal(self, content: bytes) -> bytes:
-        nonce = secrets.token_bytes(_NONCE_BYTES)
+        nonce = hmac.digest(self._nonce_key, content, "sha256")[:_NONCE_BYTES]
         return nonce + self._aes.encrypt(nonce, content, self._run_id.encode())
 
     def unseal(self, sealed: bytes) -> bytes:

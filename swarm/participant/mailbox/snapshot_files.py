@@ -15,7 +15,9 @@ import re
 from pathlib import Path
 
 from swarm.config import RunConfig
-from swarm.host.store.adoption import Adopted, Parcel, pack
+from swarm.host import operations
+from swarm.host.files import remove_folder
+from swarm.host.store.adoption import Adopted, DamagedCheckpoint, Parcel, pack
 from swarm.host.store.checkpoints import StoredCheckpoint
 from swarm.host.store.run_store import RunStore
 from swarm.participant.mailbox.snapshot import SNAPSHOT_FILE_NAME, StateProgress
@@ -45,6 +47,14 @@ def stage_state(store: RunStore, run: RunConfig, newest: StoredCheckpoint, stage
     return pack(store, run, newest, Parcel(stage), with_scores=shares_scores)
 
 
-def install_state(store: RunStore, run: RunConfig, stage: Path) -> Adopted:
-    """Adopt the downloaded files in `stage`. Raises DamagedCheckpoint."""
-    return store.adopt(stage, run, with_scores=not has_private_scores(run, store))
+def install_download(store: RunStore, run: RunConfig, stage: Path, chunks: Path) -> Adopted:
+    """Adopt the downloaded files in `stage`. The folder with their `chunks` is deleted, unless another attempt may
+    succeed with them. Raises DamagedCheckpoint."""
+    try:
+        with operations.track("verifying the model", unit=operations.READ):
+            adopted = store.adopt(stage, run, with_scores=not has_private_scores(run, store))
+    except DamagedCheckpoint:
+        remove_folder(chunks)
+        raise
+    remove_folder(chunks)
+    return adopted

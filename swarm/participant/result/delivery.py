@@ -4,50 +4,63 @@
     stored_piece   {ticket, name, offset}    ->  up to 1 MiB of one file
 
 The ticket, which is the owner's or its guest's, selects the run. The files are those of a deposit in a mailbox.
+The member keeps them until the next `stored_state`, and the owner keeps their chunks, so either may be restarted.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
+import re
+import secrets
 import shutil
+import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 from pydantic import Field
 
 from swarm.config import RunConfig
-from swarm.errors import BadMessage, DiskFull, HomeError, PeerRefused, SwarmError, one_line
+from swarm.errors import BadMessage, HomeError, NetworkError, PeerRefused, SwarmError, one_line
 from swarm.events import Check, Event, Warning
-from swarm.host.home import Home
+from swarm.host import operations
+from swarm.host.files import remove_folder
+from swarm.host.home import Home, atomic_write
+from swarm.host.partial_file import PartialFile, even_chunks, remove_other_files
 from swarm.host.saved_run import saved_run, saved_runs
-from swarm.host.store.adoption import DamagedCheckpoint
+from swarm.host.store.adoption import Adopted, DamagedCheckpoint
+from swarm.host.store.checkpoints import MANIFEST
+from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore, scratch_folder
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, Ticket, decode, encode
+from swarm.network.chunk_transfer import LARGE_BYTES, FileDownload, Patience, require_room
 from swarm.network.mailbox.server import PIECE_CALLS
 from swarm.network.mailbox.store import MAX_INDEX_BYTES, PIECE_BYTES
 from swarm.network.network import Network
+from swarm.network.progress_exchange import RemoteStallTimer
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
+from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.frames import parse_json
 from swarm.network.wire.records import Strict, parse
 from swarm.participant.contacts.access_file import load_access
 from swarm.participant.mailbox import snapshot_files
 from swarm.participant.mailbox.snapshot import SnapshotFileName, StateProgress
 from swarm.train.storage.left_histories import export_command
-from swarm.train.storage.state_file import free_bytes
-from swarm.units import format_bytes, printable
+from swarm.units import printable
 
 DELIVERY_CALL_S = 120.0
+STAGING_S = 86_400.0
+"""The wait for a member's checkpoint ends much sooner if that stands still"""
 DELIVERY_POLL_S = 1.0
 ASK_AGAIN_S = 600.0
 
-_Call = Callable[..., Awaitable[bytes]]
 _Size = Annotated[int, Field(ge=0, lt=2**53)]
 
 log = logging.getLogger(__name__)
@@ -71,6 +84,7 @@ class DeliveryServer:
     def __init__(self, home: Home, write_checkpoint: Callable[[], object]) -> None:
         self._home = home
         self._write_checkpoint = write_checkpoint
+        self._staging = threading.Lock()
 
     def serve(self, endpoint: Endpoint) -> None:
         endpoint.register_handler("stored_state", self._on_state, rate=PIECE_CALLS)
@@ -83,7 +97,8 @@ class DeliveryServer:
         return {}, await asyncio.to_thread(self._read, link.peer_id, parse(_Request, header))
 
     def _stage(self, caller: str, request: _Request) -> bytes:
-        with self._run_of(caller, request) as (run, store):
+        preparing = operations.track("preparing the model for its owner", topic=operations.CHECKPOINT)
+        with self._run_of(caller, request) as (run, store), self._staging, preparing:
             if run.run_id == self._home.last_run_id:
                 self._write_checkpoint()
             newest = store.newest_checkpoint(run)
@@ -118,50 +133,136 @@ class DeliveryServer:
 async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, store: RunStore, *, ticket: str) -> str:
     """Install the member's checkpoint in the run's `store` if it is further. Returns a description of it for the user,
     which is empty otherwise. Raises SwarmError."""
-
-    async def call(method: str, **header: Any) -> bytes:
-        await asyncio.sleep(1 / PIECE_CALLS.per_s)
-        header["ticket"] = ticket
-        return (await endpoint.call(member, method, header, deadline_s=DELIVERY_CALL_S, max_answer=MAX_INDEX_BYTES))[1]
-
     if (await asyncio.to_thread(store.progress, run)).is_final:
         return ""
+    delivery = _Delivery(_Member(endpoint, member, ticket), run, store)
     try:
+        earlier = await delivery.finish_earlier()
         with contextlib.suppress(DamagedCheckpoint):
-            return await _fetch_once(call, member, run, store)
-        return await _fetch_once(call, member, run, store)  # the member prepares its files anew
+            return await delivery.fetch_newest() or earlier
+        return await delivery.fetch_newest() or earlier  # the member prepares its files anew
     except OSError as error:
         raise HomeError(f"cannot write to {store.folder}", why=one_line(error)) from None
 
 
-async def _fetch_once(call: _Call, member: str, run: RunConfig, store: RunStore) -> str:
-    answer = await call("stored_state")
-    if not answer:
-        return ""
-    offer = parse(_StoredState, parse_json(answer))
-    members = Membership()
-    members.enter(run, load_access(store))
-    refusal = members.admit(member, offer.ticket)
-    if refusal or not await asyncio.to_thread(snapshot_files.wants_state, store, run, offer.progress):
-        return ""
-    with scratch_folder(store.delivery) as stage:
-        if (total := sum(offer.sizes.values())) > free_bytes(stage):
-            raise DiskFull(f"the disk has no room for {format_bytes(total)}")
-        for name, size in offer.sizes.items():
-            await _download(call, name, size, stage / name)
-        adopted = await asyncio.to_thread(snapshot_files.install_state, store, run, stage)
-    kept = f". Your previous one is kept: {export_command(adopted.kept)}" if adopted.kept else ""
-    return f"the model of {run.run_id} after {offer.progress.tokens:,} tokens{kept}"
+@dataclass(frozen=True)
+class _Member:
+    endpoint: Endpoint
+    peer_id: str
+    ticket: str
+
+    async def call(self, method: str, deadline_s: float, **header: Any) -> bytes:
+        header["ticket"] = self.ticket
+        answer = await self.endpoint.call(
+            self.peer_id, method, header, deadline_s=deadline_s, max_answer=MAX_INDEX_BYTES
+        )
+        return answer[1]
+
+    async def prepare_files(self) -> bytes:
+        """The answer to `stored_state`, for which the member first writes a checkpoint."""
+        timer = RemoteStallTimer(self.endpoint, self.peer_id, operations.CHECKPOINT)
+        answer = asyncio.ensure_future(self.call("stored_state", STAGING_S))
+        try:
+            with operations.track("waiting for the friend's checkpoint"):
+                while not (await asyncio.wait([answer], timeout=DELIVERY_POLL_S))[0]:
+                    if await timer.has_stalled():
+                        raise NetworkError(f"its checkpoint has not advanced for {operations.STALL_S:.0f} s")
+            return answer.result()
+        finally:
+            await cancel_and_wait([answer])
 
 
-async def _download(call: _Call, name: str, size: int, path: Path) -> None:
-    path.parent.mkdir(exist_ok=True)
-    with open(path, "wb") as file:
-        for offset in range(0, size, PIECE_BYTES):
-            piece = await call("stored_piece", name=name, offset=offset)
-            if len(piece) != min(PIECE_BYTES, size - offset):
-                raise BadMessage("a file does not have its announced size")
-            await asyncio.to_thread(file.write, piece)
+class _Pieces(FileDownload):
+    window = 2
+
+    def __init__(self, member: _Member, files: Mapping[str, PartialFile]) -> None:
+        """`files`: by their names in the parcel. Equal ones are fetched once."""
+        self._member = member
+        self._names = {file.key: name for name, file in files.items()}
+        super().__init__([files[name] for name in self._names.values()])
+
+    async def request_part(self, source: str, file: PartialFile, part: int) -> bytes:
+        await asyncio.sleep(self.window / PIECE_CALLS.per_s)
+        name = self._names[file.key]
+        return await self._member.call("stored_piece", DELIVERY_CALL_S, name=name, offset=file.spans[part].start)
+
+    async def fetch(self, patience: Patience) -> None:
+        with operations.track("receiving a friend's model", self.num_bytes, operations.TRANSFERRED):
+            await self.resume()
+            await patience.repeat(lambda: self.attempt([self._member.peer_id], patience.on_progress))
+
+
+class _Delivery:
+    """The owner's side. Its methods return the description of a model that was installed, or an empty string."""
+
+    def __init__(self, member: _Member, run: RunConfig, store: RunStore) -> None:
+        self._member = member
+        self._run = run
+        self._store = store
+        self._folder = store.partial / "from-member"
+        self._offer_file = self._folder / f"offer-{member.peer_id}"
+
+    async def finish_earlier(self) -> str:
+        """A member that trains has other files at each request, so an interrupted delivery is completed first."""
+        with contextlib.suppress(FileNotFoundError, PeerRefused, BadMessage, DamagedCheckpoint):
+            return await self._receive(self._offer_file.read_bytes(), is_resumed=True)
+        return ""
+
+    async def fetch_newest(self) -> str:
+        answer = await self._member.prepare_files()
+        return await self._receive(answer, is_resumed=False) if answer else ""
+
+    async def _receive(self, answer: bytes, *, is_resumed: bool) -> str:
+        store = self._store
+        offer = parse(_StoredState, parse_json(answer))
+        members = Membership()
+        members.enter(self._run, load_access(store))
+        refusal = members.admit(self._member.peer_id, offer.ticket)
+        if refusal or not await asyncio.to_thread(snapshot_files.wants_state, store, self._run, offer.progress):
+            if is_resumed:
+                remove_folder(self._folder)
+            return ""
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        total = sum(offer.sizes.values())
+        require_room(self._folder, total - sum(path.stat().st_size for path in self._folder.iterdir()))
+        patience = Patience(is_large=total >= LARGE_BYTES)
+        manifests = self._files({name: size for name, size in offer.sizes.items() if name.endswith(f"/{MANIFEST}")}, {})
+        await _Pieces(self._member, manifests).fetch(patience)
+        hashes = _listed_hashes(manifests)
+        files = self._files({name: size for name, size in offer.sizes.items() if name not in manifests}, hashes)
+        if is_resumed and not any(file.path.exists() for file in files.values()):
+            return ""  # the member has prepared other files since
+        atomic_write(self._offer_file, answer)
+        parcel = manifests | files
+        remove_other_files(self._folder, [self._offer_file.name, *(file.key for file in parcel.values())])
+        await _Pieces(self._member, files).fetch(patience)
+        adopted = await asyncio.to_thread(self._install, parcel)
+        kept = f". Your previous one is kept: {export_command(adopted.kept)}" if adopted.kept else ""
+        return f"the model of {self._run.run_id} after {offer.progress.tokens:,} tokens{kept}"
+
+    def _files(self, sizes: Mapping[str, int], hashes: Mapping[str, str]) -> dict[str, PartialFile]:
+        """A file without a known hash gets a random key, and so is never continued."""
+        return {
+            name: PartialFile(self._folder, hashes.get(name) or secrets.token_hex(8), even_chunks(size, PIECE_BYTES))
+            for name, size in sizes.items()
+        }
+
+    def _install(self, files: Mapping[str, PartialFile]) -> Adopted:
+        with scratch_folder(self._store.delivery) as stage:
+            for name, file in files.items():
+                file.link_to(stage / name)
+            return snapshot_files.install_download(self._store, self._run, stage, self._folder)
+
+
+def _listed_hashes(manifests: Mapping[str, PartialFile]) -> dict[str, str]:
+    """The SHA-256 of the checkpoints' files, by their names in the parcel."""
+    hashes = {}
+    for name, file in manifests.items():
+        with contextlib.suppress(*UNREADABLE):  # the adoption refuses it
+            for listed, sha256 in dict(json.loads(file.path.read_bytes())["files"]).items():
+                if re.fullmatch("[0-9a-f]{64}", sha256):
+                    hashes[name.removesuffix(MANIFEST) + listed] = sha256
+    return hashes
 
 
 async def collect_earlier_runs(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Iterator
 
@@ -13,9 +14,11 @@ from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Check, Warning
-from swarm.host.spool import DiskSpool
+from swarm.host.spool import Spool
 from swarm.host.store.run_store import RunStore
+from swarm.network.chunk_transfer import Patience
 from swarm.network.network import Network
+from swarm.network.wire.records import Status
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.result_exchange import ResultExchange, exchanges_results
 from swarm.participant.result.result_server import ResultServer
@@ -24,6 +27,9 @@ from swarm.train.storage.checkpoint import Checkpoint, all_checkpoints
 from swarm.train.storage.left_histories import export_command
 from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.result_file import RunResult, load_result, save_result
+
+RECONNECT_S = 60.0
+"""How long a peer whose link has broken during a large download still counts as present"""
 
 
 def resumable_result(run: RunConfig, store: RunStore) -> RunResult | None:
@@ -60,6 +66,10 @@ class Handover:
         self._weights = weights
         self._wants_all = wants_all
         self._served_bytes = 0
+        self._served_at = -math.inf
+        self._receivers: dict[str, Status] = {}
+        """The peers that were awaited when this one last served a large model"""
+        self._patience = Patience()
         self._problem = ""
         self._owner_has_weights = False
 
@@ -76,12 +86,13 @@ class Handover:
         """What this peer knows now."""
         now = time.monotonic()
         changes = self.server.changes()
+        receivers = self._receivers if now - self._served_at < RECONNECT_S else {}
         return Agreement(
             self._run,
             self._network.peer_id,
             self.result,
             self.server.held(),
-            partners=self._exchange.partners(),
+            partners=receivers | self._exchange.partners(),
             offers=self._exchange.offers,
             told=self._exchange.told,
             total_tokens=self.server.total_tokens(),
@@ -108,6 +119,8 @@ class Handover:
         if served_bytes != self._served_bytes:
             self._served_bytes = served_bytes
             self._progress_at = time.monotonic()
+            if self._weights.is_large:
+                self._note_receivers()
         self._look_at_owner()
 
     def fetch(self) -> None:
@@ -125,6 +138,11 @@ class Handover:
     async def _exchange_all(self) -> None:
         self.server.amendment_exchange.poll()
         await self._exchange.exchange()
+
+    def _note_receivers(self) -> None:
+        agreement = self.agreement()
+        self._receivers = {peer_id: agreement.partners[peer_id] for peer_id in agreement.awaited_peers()}
+        self._served_at = time.monotonic()
 
     def _look_at_owner(self) -> None:
         """Earlier releases do not sign, and a script does so only at its next step, so the owner's status counts."""
@@ -148,6 +166,7 @@ class Handover:
         agreement = self.agreement()
         wanted = agreement.wanted_fragments(result)
         previous = [] if agreement.missing_fragments else all_checkpoints(self._store.checkpoints)
+        self._patience = Patience(is_large=self._weights.is_large)
         try:
             self._weights.store(result, wanted, self._download, is_new=result != self.result)
         except StateError:
@@ -172,8 +191,12 @@ class Handover:
     def _stored(self, result: RunResult) -> tuple[Checkpoint, list[GlobalState]]:
         return self._weights.find(result.final), self._weights.find(result.best).states
 
-    def _download(self, wanted: DownloadTarget) -> GlobalState:
+    def _download(self, wanted: DownloadTarget, spool: Spool | None) -> GlobalState:
         """Raises StateError and OSError."""
-        donors = self.agreement().donors(wanted.fragment, wanted.digest)
-        spool = DiskSpool(self._store.catch_up) if self._weights.states.reads_by_range else None
-        return self._network.run(download(self._network.endpoint, wanted, donors, spool=spool))
+
+        async def attempt() -> GlobalState:
+            donors = self.agreement().donors(wanted.fragment, wanted.digest)
+            on_progress = self._patience.on_progress
+            return await download(self._network.endpoint, wanted, donors, on_progress=on_progress, spool=spool)
+
+        return self._network.run(attempt() if spool is None else self._patience.repeat(attempt))

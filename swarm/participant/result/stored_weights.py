@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from swarm.averaging.catch_up.download import DownloadTarget
+from swarm.averaging.catch_up.partial_state import StateOnDisk
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
@@ -16,12 +17,15 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.state_store import StateStore
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
+from swarm.host import operations
 from swarm.host.files import replace_path
+from swarm.host.spool import DiskSpool, Spool
 from swarm.host.store.adoption import Parcel
 from swarm.host.store.checkpoints import intact_checkpoints
 from swarm.host.store.run_store import RunStore, scratch_folder
 from swarm.host.store.states import state_name
 from swarm.model.specs import FragmentSpec
+from swarm.network.chunk_transfer import LARGE_BYTES, require_room
 from swarm.network.wire.records import Tip
 from swarm.train.storage import checkpoint, state_file
 from swarm.train.storage.checkpoint import Checkpoint
@@ -29,7 +33,7 @@ from swarm.train.storage.result_file import RunResult
 from swarm.train.storage.spare_disk import with_spares
 from swarm.train.storage.validation_record import read_validations
 
-Download = Callable[[DownloadTarget], GlobalState]
+Download = Callable[[DownloadTarget, Spool | None], GlobalState]
 
 
 class StoredWeights:
@@ -48,6 +52,10 @@ class StoredWeights:
         """Size of a checkpoint with all fragments."""
         return sum(state_file.file_bytes(numel, self._num_buffers) for numel in self._numels.values())
 
+    @property
+    def is_large(self) -> bool:
+        return self.model_bytes >= LARGE_BYTES
+
     def find(self, tips: Sequence[Tip | None]) -> Checkpoint:
         """Those states with these tips that are in any checkpoint."""
         states: dict[int, GlobalState] = {}
@@ -64,7 +72,7 @@ class StoredWeights:
 
     def store(self, result: RunResult, fragments: Sequence[int], download: Download, *, is_new: bool) -> None:
         """Adopt a result together with these fragments of its weights. Unless it `is_new`, nothing is written if they
-        are there. Raises HomeError and StateError; fragments that have arrived are kept for the next call."""
+        are there. Raises HomeError and StateError; what has arrived is kept for the next call."""
         store = self._store
         try:
             final = self._gather(store.checkpoints, result.final, fragments, download)
@@ -85,21 +93,39 @@ class StoredWeights:
             return None
         found = self.find(tips)
         states = {state.fragment: state for state in found.states}
-        for index in fragments:
-            if index not in states and (tip := tips[index]) is not None:
-                states[index] = self._fetch(index, tip, download, self._store.downloads / folder.name)
+        missing = {index: tip for index in fragments if index not in states and (tip := tips[index]) is not None}
+        if missing:
+            states |= self._fetch_all(missing, download, self._store.downloads / folder.name)
         return Checkpoint([states[index] for index in sorted(states)], commits=found.commits)
 
-    def _fetch(self, index: int, tip: Tip, download: Download, folder: Path) -> GlobalState:
+    def _fetch_all(self, tips: Mapping[int, Tip], download: Download, folder: Path) -> dict[int, GlobalState]:
         """States wait in `folder` until all have arrived, so that only one of them is in memory at a time."""
+        total = sum(state_file.file_bytes(self._numels[index], self._num_buffers) for index in tips)
+        folder.mkdir(parents=True, exist_ok=True)
+        spares = [self._store.spares / state_name(index) for index in tips]
+        stored = sum(path.stat().st_size for path in [*folder.iterdir(), *spares] if path.exists())
+        require_room(folder, total - stored)
+        with operations.track("downloading the result", total, operations.TRANSFERRED):
+            operations.skip(sum(path.stat().st_size for path in folder.iterdir()), operations.TRANSFERRED)
+            return {index: self._fetch(index, tip, download, folder) for index, tip in tips.items()}
+
+    def _fetch(self, index: int, tip: Tip, download: Download, folder: Path) -> GlobalState:
         file = folder / state_name(index)
         shape = self._shape(index)
         for path in (file, self._store.spares / file.name):
             with contextlib.suppress(StateError, OSError):
                 return state_file.read_state(path, fragment=index, tip=tip, store=self.states, **shape)
-        folder.mkdir(parents=True, exist_ok=True)
-        state_file.write_state(file, download(DownloadTarget(index, tip.digest, **shape)))
-        return state_file.read_state(file, fragment=index, tip=tip, store=self.states, **shape)
+        wanted = DownloadTarget(index, tip.digest, **shape)
+        if self.is_large:
+            spool = DiskSpool(folder)
+            partial = folder / StateOnDisk(spool, wanted.shape, tip).name
+            state_file.complete_state(partial, download(wanted, spool))
+            replace_path(partial, file)
+        else:
+            state_file.write_state(file, download(wanted, None))
+        state = state_file.read_state(file, fragment=index, tip=tip, store=self.states, **shape)
+        state_file.note_file(state, file, state_file.sha256(file))  # the checkpoint links to it
+        return state
 
     def _adopt(self, result: RunResult, final: Checkpoint | None, best: Checkpoint | None) -> None:
         store = self._store

@@ -8,9 +8,10 @@ import textwrap
 
 from swarm.averaging.state.finality import total_tokens
 from swarm.config import RunConfig
-from swarm.errors import SwarmError
+from swarm.errors import SwarmError, one_line
 from swarm.host.control_socket import ask_peer, status_in_run
 from swarm.host.home import Home
+from swarm.host.program import print_wrapped
 from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_limits import WIDTH
 from swarm.peer.management.run_survey import RunSurvey
@@ -23,11 +24,18 @@ def state_removal_cost(home: Home, run: RunConfig, member: str, survey: RunSurve
     """Print the cost of removing the peer `member`, if there is one, and keep the model that still knows its text.
     Nothing here may prevent a removal, so damaged files and a full disk are no errors."""
     store = home.run_store(run.run_id)
+    cost = ""
     with contextlib.suppress(SwarmError, OSError):
-        if cost := _describe_cost(store, run, member, survey):
-            print(textwrap.fill(cost, WIDTH, break_on_hyphens=False), flush=True)
-            if keeps_model:
-                _keep_model(home, store, run)
+        cost = _describe_cost(store, run, member, survey)
+    if not cost:
+        return
+    print(textwrap.fill(cost, WIDTH, break_on_hyphens=False), flush=True)
+    try:
+        if keeps_model:
+            _keep_model(home, store, run)
+    except (SwarmError, OSError) as error:
+        reason = error.summary if isinstance(error, SwarmError) else one_line(error)
+        print_wrapped(f"warning: no copy of the present model is kept: {reason}")
 
 
 def _describe_cost(store: RunStore, run: RunConfig, member: str, survey: RunSurvey) -> str:

@@ -9,24 +9,47 @@ import threading
 from collections.abc import Callable
 
 from swarm.errors import SwarmError
+from swarm.host import operations
 
-SHUTDOWN_DEADLINE_S = 600.0
-"""Allows for one microbatch of a large model on a CPU"""
+SHUTDOWN_DEADLINE_S = operations.STALL_S
+"""Counts from the last progress of any operation"""
 RESCUE_S = 60.0
+POLLS = 10
+"""Within either time"""
 
 
 def run_or_exit(
-    step: Callable[[], object],
-    *,
-    save: Callable[[], object],
-    report: Callable[[SwarmError], object],
-    is_advancing: Callable[[], bool] = lambda: False,
+    step: Callable[[], object], *, save: Callable[[], object], report: Callable[[SwarmError], object]
 ) -> None:
-    """Run one step of a shutdown. If it misses the deadline, try to `save` the weights, `report` it, and exit.
-    The deadline begins again if the step `is_advancing` by then."""
+    """Run one step of a shutdown. If it stands still, try to `save` the weights, `report` it, and exit."""
+    is_done = threading.Event()
+
+    def watch() -> None:
+        if _stalls(is_done, SHUTDOWN_DEADLINE_S):
+            _give_up(save, report)
+
+    threading.Thread(target=watch, name="shutdown deadline", daemon=True).start()
+    try:
+        with operations.track():
+            step()
+    finally:
+        is_done.set()
+
+
+def _stalls(is_done: threading.Event, limit_s: float) -> bool:
+    """Wait for the event. Returns True if nothing advances for `limit_s` before that."""
+    timer = operations.StallTimer(limit_s)
+    while not is_done.wait(limit_s / POLLS):
+        if timer.has_stalled(operations.count()):
+            return True
+    return False
+
+
+def _give_up(save: Callable[[], object], report: Callable[[SwarmError], object]) -> None:
+    stuck = " and ".join(operations.running_names())
     error = SwarmError(
-        f"this peer did not shut down within {SHUTDOWN_DEADLINE_S:.0f} s",
-        why="one of its threads is stuck",
+        f"this peer did not shut down within {SHUTDOWN_DEADLINE_S:.0f} s of its last progress",
+        why=f"it is stuck in {stuck}" if stuck else "one of its threads is stuck",
         do="report the stacks above; the same command resumes from the last checkpoint",
     )
 
@@ -35,24 +58,20 @@ def run_or_exit(
         report(error)
         sys.stderr.flush()
 
+    _try_in_thread(save, SHUTDOWN_DEADLINE_S + RESCUE_S)
+    _try_in_thread(explain, RESCUE_S)
+    os._exit(error.exit_code)  # the watchdog ends p2pd
+
+
+def _try_in_thread(action: Callable[[], object], limit_s: float) -> None:
+    """The action may need a lock that the stuck thread holds."""
     is_done = threading.Event()
 
-    def watch() -> None:
-        while not is_done.wait(SHUTDOWN_DEADLINE_S):
-            if not is_advancing():
-                give_up()
+    def act() -> None:
+        try:
+            action()
+        finally:
+            is_done.set()
 
-    def give_up() -> None:
-        for action in (save, explain):  # either may need a lock that the stuck thread holds
-            thread = threading.Thread(target=action, daemon=True)
-            thread.start()
-            thread.join(RESCUE_S)
-            while thread.is_alive() and is_advancing():  # a large checkpoint takes many minutes
-                thread.join(RESCUE_S)
-        os._exit(error.exit_code)  # the watchdog ends p2pd
-
-    threading.Thread(target=watch, name="shutdown deadline", daemon=True).start()
-    try:
-        step()
-    finally:
-        is_done.set()
+    threading.Thread(target=act, daemon=True).start()
+    _stalls(is_done, limit_s)

@@ -165,7 +165,7 @@ def _to_stored(wire: Blob, shape: PartShape) -> bytes:
 class _SignPart:
     """Reads what `_to_stored` has returned, in the place of the parts of codec/seekable.py."""
 
-    def __init__(self, stored: Blob) -> None:
+    def __init__(self, stored: Blob, name: str = "") -> None:
         self.shape = PartShape(int.from_bytes(stored[:2], "little"), 0, 1)
         self._stored = stored
 

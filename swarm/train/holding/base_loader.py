@@ -16,6 +16,7 @@ from safetensors import SafetensorError, safe_open
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, StateError, one_line
+from swarm.host import operations
 from swarm.host.hardware.device import is_single_threaded
 from swarm.host.saved_run import base_file
 from swarm.model.base.tables import have_equal_values, table_names
@@ -182,6 +183,7 @@ class BaseLoader:
                 "hold this fragment (--base swarm)",
             )
         self.digests[index] = digest
+        operations.advance(1, "fragments")
 
 
 def _blocks(fragments: Sequence[FragmentSpec]) -> tuple[int, int]:

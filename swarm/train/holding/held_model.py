@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from swarm.averaging.state.global_state import GlobalState, initial_state_from_p
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, SwarmError
+from swarm.host import operations
 from swarm.model.architecture import architecture, is_folder
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec, fragments_of
@@ -96,7 +97,8 @@ def build_held_model(
             loader = BaseLoader(
                 run, skeleton, weights_from=weights_from, device=device, cache=cache, streamed_layers=streamed_layers
             )
-            initial = InitialWeights(loader.load(held))
+            with operations.track("loading the frozen base", len(held), "fragments"):
+                initial = InitialWeights(loader.load(held))
             digests = loader.digests
             if weights_from is None or is_received(weights_from):
                 restore_buffers(initial.stage.model, run, weights_from)
@@ -105,7 +107,7 @@ def build_held_model(
     built = HeldModel(stage.model, stage, fragments, held, layouts, {}, digests)
     unset = {name: _empty_like(one, device, splits_weights) for name, one in stage.held() if one.is_meta}
     share_tensors(stage.model, unset)
-    for index, layout in layouts.items():
+    for index, layout in operations.each("loading the model", layouts.items(), "fragments"):
         if index in given:
             built.states[index] = given[index]
         elif with_states:
@@ -169,10 +171,10 @@ def slow_base_note(run: RunConfig, device: torch.device) -> str:
     return problem and f"4-bit weights are decoded with plain torch, which is slower: {problem}"
 
 
-def load_states(held: HeldModel, states: Iterable[GlobalState]) -> None:
+def load_states(held: HeldModel, states: Collection[GlobalState]) -> None:
     """Set the working weights of the held fragments to these global states."""
     parameters = dict(held.model.named_parameters())
-    for state in states:
+    for state in operations.each("loading the trained weights", states, "fragments"):
         read = state_reader(held.layouts, [state])
         for slot in held.layouts[state.fragment].slots:
             read_into(parameters[slot.name], read, slot.name)

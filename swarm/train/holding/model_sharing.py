@@ -4,16 +4,14 @@
     tokenizer   {name, start}            ->  some bytes of one file
     extras      {start}                  ->  some bytes of the extras file (model/support/extras.py)
 
-The run config has the digests of all three, so it does not matter who sends them. All of a fragment comes from one
-peer, so that a wrong digest identifies the sender. Runs of format 1 share none of them.
+The run config has the digests of all three, so it does not matter who sends them. A file comes from one peer for as
+long as that sends, so that a wrong digest identifies the sender. Runs of format 1 share none of them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
-import hashlib
 import random
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -27,16 +25,19 @@ from safetensors import SafetensorError, safe_open
 from swarm.codec.transfer import current_stream, new_stream, on_stream
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
-from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerRefused
-from swarm.host.files import replace_path
+from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerGone, PeerRefused
+from swarm.host import operations
+from swarm.host.files import replace_path, sync_folder
 from swarm.host.hardware.device import is_single_threaded
 from swarm.host.home import atomic_write
+from swarm.host.partial_file import PartialFile, even_chunks
 from swarm.host.saved_run import base_file
 from swarm.host.store.run_store import RunStore
 from swarm.model.base.nf4_kernel import in_stored_layout
 from swarm.model.lora import base_digest
 from swarm.model.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.support.extras import EXTRAS_FILE, extras_digest, pack_extras
+from swarm.network.chunk_transfer import LARGE_BYTES, FileDownload, Patience, require_room
 from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
@@ -57,6 +58,7 @@ SHARED_CHUNKS = CallRate(400.0, burst=400)
 MAX_TOKENIZER_BYTES = 200_000_000
 """Gemma's files, which are among the largest, have 40 MB"""
 SENDERS_TRIED = 8
+PARTIAL_FOLDER = ".partial"
 
 HeldTensors = Callable[[int], Mapping[str, torch.Tensor]]
 """fragment -> its tensors in this peer's memory, by name; none if it is not held"""
@@ -151,6 +153,29 @@ class ModelSender:
         return header
 
 
+class _SharedFile(FileDownload):
+    window = CHUNKS_AT_ONCE
+
+    def __init__(self, endpoint: Endpoint, method: str, file: PartialFile, requests: Sequence[dict[str, Any]]) -> None:
+        """`requests` has the header for each chunk."""
+        super().__init__([file])
+        self.file = file
+        self.senders: set[str] = set()
+        """Of the chunks that have arrived. An empty id stands for those of an earlier process"""
+        self._endpoint = endpoint
+        self._method = method
+        self._requests = requests
+
+    async def resume(self) -> None:
+        await super().resume()
+        self.senders = {""} if len(self.missing) < self.num_chunks else set()
+
+    async def request_part(self, source: str, file: PartialFile, part: int) -> bytes:
+        _, body = await _ask(self._endpoint, source, self._method, self._requests[part])
+        self.senders.add(source)
+        return body
+
+
 class ModelReceiver:
     """Downloads missing files into a folder, on the network's event loop. If no peer sends one, `say` gets the
     reasons, and the code that needs it later tries the run's own source."""
@@ -166,26 +191,50 @@ class ModelReceiver:
         stored: StoredFiles | None = None,
     ) -> None:
         """A base that the `home` folder has is not downloaded. `stored` is asked for what no peer sends."""
-        self._home, self._stored = home, stored
-        self._run, self._network, self._folder, self._say = run, network, folder, say
+        self._home = home
+        self._stored = stored
+        self._run = run
+        self._network = network
+        self._folder = folder
+        self._chunks = folder / PARTIAL_FOLDER
+        self._say = say
         self._layouts = base_layouts(run) if run.shares_base else []
         self._liars: set[str] = set()
+        self._patience = Patience()
 
     async def fetch(self, fragments: Iterable[int]) -> None:
         """Get the tokenizer, and the base of these fragments. Raises HomeError on a full disk."""
-        run, folder = self._run, self._folder
+        try:
+            await self._fetch(list(fragments) if self._layouts else [])
+        except OSError as error:
+            why = str(error.strerror or error)
+            raise HomeError(f"cannot write to {self._folder}", why=why, do="check permissions and free space") from None
+        with contextlib.suppress(OSError):  # it is not empty
+            self._chunks.rmdir()
+
+    async def _fetch(self, fragments: Sequence[int]) -> None:
+        run = self._run
+        folder = self._folder
         if run.shares_tokenizer and not await asyncio.to_thread(tokenizer_folder, run, str(folder)):
             await self._from_any([folder / name for name in TOKENIZER_FILES], "the tokenizer", self._fetch_tokenizer)
-        if run.extras_digest and not (folder / EXTRAS_FILE).is_file():
-            what = f"the model's other files ({format_bytes(run.extras_bytes)})"
-            await self._from_any([folder / EXTRAS_FILE], what, self._fetch_extras)
-        for index in fragments if self._layouts else ():
-            if self._home is not None:
+        if self._home is not None:
+            for index in fragments:
                 await asyncio.to_thread(link_base, run, index, folder, self._home)
-            if not (file := base_file(folder, index)).is_file():
-                size = format_bytes(wire_bytes(run, self._layouts[index]))
-                what = f"part {index + 1} of {len(self._layouts)} of the frozen model ({size})"
-                await self._from_any([file], what, functools.partial(self._fetch_base, index), fragment=index)
+        missing = [index for index in fragments if not base_file(folder, index).is_file()]
+        sizes = {index: wire_bytes(run, self._layouts[index]) for index in missing}
+        lacks_extras = bool(run.extras_digest) and not (folder / EXTRAS_FILE).is_file()
+        total = sum(sizes.values()) + (run.extras_bytes if lacks_extras else 0)
+        if not total:
+            return
+        require_room(folder, total - sum(path.stat().st_size for path in self._chunks.glob("*")))
+        self._patience = Patience(is_large=total >= LARGE_BYTES and run.model.source is None)
+        with operations.track("downloading the frozen model", total, operations.TRANSFERRED):
+            if lacks_extras:
+                what = f"the model's other files ({format_bytes(run.extras_bytes)})"
+                await self._fetch_file(self._extras_download(), folder / EXTRAS_FILE, what, fragment=None)
+            for index, size in sizes.items():
+                what = f"part {index + 1} of {len(self._layouts)} of the frozen model ({format_bytes(size)})"
+                await self._fetch_file(self._base_download(index), base_file(folder, index), what, fragment=index)
 
     def _senders(self, fragment: int) -> list[str]:
         """Holders of the fragment come first. Other peers may have it on disk, most likely the owner."""
@@ -196,14 +245,30 @@ class ModelReceiver:
     async def _from_any(
         self, files: Sequence[Path], what: str, fetch: Callable[[str], Awaitable[None]], *, fragment: int = 0
     ) -> None:
-        for peer_id in self._senders(fragment)[:SENDERS_TRIED]:
-            self._say(f"getting {what} from a peer")
-            try:
-                return await fetch(peer_id)
-            except NetworkError as error:
-                if isinstance(error, BadMessage):
-                    self._liars.add(peer_id)
-                self._say(f"that peer did not send {what}: {error.summary}")
+        said: set[str] = set()
+
+        def say_once(text: str) -> None:
+            if text not in said:
+                said.add(text)
+                self._say(text)
+
+        async def attempt() -> None:
+            problems: list[NetworkError] = []
+            for peer_id in self._senders(fragment)[:SENDERS_TRIED]:
+                say_once(f"getting {what} from a peer")
+                try:
+                    return await fetch(peer_id)
+                except NetworkError as error:
+                    if isinstance(error, BadMessage):
+                        self._liars.add(peer_id)
+                    say_once(f"that peer did not send {what}: {error.summary}")
+                    problems.append(error)
+            if not problems and not self._liars:
+                raise PeerGone("no peer is online")
+            raise max(problems, key=lambda error: isinstance(error, PeerGone), default=PeerRefused("nobody is left"))
+
+        with contextlib.suppress(NetworkError):
+            return await self._patience.repeat(attempt)
         if self._stored is not None:
             await self._stored(files, what)
             if files[0].is_file() and not await asyncio.to_thread(self._has_digest, files[0], fragment):
@@ -216,32 +281,59 @@ class ModelReceiver:
             return sha256(file) == self._run.extras_digest
         return file.name in TOKENIZER_FILES or has_base_digest(file, self._run.base_digests[fragment])
 
-    async def _fetch_base(self, index: int, peer_id: str) -> None:
-        layout = self._layouts[index]
-        tensors = {name: torch.empty(like.shape, dtype=wire_dtype(self._run, like)) for name, like in layout.items()}
-        chunks = (
-            (name, chunk)
-            for name, tensor in tensors.items()
-            for chunk in tensor.view(-1).split(SHARED_CHUNK_BYTES // tensor.itemsize)  # type: ignore[no-untyped-call]
-        )
+    async def _fetch_file(self, download: _SharedFile, target: Path, what: str, *, fragment: int | None) -> None:
+        """`fragment` is None for the extras."""
 
-        async def fill() -> None:
-            for name, chunk in chunks:
-                _, body = await self._ask(peer_id, "base", fragment=index, name=name, start=chunk.storage_offset())
-                if len(body) != chunk.nbytes:
-                    raise BadMessage("it sent a chunk of the wrong length")
-                chunk.view(torch.uint8).numpy().data[:] = body
+        async def fetch(peer_id: str) -> None:
+            while True:
+                await download.attempt([peer_id], self._patience.on_progress)
+                if await asyncio.to_thread(self._keep, download.file, target, fragment):
+                    return
+                is_only_sender = download.senders == {peer_id}
+                download.file.remove()
+                await download.resume()
+                if is_only_sender:
+                    raise BadMessage("what it sent does not match the run's digest")
 
-        def keep() -> None:
-            if base_digest(tensors.items()) != self._run.base_digests[index]:
-                raise BadMessage("what it sent does not match the run's digest")
-            write_tensors(base_file(self._folder, index), tensors, {})
+        await download.resume()
+        await self._from_any([target], what, fetch, fragment=fragment or 0)
+        if target.is_file() or not download.senders:
+            download.file.remove()
 
-        try:
-            await asyncio.gather(*(fill() for _ in range(CHUNKS_AT_ONCE)))
-        finally:
-            chunks.close()  # after a failure, the other requests are the last ones
-        await asyncio.to_thread(keep)
+    def _extras_download(self) -> _SharedFile:
+        run = self._run
+        file = PartialFile(self._chunks, str(run.extras_digest), even_chunks(run.extras_bytes, EXTRAS_CHUNK_BYTES))
+        return _SharedFile(self._network.endpoint, "extras", file, [{"start": span.start} for span in file.spans])
+
+    def _base_download(self, index: int) -> _SharedFile:
+        """Its file has the tensors one after the other."""
+        requests = []
+        sizes = []
+        for name, like in self._layouts[index].items():
+            value_bytes = wire_dtype(self._run, like).itemsize
+            for number, size in enumerate(even_chunks(like.numel() * value_bytes, SHARED_CHUNK_BYTES)):
+                requests.append({"fragment": index, "name": name, "start": number * SHARED_CHUNK_BYTES // value_bytes})
+                sizes.append(size)
+        file = PartialFile(self._chunks, self._run.base_digests[index], sizes)
+        return _SharedFile(self._network.endpoint, "base", file, requests)
+
+    def _keep(self, file: PartialFile, target: Path, fragment: int | None) -> bool:
+        """Returns False if the content does not have the run's digest."""
+        if fragment is None:
+            if sha256(file.path) != self._run.extras_digest:
+                return False
+            sync_folder(file.path)
+            replace_path(file.path, target)
+            return True
+        tensors = {}
+        with file.path.open("rb") as stream:
+            for name, like in self._layouts[fragment].items():
+                tensors[name] = torch.empty(like.shape, dtype=wire_dtype(self._run, like))
+                stream.readinto(tensors[name].view(-1).view(torch.uint8).numpy().data)
+        if base_digest(tensors.items()) != self._run.base_digests[fragment]:
+            return False
+        write_tensors(target, tensors, {})
+        return True
 
     async def _fetch_tokenizer(self, peer_id: str) -> None:
         files: dict[str, bytes] = {}
@@ -249,7 +341,8 @@ class ModelReceiver:
         for name in TOKENIZER_FILES:
             chunks: list[bytes] = []
             while not chunks or len(chunks[-1]) == SHARED_CHUNK_BYTES:
-                answer, body = await self._ask(peer_id, "tokenizer", name=name, start=len(chunks) * SHARED_CHUNK_BYTES)
+                request = {"name": name, "start": len(chunks) * SHARED_CHUNK_BYTES}
+                answer, body = await _ask(self._network.endpoint, peer_id, "tokenizer", request)
                 chunks.append(body)
                 if (room := room - len(body)) < 0:
                     raise BadMessage(f"it sent more than {format_bytes(MAX_TOKENIZER_BYTES)}")
@@ -260,37 +353,10 @@ class ModelReceiver:
         for name, content in files.items():
             await asyncio.to_thread(atomic_write, self._folder / name, content)
 
-    async def _fetch_extras(self, peer_id: str) -> None:
-        """Only a few chunks are in memory at a time."""
 
-        async def ask(start: int) -> bytes:
-            _, body = await self._ask(peer_id, "extras", start=start)
-            if len(body) != min(EXTRAS_CHUNK_BYTES, self._run.extras_bytes - start):
-                raise BadMessage("it sent a chunk of the wrong length")
-            return body
-
-        partial = self._folder / f"{EXTRAS_FILE}.partial"
-        digest, starts = hashlib.sha256(), range(0, self._run.extras_bytes, EXTRAS_CHUNK_BYTES)
-        try:
-            with partial.open("wb") as file:
-                for first in range(0, len(starts), CHUNKS_AT_ONCE):
-                    content = b"".join(await asyncio.gather(*map(ask, starts[first : first + CHUNKS_AT_ONCE])))
-                    digest.update(content)
-                    await asyncio.to_thread(file.write, content)
-            if digest.hexdigest() != self._run.extras_digest:
-                raise BadMessage("what it sent does not match the run's digest")
-            replace_path(partial, self._folder / EXTRAS_FILE)
-        except OSError as error:
-            why = str(error.strerror or error)
-            raise HomeError(f"cannot write {partial}", why=why, do="check permissions and free space") from None
-        finally:
-            partial.unlink(missing_ok=True)
-
-    async def _ask(self, peer_id: str, method: str, **header: Any) -> Answer:
-        await asyncio.sleep(CHUNKS_AT_ONCE / SHARED_CHUNKS.per_s)  # within the sender's rate, also on a fast line
-        return await self._network.endpoint.call(
-            peer_id, method, header, deadline_s=SHARED_CHUNK_S, max_answer=SHARED_CHUNK_BYTES
-        )
+async def _ask(endpoint: Endpoint, peer_id: str, method: str, header: dict[str, Any]) -> Answer:
+    await asyncio.sleep(CHUNKS_AT_ONCE / SHARED_CHUNKS.per_s)  # within the sender's rate, also on a fast line
+    return await endpoint.call(peer_id, method, header, deadline_s=SHARED_CHUNK_S, max_answer=SHARED_CHUNK_BYTES)
 
 
 class BaseReader:

@@ -27,6 +27,7 @@ from swarm.data.text.general_text import MAX_TOKENS, general_row, is_pretrained
 from swarm.data.text.tokenizer import trained_tokenizer
 from swarm.errors import SwarmError, one_line
 from swarm.events import Check, Event, Warning
+from swarm.host import operations
 from swarm.host.hardware.device import device_name, release_cached_memory
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.compute.fp32_parts import Parts, use_fp32_parts
@@ -140,7 +141,8 @@ class PrecisionCheck:
         new_layers = set(layers) - self._checked  # the others may have graphs that will be recomputed
         self._checked.update(layers)
         try:
-            verdict = self._trusted_verdict(layers) or self._find_verdict(stage, layers, inputs, row)
+            with operations.track("checking the precision", unit="passes"):
+                verdict = self._trusted_verdict(layers) or self._find_verdict(stage, layers, inputs, row)
         except Exception as error:  # if training fails in the same way, it reports that better
             self._failed_rows += 1
             if layers.start > 0 and self._failed_rows < MOST_ROWS:

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from swarm.data.base.batch import Batch
+from swarm.host import operations
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.model.base.tables import compact_weights
 from swarm.model.compute import split_bf16
@@ -110,6 +111,7 @@ class SpanComparison:
     def _both_passes(
         self, compute: SpanCompute, number: int, inputs: torch.Tensor, gradient: torch.Tensor | None
     ) -> _Outcome:
+        operations.advance(1, "passes")
         scale = compute.precision.scale
         samples: dict[str, torch.Tensor] = {}
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import math
 import threading
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
+
+from swarm.host import operations
 
 T = TypeVar("T")
 
@@ -27,8 +27,6 @@ class Boundary:
         self._running = threading.RLock()
         """held while a function runs; not the same lock as `_changed`, so that adding a function never waits"""
         self._training = False
-        self.last_run_at = -math.inf
-        """When a function last ended. The writes of a large model's rounds can keep a stopping trainer busy for long"""
 
     def __call__(self, function: Callable[[], T]) -> Awaitable[T]:
         """From the event loop: run `function` at the next boundary. Await the result."""
@@ -95,4 +93,4 @@ class Boundary:
                 future.set_result(function())
             except BaseException as error:  # raised where the result is awaited
                 future.set_exception(error)
-            self.last_run_at = time.monotonic()
+            operations.advance()  # the writes of a large model's rounds can keep a stopping trainer busy for long

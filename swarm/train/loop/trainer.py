@@ -23,6 +23,7 @@ from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.errors import PeerRefused, one_line
+from swarm.host import operations
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.stay_awake import stay_awake
 from swarm.network.network import Network
@@ -114,10 +115,6 @@ class Trainer(TrainingMeter):
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join()
-
-    @property
-    def is_finishing_step(self) -> bool:
-        return self._stop.is_set() and self._thread.is_alive()
 
     @property
     def tokens(self) -> int:
@@ -233,14 +230,15 @@ class Trainer(TrainingMeter):
         try:
             if (device := self.serving.compute.device).type != "cpu" and device.index:
                 torch.accelerator.set_device_index(device.index)  # each thread begins on GPU 0
-            with stay_awake():
+            with stay_awake(), operations.track():
                 self._train()
-            self.serving.steps.step_rest()
+                self.serving.steps.step_rest()
         except BaseException as error:
             self.error = _explained(error)
         finally:
             self.serving.work.close()
-            self.serving.boundary.end_training()
+            with operations.track():
+                self.serving.boundary.end_training()
 
     # -- a stage, on the network's thread ---------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ import torch
 
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
+from swarm.host import operations
 from swarm.model.chunked_loss import has_chunked_loss
 from swarm.model.compute.autocast import hidden_dtype
 from swarm.model.compute.compile_trials import CompileTrials
@@ -32,6 +33,8 @@ from swarm.train.step.copier import Copier
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.step_input import StepInput
 from swarm.train.step.turns import LayerInputs, OneSpan, Spans, Turns
+
+PASSES = "passes"
 
 Update = Callable[[Collection[int]], object]
 """Uses the complete and finite gradients of these fragments, usually for an optimizer step"""
@@ -111,7 +114,8 @@ class TrainingStep:
             if update is not None:
                 parts = [part for part in parts if part.microbatch.count]
             spans = self.spans(stage, indices, has_loss=inputs[0].gradient is None, will_step=update is not None)
-            with closing(spans):
+            num_passes = (2 * len(spans) - 1) * len(parts)
+            with closing(spans), operations.track("taking a step", num_passes, PASSES):
                 return self._attempt(spans, parts, update_once)
 
         batches = [one.microbatch.batch for one in inputs]
@@ -132,6 +136,7 @@ class TrainingStep:
         for span in spans.all_but_last():
             kept.push(inputs)
             inputs = [part.pass_through(span, values, compute) for part, values in zip(parts, inputs, strict=True)]
+            operations.advance(len(parts), PASSES)
 
         # Backward: compute each span with a graph, and update each fragment whose gradient is complete.
         loss = torch.zeros((), device=compute.device)
@@ -149,6 +154,7 @@ class TrainingStep:
                 if span.has_loss:
                     loss += graph.outputs.detach()
                 del graph  # it refers to the span's weights
+                operations.advance(1, PASSES)
             if complete:
                 unscale((one for index in complete for one in self.fragments[index].optimizer.gradients()), loss_scale)
                 [loss_value] = self.fragments.read_norms(complete, loss)

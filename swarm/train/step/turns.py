@@ -19,6 +19,8 @@ from swarm.train.step.held_fragment import HeldFragment
 class Spans(Protocol):
     """The spans of one step. Each is valid until the next one is requested."""
 
+    def __len__(self) -> int: ...
+
     def all_but_last(self) -> Iterator[Span]: ...
 
     def in_reverse(self) -> Iterator[tuple[Span, list[int]]]:
@@ -34,6 +36,9 @@ class OneSpan:
         weights = {name: weight for fragment in fragments for name, weight in fragment.weights.items()}
         self._span = Span(stage, range(fragments[-1].spec.blocks[1]), weights, has_loss=True, is_whole_model=True)
         self._indices = [fragment.spec.index for fragment in fragments]
+
+    def __len__(self) -> int:
+        return 1
 
     def all_but_last(self) -> Iterator[Span]:
         return iter(())
@@ -61,6 +66,9 @@ class Turns:
         self._schedule = deque((fragment, False) for fragment in fragments[:-1])
         self._schedule.extend((fragment, will_step) for fragment in reversed(fragments))
         self._current: HeldFragment | None = None
+
+    def __len__(self) -> int:
+        return self._last_layer + 1 - self._fragments[0].spec.blocks[0]
 
     def all_but_last(self) -> Iterator[Span]:
         for fragment in self._fragments:

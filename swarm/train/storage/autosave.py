@@ -9,16 +9,18 @@ A state in files reads from the newest checkpoint, which is thus its only copy (
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-import math
+import json
 import shutil
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.commits.context import DAMAGE_ADVICE
 from swarm.averaging.state.common_versions import MOST_INTERVALS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
@@ -26,6 +28,8 @@ from swarm.errors import DiskFull, HomeError
 from swarm.events import Event, Warning
 from swarm.host.files import remove_folder
 from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS
+from swarm.host.store.entries import UNREADABLE
+from swarm.host.store.run_store import RunStore
 from swarm.host.store.states import state_name
 from swarm.train.storage import checkpoint, state_file
 from swarm.train.storage.checkpoint import KEPT_CHECKPOINTS, Checkpoint
@@ -41,8 +45,6 @@ DISK_SHARE = 0.1
 """Share of the disk space that is free or taken by checkpoints"""
 NEWEST_KEPT = 2
 """The second one stands in if the newest is damaged"""
-SLOW_BYTES_PER_S = 10e6
-"""A checkpoint that is written more slowly is considered stuck"""
 
 
 class Autosave:
@@ -54,7 +56,9 @@ class Autosave:
         *,
         clock: Callable[[], float] = time.monotonic,
         store: StateStore | None = None,
+        tokens: int = 0,
     ) -> None:
+        """`tokens`: the progress of the newest checkpoint."""
         self._emit, self._clock = emit, clock
         self._lock = threading.Lock()
         self._written: list[str] = []
@@ -69,11 +73,11 @@ class Autosave:
         self.versions: dict[int, int] = {}
         """of each fragment in the newest checkpoint"""
         self._has_failed = False
-        self._busy_until = -math.inf
+        self._saved_tokens = tokens
 
-    def is_writing(self) -> bool:
-        """Whether a checkpoint is being written, and has not taken longer than its size explains."""
-        return self._lock.locked() and self._clock() < self._busy_until
+    def unsaved_tokens(self, states: Sequence[GlobalState]) -> int:
+        """The progress of these states that no checkpoint has."""
+        return max(0, max((state.tokens for state in states), default=0) - self._saved_tokens)
 
     def is_due(self, averager: Averager | None = None) -> bool:
         held = [] if averager is None else averager.states()
@@ -106,11 +110,10 @@ class Autosave:
             common.on_saved(0.0)
             newest, problem = [state.digest for state in states], None
             self._next_at, self._tokens = began + AUTOSAVE_S, min((state.tokens for state in states), default=0)
-            if not states or newest == self._written:
+            if not states or newest == self._written or any(state.has_damaged_files for state in states):
                 self._latest_at = self._next_at
                 return None
             num_bytes = sum(state.num_bytes for state in states)
-            self._busy_until = began + num_bytes / SLOW_BYTES_PER_S
             reserved_bytes = self._store.reserved_disk_bytes(states)
             try:
                 if reserved_bytes:
@@ -122,11 +125,15 @@ class Autosave:
                 _make_room(folder, reserved_bytes)
                 self._written, num_bytes = newest, checkpoint_bytes(path)
                 self.versions = {state.fragment: state.version for state in states}
+                self._saved_tokens = self._tokens
                 thin_out(folder)
             except HomeError as error:  # without its advice, which is for a peer that starts
                 problem = error.summary
             except OSError as error:  # an older checkpoint cannot be read
                 problem = str(error)
+            if any(state.has_damaged_files for state in states):  # no amount of waiting would make it succeed
+                self._emit(Warning(f"a checkpoint was not written: {problem}. {DAMAGE_ADVICE}"))
+                return None
             self._has_failed = problem is not None
             if problem is not None and not averager.leaving:
                 self._emit(Warning(f"a checkpoint was not written; training continues: {problem}"))
@@ -135,6 +142,24 @@ class Autosave:
             self._latest_at = began + MOST_INTERVALS * interval_s
             common.on_saved(interval_s)
             return None if self._written == newest else problem
+
+
+def save_position(store: RunStore, states: Sequence[GlobalState], position: dict[str, Any]) -> None:
+    """A killed peer replays the rounds of a state in files, and should not read their text again."""
+    versions = {state.fragment: state.version for state in states}
+    with contextlib.suppress(HomeError):  # rounds report a full disk
+        store.position.write(json.dumps({"versions": versions, "stream": position}))
+
+
+def position_after(store: RunStore, saved: Mapping[int, int], reached: Mapping[int, int]) -> dict[str, Any] | None:
+    """What `save_position` has written after the `saved` versions of the fragments, if the peer has `reached` it."""
+    with contextlib.suppress(*UNREADABLE):
+        stored = store.position.read_dict() or {}
+        versions = {int(index): version for index, version in stored["versions"].items()}
+        is_newer = any(version > saved[index] for index, version in versions.items())
+        if is_newer and all(version <= reached[index] for index, version in versions.items()):
+            return dict(stored["stream"])
+    return None
 
 
 def _make_room(folder: Path, num_bytes: float) -> bool:

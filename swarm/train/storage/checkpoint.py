@@ -33,6 +33,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
 from swarm.errors import BadMessage, DiskFull, HomeError, StateError
+from swarm.host import operations
 from swarm.host.files import remove_folder, replace_path, sync_folder
 from swarm.host.home import atomic_write
 from swarm.host.store.checkpoints import MANIFEST, fits_run, read_manifest
@@ -89,6 +90,12 @@ def write_checkpoint(
 
 def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) -> Path:
     """Like `write_checkpoint`, but deletes no other checkpoint."""
+    num_bytes = sum(state.num_bytes for state in checkpoint.states)
+    with operations.track("saving a checkpoint", num_bytes, operations.WRITTEN, topic=operations.CHECKPOINT):
+        return _write(folder, checkpoint, num_fragments)
+
+
+def _write(folder: Path, checkpoint: Checkpoint, num_fragments: int) -> Path:
     target = next_numbered(folder)
     temporary = folder / f".{target.name}.tmp"
     shutil.rmtree(temporary, ignore_errors=True)
@@ -220,24 +227,24 @@ def _load(
         raise StateError("it does not hold fragments of this run")
     states = []
     commits = {}
-    for index, tip in zip(indices, tips, strict=True):
-        if index in numels:
-            name = state_name(index)
-            if state_file.sha256(path / name) != files.get(name):
-                raise StateError(f"{name} does not match its hash")
-            states.append(
-                state_file.read_state(
-                    path / name,
-                    fragment=index,
-                    tip=tip,
-                    numel=numels[index],
-                    num_buffers=num_buffers,
-                    store=store or StateStore.for_reading(numels),
-                )
+    wanted = [(index, tip) for index, tip in zip(indices, tips, strict=True) if index in numels]
+    for index, tip in operations.each("verifying a checkpoint", wanted, "fragments"):
+        name = state_name(index)
+        if state_file.sha256(path / name) != files.get(name):
+            raise StateError(f"{name} does not match its hash")
+        states.append(
+            state_file.read_state(
+                path / name,
+                fragment=index,
+                tip=tip,
+                numel=numels[index],
+                num_buffers=num_buffers,
+                store=store or StateStore.for_reading(numels),
             )
-            state_file.note_file(states[-1], path / name, files[name])
-            name = _commits_name(index)
-            commits[index] = _commits(path / name, files.get(name))
+        )
+        state_file.note_file(states[-1], path / name, files[name])
+        name = _commits_name(index)
+        commits[index] = _commits(path / name, files.get(name))
     return Checkpoint(states, stream, commits)
 
 

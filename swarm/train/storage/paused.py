@@ -14,9 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import shutil
-import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -30,6 +28,7 @@ from swarm.averaging.state.contribution import OpenContribution, UnfinishedWork
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import HomeError
+from swarm.host import operations
 from swarm.host.files import sync_folder, when_not_in_use
 from swarm.host.home import atomic_write
 from swarm.host.store.checkpoints import MANIFEST
@@ -62,8 +61,6 @@ class PausedState:
         self._folder = store.paused
         self._warn = warn
         self._manifest = _Manifest()
-        self.last_write_at = -math.inf
-        """When `save` began to write its newest fragment, by `time.monotonic`"""
 
     def resume_ledgers(self, ledgers: Mapping[int, Ledger]) -> dict[str, Any] | None:
         """Give each ledger its drift, if it is at the state at which the peer stopped. Returns the position in the
@@ -76,7 +73,7 @@ class PausedState:
             self._warn(f"{self._folder / MANIFEST} is damaged and was ignored; this peer continues without its drift")
             return None
         saved, self._manifest.fragments = self._manifest.fragments, {}
-        for index, entry in saved.items():
+        for index, entry in operations.each("reading the last stop's drift", saved.items(), "fragments"):
             ledger = ledgers.get(index)
             if ledger is None or ledger.state.digest != entry.base:
                 if entry.tokens:
@@ -101,7 +98,9 @@ class PausedState:
     def resume_optimizers(self, optimizers: Mapping[int, FragmentOptimizer]) -> None:
         """Restore the optimizers of the fragments that were resumed, and delete the files."""
         changed = []
-        for index, entry in self._manifest.fragments.items():
+        for index, entry in operations.each(
+            "reading the optimizer's state", self._manifest.fragments.items(), "fragments"
+        ):
             if index in optimizers and entry.steps:
                 with self._reading(index):
                     if _copy_state(state_file.stored_tensors(self._path(index)), optimizers[index].state()):
@@ -119,9 +118,8 @@ class PausedState:
         manifest = _Manifest(stream=stream)
         try:
             self._folder.mkdir(exist_ok=True)
-            for index, ledger in ledgers.items():
-                self.last_write_at = time.monotonic()
-                manifest.fragments[index] = self._write(index, ledger.unfinished(), optimizers.get(index))
+            for index in operations.each("saving the optimizer's state", ledgers, "fragments"):
+                manifest.fragments[index] = self._write(index, ledgers[index].unfinished(), optimizers.get(index))
             atomic_write(self._folder / MANIFEST, json.dumps(manifest.model_dump(), indent=1).encode())
         except (HomeError, OSError) as error:
             shutil.rmtree(self._folder, ignore_errors=True)

@@ -28,6 +28,7 @@ from swarm.averaging.state.global_state import GlobalState, stored_state
 from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.vectors import LazyVector, Vector, bytes_of
 from swarm.errors import BadMessage, StateError
+from swarm.host import operations
 from swarm.host.blobs import LazyBytes, open_blob
 from swarm.host.files import TENSOR_BACKEND, replace_path
 from swarm.host.hardware.write_budget import ALL_WRITES
@@ -125,6 +126,7 @@ def write_tensors(
             digest.update(piece)
             ALL_WRITES.record(memoryview(piece).nbytes)
             yield piece
+            operations.advance(memoryview(piece).nbytes, operations.WRITTEN)
 
     atomic_write(path, hashed())
     return digest.hexdigest()

@@ -32,6 +32,7 @@ ONE_OF_EACH = [
     events.Validation(swarm_tokens=1, loss=2.0, samples=[{"prompt": "a", "text": "b"}]),
     events.Complete(summary=["done"], next_steps={"try it": "swarm chat"}),
     events.MemberScore(peer_id="12D3", name="Ada", totals={"loss": 2.0}, text="loss 2.0"),
+    events.Operations(running=[{"what": "saving a checkpoint", "done": 1, "total": 2}]),
     Left(reason="finished"),
     events.Failed(type="ConfigError", what="there is no file"),
 ]  # fmt: skip

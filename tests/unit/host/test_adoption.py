@@ -165,9 +165,10 @@ def test_a_damaged_delivery_is_fetched_again(store, parcel, monkeypatch):
 
 
 def test_a_damaged_model_in_the_mailbox_is_replaced_and_a_good_one_collected(store, parcel, tmp_path):
-    async def download(file, path):
-        path.parent.mkdir(exist_ok=True)
-        shutil.copyfile(parcel / path.parent.name / path.name, path)
+    async def download(files, chunks):
+        for path in files:
+            path.parent.mkdir(exist_ok=True)
+            shutil.copyfile(parcel / path.parent.name / path.name, path)
 
     def collect():
         return asyncio.run(mailbox.collect(RUN, with_files=True, text_bytes=0))
@@ -179,6 +180,6 @@ def test_a_damaged_model_in_the_mailbox_is_replaced_and_a_good_one_collected(sto
     mailbox._box = Mock(snapshot=snapshot, download=download, upload=AsyncMock(return_value={}))
     flip_bit(parcel / "checkpoint" / FIRST)
     assert not collect() and "damaged" in mailbox.problem
-    assert asyncio.run(mailbox._upload(RUN, tmp_path / "deposit", {}, is_last=False)).progress.tokens == 400
+    assert asyncio.run(mailbox._upload(RUN, tmp_path / "deposit", is_last=False)).progress.tokens == 400
     flip_bit(parcel / "checkpoint" / FIRST)
     assert collect() and store.progress(RUN).is_final

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from swarm.errors import SwarmError
-from swarm.host import control_socket
+from swarm.host import control_socket, operations
 from swarm.host.control_socket import ControlSocket, ask_peer
 from swarm.host.store.run_store import RunStore
 
@@ -28,7 +28,7 @@ def clock(request, monkeypatch):
 
     grows = threading.Event()
     monkeypatch.setattr(control_socket, "_unfinished_bytes", look)
-    monkeypatch.setattr(control_socket, "time", type("Clock", (), {"monotonic": lambda: seconds[0]}))
+    monkeypatch.setattr(operations, "time", type("Clock", (), {"monotonic": lambda: seconds[0]}))
     monkeypatch.setattr(control_socket, "CHECKPOINT_POLL_S", 0.001)
     if request.param == "loopback":
         monkeypatch.setattr(control_socket, "can_hold_socket", lambda folder: False)

@@ -92,7 +92,7 @@ def test_damaged_weights_of_a_result_are_downloaded_again(weights, tmp_path):
     result = propose_result(weights.run, RunStore(tmp_path), final, amendment=0)
     assert not store.progress(weights.run).is_complete
     StoredWeights(weights.run, RunStore(tmp_path)).store(
-        result, [0, 1], lambda wanted: final[wanted.fragment], is_new=False
+        result, [0, 1], lambda wanted, spool: final[wanted.fragment], is_new=False
     )
     assert store.progress(weights.run).is_final and load_result(RunStore(tmp_path), weights.run) == result
 

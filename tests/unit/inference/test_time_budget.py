@@ -19,6 +19,7 @@ from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
 from swarm.events import Activity, Check, Progress, Validation
+from swarm.host import operations
 from swarm.host.store.run_store import RunStore
 from swarm.inference.generation import PromptFormat
 from swarm.inference.local_model import LocalModel
@@ -74,7 +75,7 @@ def test_a_slow_machine_scores_fewer_rows_within_its_share_and_says_so(tmp_path,
     assert len({(one.held_out, one.targets) for one in results}) == 1 and results[0].left_out > 100
     assert card.scores[-1].rows > len(results[0].rows["loss"]) and card.verdict
     assert any("losses are left out for lack of time" in warning for warning in card.warnings)
-    assert said[0].text.startswith("for the scores of the original (")
+    assert said[0].text == "for the scores of the original"
 
 
 @pytest.mark.slow
@@ -149,7 +150,8 @@ def test_the_status_names_a_measurement_that_holds_up_the_training(tmp_path):
     peer.trainer = TrainingMeter()
     with TimeBudget(peer, clock=itertools.count(0, 10).__next__).spending("it", blocks_training=True) as on_progress:
         on_progress(3, 40)
-        assert peer.trainer.scoring == Activity("waiting", "for the scores of it (3 of 40, 10 s)")
+        assert peer.trainer.scoring == Activity("waiting", "for the scores of it")
+        assert operations._running[-1].describe()["text"].startswith("scoring it: 3 of 40, for ")
     assert peer.trainer.scoring is None
 
 

@@ -44,18 +44,46 @@ def test_a_new_head_deletes_the_pieces_that_only_the_old_one_used(store):
     assert store.used_bytes == 3 * BLOCK_BYTES
 
 
-@pytest.mark.parametrize("is_restarted", [False, True])
-def test_an_interrupted_upload_changes_nothing(store, tmp_path, clock, is_restarted):
+@pytest.fixture(params=["link", "restart"])
+def interrupted(request, store, tmp_path, clock):
+    """A store with one state, and an interrupted upload in its box and in a new one."""
     deposit(store, FIRST, b"state")
-    head, used = store.head(FIRST), store.used_bytes
     for box in (FIRST, SECOND):
         store.begin(box, "b", 10)
         store.write(box, "b", b"half a state")
-        if not is_restarted:
+        if request.param == "link":
             store.end_upload(box, "b")
-    store = MailboxStore(tmp_path, QUOTA, clock=clock) if is_restarted else store
-    assert (store.head(FIRST), store.used_bytes, len(store)) == (head, used, 1)
-    assert store.read(FIRST, piece_id(b"state")) == b"state"
+    return store if request.param == "link" else MailboxStore(tmp_path, QUOTA, clock=clock)
+
+
+def test_an_interrupted_upload_changes_nothing_and_is_deleted_after_a_day(interrupted, clock):
+    assert interrupted.head(FIRST).pieces == {piece_id(b"state")} and not interrupted.head(SECOND).generation
+    clock.now += 2 * IDLE_S
+    interrupted.expire()
+    assert (interrupted.used_bytes, len(interrupted)) == (2 * BLOCK_BYTES, 1)
+    assert interrupted.read(FIRST, piece_id(b"state")) == b"state"
+
+
+@pytest.mark.parametrize("box", [FIRST, SECOND])
+def test_an_interrupted_upload_continues_even_after_another_commit(interrupted, box):
+    deposit(interrupted, FIRST, b"newer state")
+    pieces = [piece_id(b"half a state"), piece_id(b"the rest")]
+    assert interrupted.claim(box, "b", pieces) == [True, False]
+    interrupted.begin(box, "b", 10)
+    interrupted.write(box, "b", b"the rest")
+    assert interrupted.commit(box, "b", after=interrupted.head(box).generation, pieces=pieces, index=b"b")
+
+
+def test_an_interrupted_upload_gives_way_to_anybody_unless_it_continues(interrupted):
+    interrupted.claim(FIRST, "b", [piece_id(b"half a state")])
+    interrupted.begin(STRANGERS, "e", QUOTA - 3 * BLOCK_BYTES)
+    assert interrupted.used_bytes == 3 * BLOCK_BYTES
+    assert interrupted.claim(SECOND, "b", [piece_id(b"half a state")]) == [False]
+
+
+def test_an_emptied_box_keeps_no_interrupted_upload(interrupted):
+    deposit(interrupted, FIRST)
+    assert interrupted.claim(FIRST, "b", [piece_id(b"half a state"), piece_id(b"state")]) == [False, False]
 
 
 def test_of_two_uploads_at_once_the_later_one_must_look_again_and_keeps_its_pieces(store):

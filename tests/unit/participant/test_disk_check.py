@@ -110,11 +110,12 @@ def test_a_peer_with_its_state_in_files_resumes_without_writing_version_0(tmp_pa
 @pytest.mark.slow
 def test_a_large_model_is_exported_from_files(tmp_path, monkeypatch):
     monkeypatch.setattr("swarm.averaging.state.state_store.LARGEST_LOADED_VALUES", 0)
+    monkeypatch.setattr("swarm.inference.swarm_download.LARGE_BYTES", 0)
     with peers_in_process() as make:
         peer = make(tmp_path / "a", new_swarm=True, run=str(write_run(tmp_path)))
         peer.join()
         peer.participant.start_averaging()
-        fetched = from_swarm(peer.participant.network.maddrs, say=len)
+        fetched = from_swarm(peer.participant.network.maddrs, say=len, home=tmp_path)
     for name, found in ("b", fetched), ("c", from_folder(tmp_path / "a", say=len)):
         assert all(state.source is not None for state in found.states)
         export_run(found, tmp_path / name)

@@ -1,21 +1,77 @@
-"""A shutdown that serves a slow transfer is not stuck."""
+"""The shutdown of a large model is slow, which must not be taken for being stuck."""
 
+import itertools
 import threading
+from types import SimpleNamespace
 
+import pytest
+
+from swarm.host import operations
 from swarm.peer.supervision import shutdown_deadline
+from swarm.train.loop.boundary import Boundary
 
 
-def test_deadline_begins_again_while_the_step_advances(monkeypatch):
-    monkeypatch.setattr(shutdown_deadline, "SHUTDOWN_DEADLINE_S", 0.01)
-    deadlines = threading.Semaphore(0)
+@pytest.fixture
+def exits(monkeypatch):
+    """Each look at the count takes a second, and the deadline is ten of them."""
+    exits = []
+    monkeypatch.setattr(operations, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    monkeypatch.setattr(shutdown_deadline, "SHUTDOWN_DEADLINE_S", 10)
+    monkeypatch.setattr(shutdown_deadline, "POLLS", 10_000)
+    monkeypatch.setattr(shutdown_deadline, "os", SimpleNamespace(_exit=exits.append))
+    monkeypatch.setattr(shutdown_deadline, "faulthandler", SimpleNamespace(dump_traceback=lambda file: None))
+    return exits
+
+
+def work_slowly(monkeypatch, looks=200):
+    """Advance once for each look at the count."""
+    count = operations.count
+    has_looked = threading.Semaphore(0)
+    has_advanced = threading.Semaphore(0)
+
+    def look():
+        has_looked.release()
+        has_advanced.acquire(timeout=30)
+        return count()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(operations, "count", look)
+        for _ in range(looks):
+            assert has_looked.acquire(timeout=30)
+            operations.advance()
+            has_advanced.release()
+    has_advanced.release()
+
+
+def test_a_step_that_advances_has_no_deadline(exits, monkeypatch):
     errors = []
+    shutdown_deadline.run_or_exit(lambda: work_slowly(monkeypatch), save=list, report=errors.append)
+    assert not errors and not exits
 
-    def is_advancing():
-        deadlines.release()
-        return True
+
+def test_a_stuck_peer_names_its_work_and_exits_only_after_its_slow_checkpoint(exits, monkeypatch):
+    has_exited = threading.Event()
+    order = []
 
     def step():
-        assert all(deadlines.acquire(timeout=30) for _ in range(3))
+        with operations.track("taking a step"):
+            assert has_exited.wait(60)
 
-    shutdown_deadline.run_or_exit(step, save=list, report=errors.append, is_advancing=is_advancing)
-    assert not errors
+    def save():
+        with operations.track():
+            work_slowly(monkeypatch)
+        order.append("saved")
+
+    monkeypatch.setattr(shutdown_deadline, "os", SimpleNamespace(_exit=lambda code: has_exited.set()))
+    monkeypatch.setattr(shutdown_deadline, "RESCUE_S", 150)
+    shutdown_deadline.run_or_exit(step, save=save, report=lambda error: order.append(error.why))
+    assert order == ["saved", "it is stuck in taking a step"]
+
+
+def test_writes_of_rounds_to_the_working_weights_are_progress():
+    boundary = Boundary()
+    boundary.begin_training()
+    boundary.submit(lambda: None)
+    with operations.track(topic="writes"):
+        boundary.run_pending()
+    assert operations.count("writes")

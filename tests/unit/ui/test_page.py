@@ -99,7 +99,8 @@ def test_other_sites_cannot_read_it_under_a_name_that_they_point_here(page):
     assert get(f"{page.url}/../../etc/passwd")[0] == 404
 
 
-def test_only_this_machine_is_listened_to_and_nothing_stays_open(run):
+def test_only_this_machine_is_listened_to_and_nothing_stays_open(run, monkeypatch):
+    monkeypatch.setattr("swarm.ui.page.PORTS", 0)  # other tests take the usual ports as soon as they are free
     page = make_page()
     assert page.url.startswith(f"http://{HOST}:")
     port = page.port

@@ -480,3 +480,27 @@ def test_beyond_the_write_budget_only_a_snapshot_that_takes_memory_is_saved(tmp_
     asyncio.run(donor.tidy())
     assert any(tmp_path.rglob("snapshot-*")) != in_files
     assert same_bits(fetch(Wire({"a": donor}), wanted_of(old), ["a"]), old)
+
+
+def test_an_export_fetches_no_momentum_and_keeps_the_digest():
+    state = state_of()
+    wire = Wire({"a": donor_of(state)})
+    found = fetch(wire, wanted_of(state), ["a"], with_buffers=False)
+    assert torch.equal(found.weights, state.weights) and (found.digest, found.buffers) == (state.digest, ())
+    assert wire.chunks["a"] == state.num_chunks // 2
+
+
+@pytest.mark.parametrize("with_buffers", [False, True])
+def test_a_download_to_a_spool_continues_elsewhere_and_then_needs_no_donor(tmp_path, with_buffers):
+    state = state_of()
+    options = {"spool": DiskSpool(tmp_path), "with_buffers": with_buffers}
+    with pytest.raises(StateError):
+        fetch(Wire({"a": donor_of(state)}, {"a": dying_after(2)}), wanted_of(state), ["a"], **options)
+    wire = Wire({"b": donor_of(state)})
+    fetch(wire, wanted_of(state), ["b"], **options)
+    assert wire.chunks["b"] == state.num_chunks // (2 - with_buffers) - 2
+    found = fetch(Wire({}), wanted_of(state), [], **options)
+    assert torch.equal(found.weights[:], state.weights) and found.digest == state.digest
+    newer = state_of(version=8, seed=1)
+    assert fetch(Wire({"a": donor_of(newer)}), wanted_of(newer), ["a"], **options).digest == newer.digest
+    assert len(list(tmp_path.glob("partial-*"))) == 1

@@ -1,0 +1,118 @@
+"""Downloads a model from a live swarm for a command. What is large goes to a folder in which the same command continues
+after a kill, and which is deleted at the exit once the download is complete."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+from filelock import FileLock
+
+from swarm.averaging.state import outer_step
+from swarm.averaging.state.global_state import GlobalState
+from swarm.errors import DiskFull, HomeError
+from swarm.host import operations
+from swarm.host.hardware.device import available_bytes
+from swarm.host.program import default_home
+from swarm.host.spool import DiskSpool
+from swarm.host.store.run_store import RunStore
+from swarm.model.received_base import base_layouts, is_received, wire_bytes
+from swarm.network.chunk_transfer import LARGE_BYTES, require_room
+from swarm.observer import Observer
+from swarm.participant.entry.run_folder import resolve_base_folder
+from swarm.train.holding.model_sharing import ModelReceiver
+
+ABANDONED_S = 7 * 86_400
+"""An interrupted download is deleted after this time"""
+
+
+def fetch_weights(
+    observer: Observer, numels: Mapping[int, int], home: Path | None, say: Callable[[str], None]
+) -> list[GlobalState]:
+    """The states of these fragments without their momentum. Raises SwarmError."""
+    num_bytes = 4 * sum(numels.values())
+    num_buffers = outer_step.num_buffers(observer.run)
+    states = []
+    with (
+        _download_folder(f"{observer.run.run_id}-weights", num_bytes, home) as folder,
+        operations.track("downloading the model", num_bytes, operations.TRANSFERRED),
+    ):
+        spool = _spool_in(folder, num_bytes)
+        for index, numel in numels.items():
+            say(f"fragment {index + 1} of {len(numels)}")
+            states.append(observer.fetch(index, numel=numel, num_buffers=num_buffers, spool=spool, with_buffers=False))
+    return states
+
+
+def fetch_model(
+    observer: Observer, base: str | None, *, with_base: bool, say: Callable[[str], None], home: Path | None = None
+) -> str | None:
+    """The folder with the run's tokenizer and frozen base, where it needs one: `base`, or a temporary one with what
+    the peers send. Raises SwarmError."""
+    run = observer.run
+    num_bytes = run.extras_bytes
+    if with_base and base is None and run.shares_base and run.model.source is None:
+        num_bytes += sum(wire_bytes(run, layout) for layout in base_layouts(run))
+    with _download_folder(f"{run.run_id}-base", num_bytes, home) as temporary:
+        folder = resolve_base_folder(run, RunStore(temporary), base)
+        if folder is not None and is_received(folder):
+            receiver = ModelReceiver(run, observer.network, Path(folder), say=say)
+            observer.network.run(receiver.fetch(range(run.fragments if with_base else 0)))
+    return folder
+
+
+def _spool_in(folder: Path, num_bytes: int) -> DiskSpool | None:
+    """None if the weights go to memory. Raises DiskFull if they fit nowhere."""
+    if num_bytes < LARGE_BYTES:
+        return None
+    spool = DiskSpool(folder)
+    stored = sum(spool.sizes("").values())
+    try:
+        require_room(folder, num_bytes - stored)
+    except DiskFull:
+        if num_bytes > available_bytes():
+            raise
+        return None
+    operations.skip(stored, operations.TRANSFERRED)
+    return spool
+
+
+@contextlib.contextmanager
+def _download_folder(name: str, num_bytes: int, home: Path | None) -> Iterator[Path]:
+    folder = _lasting_folder(name, home) if num_bytes >= LARGE_BYTES else None
+    if folder is None:
+        folder = Path(tempfile.mkdtemp(prefix="swarm-"))
+        atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    try:
+        yield folder
+    except OSError as error:
+        raise HomeError(f"cannot write the model to {folder}", why=str(error), do="free some disk space") from None
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+
+
+def _lasting_folder(name: str, home: Path | None) -> Path | None:
+    """It is locked until the exit. None if it cannot be created, or if another command is using it."""
+    home = (home or default_home()).expanduser()
+    parent = (home / "cache" if home.is_dir() else Path.home() / ".cache" / "swarm") / "from-swarm"
+    try:
+        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        lock = FileLock(parent / f"{name}.lock", mode=0o600, thread_local=False)
+        lock.acquire(blocking=False)
+        atexit.register(lock.release)
+        _remove_abandoned(parent)
+        (parent / name).mkdir(mode=0o700, exist_ok=True)
+    except OSError:  # the lock's timeout is one too
+        return None
+    return parent / name
+
+
+def _remove_abandoned(parent: Path) -> None:
+    for folder in filter(Path.is_dir, parent.iterdir()):
+        if time.time() - folder.stat().st_mtime > ABANDONED_S:
+            with contextlib.suppress(OSError), FileLock(f"{folder}.lock", mode=0o600, timeout=0):
+                shutil.rmtree(folder)

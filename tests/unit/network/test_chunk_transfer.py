@@ -1,0 +1,165 @@
+"""The transfer keeps its chunks through broken links, restarts and full disks. Time is simulated."""
+
+import asyncio
+import errno
+import random
+import shutil
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+
+from swarm.errors import BadMessage, DiskFull, PeerGone, PeerRefused
+from swarm.host import operations
+from swarm.host.partial_file import PartialFile, even_chunks
+from swarm.network import progress_exchange
+from swarm.network.chunk_transfer import SHORT_STALL_S, FileDownload, Patience
+from swarm.testing.faults.loop import play
+
+CHUNK = 100
+CONTENT = random.Random(0).randbytes(20 * CHUNK - 7)
+
+
+class Download(FileDownload):
+    window = 2
+
+    def __init__(self, folder, fault=lambda source, sent: None):
+        self.file = PartialFile(folder, "key", even_chunks(len(CONTENT), CHUNK))
+        super().__init__([self.file])
+        self.sent = Counter()
+        self._fault = fault
+
+    async def request_part(self, source, file, part):
+        await asyncio.sleep(1)
+        self._fault(source, self.sent)
+        self.sent[source] += 1
+        return CONTENT[file.spans[part].start : file.spans[part].stop]
+
+    async def fetch(self, sources="a", *, is_large=False):
+        patience = Patience(is_large=is_large)
+        await self.resume()
+        await patience.repeat(lambda: self.attempt(sources, patience.on_progress))
+
+
+def simulate(work):
+    """Returns the error of `work`, if any, and its seconds."""
+    outcome = []
+
+    async def story(loop):
+        began = loop.time()
+        try:
+            await work
+            outcome.append(None)
+        except Exception as error:
+            outcome.append(error)
+        outcome.append(loop.time() - began)
+
+    assert not play(story, random.Random(0)).problems
+    return outcome
+
+
+def failing(error, *, after, for_s=float("inf"), sources="a"):
+    until = []
+
+    def fault(source, sent):
+        now = asyncio.get_running_loop().time()
+        if source in sources and sent[source] >= after:
+            until.append(now + for_s)
+            if now < until[0]:
+                raise error
+
+    return fault
+
+
+@pytest.mark.parametrize("error", [PeerGone("the link has closed"), PeerRefused("piece: no such method")])
+def test_a_large_transfer_outlasts_the_restart_of_its_source(tmp_path, error):
+    download = Download(tmp_path, failing(error, after=7, for_s=400))
+    assert simulate(download.fetch(is_large=True))[0] is None
+    assert download.file.path.read_bytes() == CONTENT and download.sent["a"] == 20
+
+
+@pytest.mark.parametrize(
+    ("error", "after", "is_large", "seconds"),
+    [
+        (PeerGone("gone"), 7, True, operations.STALL_S),
+        (PeerGone("gone"), 7, False, SHORT_STALL_S),
+        (PeerGone("gone"), 0, True, 0),
+        (PeerRefused("that piece has been replaced"), 7, True, 0),
+        (BadMessage("wrong"), 7, True, 0),
+    ],
+)
+def test_a_transfer_that_stands_still_is_ended(tmp_path, error, after, is_large, seconds):
+    raised, took_s = simulate(Download(tmp_path, failing(error, after=after)).fetch(is_large=is_large))
+    assert raised is error and seconds <= took_s < seconds + 15
+
+
+def test_another_source_takes_over(tmp_path):
+    download = Download(tmp_path, failing(BadMessage("wrong"), after=3))
+    assert simulate(download.fetch("ab"))[0] is None
+    assert download.file.path.read_bytes() == CONTENT and download.sent == {"a": 3, "b": 17}
+
+
+@pytest.mark.parametrize(
+    ("name", "damage", "lost"),
+    [
+        ("key", lambda data: data, 0),
+        ("key", lambda data: data[:150] + bytes([data[150] ^ 1]) + data[151:], 1),
+        ("key", lambda data: data[:250], 6),
+        ("key", lambda data: data + bytes(5000), 0),
+        ("key.hashes", lambda data: b"", 8),
+    ],
+)
+def test_a_later_process_continues_with_the_intact_chunks(tmp_path, name, damage, lost):
+    assert simulate(Download(tmp_path, failing(PeerRefused("no"), after=8)).fetch())[0]
+    (tmp_path / name).write_bytes(damage((tmp_path / name).read_bytes()))
+    download = Download(tmp_path)
+    assert simulate(download.fetch("b"))[0] is None
+    assert download.file.path.read_bytes() == CONTENT and download.sent["b"] == 12 + lost
+
+
+def test_what_cannot_fit_is_refused_before_the_first_byte(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=len(CONTENT) - 1))
+    download = Download(tmp_path)
+    assert isinstance(simulate(download.fetch())[0], DiskFull) and not download.sent
+
+
+@pytest.mark.parametrize(("refusals", "is_complete"), [(200, True), (10**9, False)])
+def test_a_disk_that_fills_pauses_a_large_download(tmp_path, refusals, is_complete):
+    download = Download(tmp_path)
+    download.waits_for_space = True
+    write = download.file.write
+    left = [refusals]
+
+    def write_unless_full(index, data):
+        left[0] -= index >= 5
+        if index >= 5 and left[0] >= 0:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(index, data)
+
+    download.file.write = write_unless_full
+    raised, _ = simulate(download.fetch())
+    assert (raised is None) == is_complete == (download.file.path.read_bytes() == CONTENT)
+    assert download.sent["a"] <= 20
+
+
+@pytest.mark.parametrize(("advances_until", "ends_at"), [(1000, 1100), (0, 100), (None, 100)])
+def test_another_peer_is_awaited_while_its_count_changes(monkeypatch, advances_until, ends_at):
+    """None stands for a released peer."""
+    now = [0]
+    for module in operations, progress_exchange:
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    handlers = {}
+
+    async def call(peer_id, method, header, deadline_s):
+        if advances_until is None:
+            raise PeerRefused("no such method")
+        return await handlers[method](None, header, b"")
+
+    endpoint = SimpleNamespace(call=call, register_handler=lambda name, handler, rate: handlers.update({name: handler}))
+    progress_exchange.serve_progress(endpoint)
+    timer = progress_exchange.RemoteStallTimer(endpoint, "ada", "awaited", limit_s=100)
+    while not asyncio.run(timer.has_stalled()):
+        now[0] += 10
+        with operations.track(topic="awaited" if now[0] <= (advances_until or 0) else "other"):
+            operations.advance()
+    assert ends_at <= now[0] <= ends_at + 10

@@ -1,0 +1,31 @@
+"""Flipped bits, kills and cut deliveries never give an export that was not committed, or an outdated one."""
+
+from collections import Counter
+
+import pytest
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.state import state_source
+from swarm.testing.faults.storage import play_storage
+from swarm.train.storage.autosave import Autosave
+
+pytestmark = pytest.mark.slow
+
+
+def test_drawn_schedules_hold():
+    counts = Counter()
+    assert [play_storage(seed, counts) for seed in range(10)] == [""] * 10
+    assert counts["returns to a checkpoint"] and counts["cut deliveries"] and counts["deliveries"]
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "replacement", "problem"),
+    [
+        (state_source, "checksum", lambda values: 0, "damaged weights with a valid digest"),
+        (Averager, "lacks_intact_copy", lambda self: False, "commits nothing"),
+        (Autosave, "write", lambda *given, **more: None, "older than"),
+    ],
+)
+def test_a_schedule_finds_a_missing_safeguard(monkeypatch, owner, name, replacement, problem):
+    monkeypatch.setattr(owner, name, replacement)
+    assert any(problem in play_storage(seed, Counter()) for seed in range(30))
