@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import struct
 from functools import partial
@@ -81,6 +82,12 @@ def test_a_peer_joins_late_is_killed_while_it_saves_and_returns(tmp_path):
         assert not [text for one in swarm.peers for text in one.warnings if "disk" in text or "damaged" in text]
 
 
+def damage(path):
+    with path.open("r+b") as file:
+        file.seek(-400, os.SEEK_END)
+        file.write(struct.pack("<f", 1e30))
+
+
 def start_alone(swarm, folder):
     (folder / "peer-0").mkdir()
     (folder / "peer-0" / "rare-checkpoints").touch()
@@ -117,9 +124,7 @@ def test_a_lone_peer_returns_to_an_intact_checkpoint(tmp_path):
         swarm.wait_for(lambda: owner.tips[0][0] > version + 1, timeout_s=WAIT_S, what="more rounds")
         ask_peer(owner.home, "checkpoint")
         damaged = max(owner.home.glob("runs/*/checkpoints/0*/fragment-000.safetensors"))
-        with damaged.open("r+b") as file:
-            file.seek(-400, os.SEEK_END)
-            file.write(struct.pack("<f", 1e30))
+        damage(damaged)
         swarm.wait_for(lambda: "was ignored" in " ".join(owner.warnings), timeout_s=WAIT_S, what="the return")
         version = max(version for fragment, version in owner.digests if fragment == 0)
         swarm.wait_for(lambda: owner.tips[0][0] > version, timeout_s=WAIT_S, what="new rounds")
@@ -127,3 +132,24 @@ def test_a_lone_peer_returns_to_an_intact_checkpoint(tmp_path):
     assert f"{damaged} is damaged" in owner.warnings[0] and "learning rate" not in " ".join(owner.warnings)
     assert owner.process.returncode == 0 and stored_digests(owner) == [owner.tips[index][1] for index in range(2)]
     assert from_home(owner.home, say=print).states[0].read_weights(0, None).abs().max() < 100
+
+
+@pytest.mark.slow
+def test_a_friend_repairs_a_damaged_checkpoint(tmp_path):
+    said = []
+    with SwarmInFiles(tmp_path) as swarm:
+        swarm.on_event = lambda peer, event: said.append(event.get("name"))
+        owner = start_alone(swarm, tmp_path)
+        swarm.finish()
+        shutil.copytree(owner.home / "runs", tmp_path / "peer-1" / "runs")
+        (tmp_path / "peer-1" / "rare-checkpoints").touch()
+        owner = swarm.start_peer(number=0)
+        swarm.wait_for(lambda: "ready" in owner.newest, timeout_s=WAIT_S, what="the owner")
+        friend = swarm.start_peer("--initial-peers", *owner.last("ready", "maddrs"), number=1)
+        swarm.wait_for(lambda: owner.last("round", "contributors") == 2, timeout_s=WAIT_S, what="a round of both")
+        damage(max(owner.home.glob("runs/*/checkpoints/0*/fragment-000.safetensors")))
+        swarm.wait_for(lambda: "repaired" in said, timeout_s=WAIT_S, what="the repair")
+        version = friend.tips[0][0]
+        swarm.wait_for(lambda: owner.tips[0][0] > version + 1, timeout_s=WAIT_S, what="further rounds")
+        swarm.finish()
+    assert stored_digests(owner) == stored_digests(friend) and "was ignored" not in " ".join(owner.warnings)

@@ -40,6 +40,8 @@ def fsync(descriptor, real=os.fsync):
         time.sleep(os.fstat(descriptor).st_size * {seconds_per_byte})
     real(descriptor)
 os.fsync = fsync
+from swarm.host.hardware import write_budget
+write_budget.LONE_VALUES_PER_S = 1e7  # or a lone peer would commit only every few minutes
 """
 
 

@@ -23,7 +23,7 @@ from swarm.averaging.catch_up.replayer import Replayer, is_large
 from swarm.averaging.catch_up.rewind import replay_from_common_state
 from swarm.averaging.catch_up.sources import Sources
 from swarm.averaging.catch_up.tips import AttestedTip
-from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer
+from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer, repair_file
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
@@ -150,6 +150,8 @@ class Synchroniser:
         where its history is preferred to this peer's. Raises StateError, after which another call resumes."""
         index = applier.fragment
         shape = StateShape.of(applier.ledger.state)
+        if applier.is_damaged and await self._repair(applier):
+            return
         offer, attested = await self.sources.choose(shape, source)
         if not (found := await self._if_preferred(applier, offer.manifest, attested.peers)):
             return
@@ -167,6 +169,15 @@ class Synchroniser:
             await self._replay_newest(applier)
         if index not in self._joining:
             await self.discard_download(shape)
+
+    async def _repair(self, applier: Applier) -> bool:
+        """Returns whether a repair of the damaged file has made the download unnecessary."""
+        donors = list(self.sources.known_tips(self.sources.tips(applier.fragment)))
+        if not await repair_file(self._context, applier.ledger.state, donors):
+            return False
+        applier.is_damaged = False
+        await self._replay_newest(applier)
+        return True
 
     async def _rewind(self, applier: Applier, lag: Lag, found: Reconciliation, attested: AttestedTip) -> bool:
         if len(self._moving[applier.fragment]) > 1:

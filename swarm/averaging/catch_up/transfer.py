@@ -1,6 +1,6 @@
 """Brings one fixed state to this peer's disk, for a catch-up, a rollback or a spare copy.
 
-A catch-up also gets the results of all rounds that follow that state.
+A catch-up also gets the results of all rounds that follow that state. A repair gets only the chunks that are damaged.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections.abc import Sequence
 
 from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.download import Download, Offer, StateGone
-from swarm.averaging.catch_up.partial_state import PartialState, StateInFile, StateOnDisk, temporary_state
+from swarm.averaging.catch_up.partial_state import PartialState, StateInFile, StateOnDisk, StateShape, temporary_state
 from swarm.averaging.catch_up.replay import fetch_commits, furthest_holder
 from swarm.averaging.catch_up.tips import peers_with_tip
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
-from swarm.events import Warning
+from swarm.events import Check, Warning
 from swarm.network.chunk_transfer import OnProgress, is_disk_full
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import Tip
@@ -160,3 +160,24 @@ class Transfer:
                     version = commit.proposal.version
             except NetworkError as error:
                 log.info("fragment %d: results after version %d: %s", self._shape.fragment, version, error)
+
+
+async def repair_file(context: Context, state: GlobalState, donors: Sequence[str]) -> bool:
+    """Fetch the damaged chunks of the checkpoint that a state reads. Holders save the same versions, so a donor usually
+    has it. Returns False if none does, or if the damage is elsewhere."""
+    file = context.saved.file_read_by(state)
+    if file is None or state.source is None or not state.has_damaged_files:
+        return False
+    shape = StateShape.of(state)
+    partial = StateInFile(file.spool, shape, file.name, start=file.start)
+    try:
+        download = await Download.begin(context.endpoint, shape, file.digest, donors)
+        if await download.is_complete(partial):
+            return False
+        await download.fetch(partial, donors, context.windows, lambda done, total: None)
+    except (StateError, OSError) as error:
+        log.info("%s cannot be repaired: %s", file.name, error)
+        return False
+    state.source.mark_repaired()
+    context.emit(Check("repaired", f"{state.source.file_name}, with chunks from another peer", 0.0))
+    return True

@@ -6,11 +6,22 @@ source of a download, the target of a rollback, or the point from which another 
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from swarm.averaging.state.global_state import GlobalState
+from swarm.host.spool import Spool
 from swarm.network.wire.records import Tip
 
 SNAPSHOT_PREFIX = "snapshot-"
 PARTIAL_PREFIX = "partial-"
+
+
+class StateFile(NamedTuple):
+    spool: Spool
+    name: str
+    start: int
+    """The position of its first chunk"""
+    digest: str
 
 
 class SavedStates:
@@ -29,6 +40,10 @@ class SavedStates:
     def save(self, name: str, state: GlobalState) -> GlobalState:
         """Returns the same state, which takes no memory. Raises OSError."""
         return state
+
+    def file_read_by(self, state: GlobalState) -> StateFile | None:
+        """The file from which a state in files is derived, if it still exists."""
+        return None
 
     def complete(self, name: str, state: GlobalState) -> None:
         """Turn the file of a download, which has all chunks of `state`, into a saved state. Raises OSError."""

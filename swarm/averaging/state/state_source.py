@@ -117,6 +117,14 @@ class StateSource:
         """Whether a read has found one of the files damaged."""
         return self._root()[0].has_changed
 
+    @property
+    def file_name(self) -> str:
+        """Of the earlier state that it reads."""
+        return self._root()[0].name
+
+    def mark_repaired(self) -> None:
+        self._root()[0].has_changed = False
+
     def vectors(self, numel: int, count: int) -> list[StateVector]:
         return [StateVector(numel, partial(self._read_one, numel, index), self) for index in range(count)]
 

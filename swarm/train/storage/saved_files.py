@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.saved_states import PARTIAL_PREFIX, SNAPSHOT_PREFIX, SavedStates
+from swarm.averaging.state.saved_states import PARTIAL_PREFIX, SNAPSHOT_PREFIX, SavedStates, StateFile
 from swarm.averaging.state.state_store import StateStore
 from swarm.errors import HomeError, StateError
 from swarm.host.hardware.retention import FILE_RETENTION
-from swarm.host.spool import Spool
+from swarm.host.spool import DiskSpool, Spool
+from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
-from swarm.host.store.states import MAX_HEADER_BYTES, state_name
+from swarm.host.store.states import MAX_HEADER_BYTES, StoredState, state_name
 from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
 from swarm.train.storage.checkpoint import all_checkpoints
@@ -57,6 +58,13 @@ class SavedFiles(SavedStates):
         if saved is None:
             raise OSError(errno.EIO, "the file is damaged")
         return saved
+
+    def file_read_by(self, state: GlobalState) -> StateFile | None:
+        if state.source is not None:
+            with contextlib.suppress(*UNREADABLE):
+                stored = StoredState.read(Path(state.source.file_name))
+                return StateFile(DiskSpool(stored.path.parent), stored.path.name, stored.spans[0].start, stored.digest)
+        return None
 
     def complete(self, name: str, state: GlobalState) -> None:
         path = self._store.catch_up / name

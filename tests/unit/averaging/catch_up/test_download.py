@@ -10,6 +10,7 @@ import dataclasses
 import weakref
 from collections import Counter
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,14 +21,16 @@ from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.donor import IDLE_S, MAX_SNAPSHOTS, RESUME_S, Donor
 from swarm.averaging.catch_up.download import Download, DownloadTarget, ask_offer, download
 from swarm.averaging.catch_up.partial_state import StateOnDisk, StateShape
-from swarm.averaging.catch_up.transfer import Transfer
+from swarm.averaging.catch_up.transfer import Transfer, repair_file
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest, stored_state
+from swarm.averaging.state.state_store import StateStore
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
+from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
@@ -504,3 +507,22 @@ def test_a_download_to_a_spool_continues_elsewhere_and_then_needs_no_donor(tmp_p
     newer = state_of(version=8, seed=1)
     assert fetch(Wire({"a": donor_of(newer)}), wanted_of(newer), ["a"], **options).digest == newer.digest
     assert len(list(tmp_path.glob("partial-*"))) == 1
+
+
+@pytest.mark.parametrize(("donated", "is_repaired"), [(7, True), (8, False)])
+def test_a_damaged_checkpoint_costs_one_chunk_if_a_friend_has_that_version(tmp_path, donated, is_repaired):
+    store = RunStore(tmp_path)
+    path = write_checkpoint(store.checkpoints, Checkpoint([state_of()]), num_fragments=2)
+    [state] = load(path, numels={1: NUMEL}, num_fragments=2, num_buffers=1, store=StateStore(FILE_RETENTION)).states
+    with (path / "fragment-001.safetensors").open("r+b") as file:
+        file.seek(-8, 2)
+        file.write(b"junk")
+    stored_state(0, [torch.ones(1)]).weights[:]  # displaces the window that this thread has last read
+    with pytest.raises(OSError, match=r"fragment-001\.safetensors is damaged"):
+        state.buffers[0][:]
+    wire = Wire({"a": donor_of(state_of(donated))})
+    saved = SavedFiles(store, DiskSpool(store.catch_up))
+    context = SimpleNamespace(saved=saved, endpoint=wire, windows=RequestWindows(), emit=print)
+    assert asyncio.run(repair_file(context, state, ["a"])) == is_repaired != state.has_damaged_files
+    assert wire.chunks["a"] == is_repaired
+    assert not is_repaired or same_bits(state, state_of())
