@@ -1,4 +1,4 @@
-"""Limits on incoming links.
+"""Limits on connections and incoming links.
 
 Anyone can create new peer ids, so a limit per peer id is not enough. Half of the slots are reserved for peers that take
 part in the run. The other half accepts any peer while there is room. Once it is half full, each network gets only a few
@@ -18,8 +18,12 @@ from typing import Protocol
 from swarm.network.wire.maddr import host_and_port
 
 MAX_LINKS, MAX_LINKS_OF_ONE_PEER = 512, 4
+MAX_CONNECTIONS = 2 * MAX_LINKS
+"""of libp2p, in both directions. They carry the links and the requests of the DHT"""
+MAX_CONNECTIONS_OF_ONE_PEER = 8
 OPEN_FILES = 8 * MAX_LINKS
-"""links in both directions, and everything else. macOS allows 256 by default"""
+"""links in both directions, and everything else. macOS allows 256 by default. It is also the most that p2pd gets: one
+for each connection, link and end of a forwarded link"""
 MAX_STRANGERS = MAX_LINKS // 2
 ROOMY = MAX_STRANGERS // 2
 """the limit per network applies once unknown peers have this many links"""

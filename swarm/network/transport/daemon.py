@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -23,6 +24,9 @@ class Daemon(Protocol):
     """whether it dials from the port that it listens on"""
 
     def is_alive(self) -> bool: ...
+
+    def protect_links(self, linked_peers: Callable[[], Iterable[str]]) -> None:
+        """Keep the connections of these peers when there are too many."""
 
     async def addresses(self) -> list[str]:
         """This peer's addresses, with its peer id. Not all of them can be reached from everywhere."""

@@ -93,6 +93,7 @@ class Endpoint:
         self.answered_bytes = Counter[str]()
         """bytes in the bodies of this peer's answers, by method"""
         self._background = BackgroundTasks()
+        daemon.protect_links(self.linked_peers)
 
     async def start(self) -> None:
         await self.p2p.add_binary_stream_handler(self.protocol, self._on_stream)

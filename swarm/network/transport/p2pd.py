@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import weakref
+from collections.abc import Callable, Iterable
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from swarm.errors import NetworkError
 from swarm.host.control_socket import can_hold_socket
 from swarm.network.transport import watchdog
 from swarm.network.transport.hivemind_patches import is_client_reading, patch_client
+from swarm.network.transport.p2pd_limits import P2pdGuard, limit_arguments, limit_environment
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.sockets import bound_socket, listen_error
 from swarm.network.wire.timeouts import wait_for
@@ -56,7 +58,10 @@ class P2pd:
     can_punch_holes = True
 
     def __init__(self, p2p: P2P, process: subprocess.Popen[bytes], folder: Path) -> None:
-        self.p2p, self._process, self.folder = p2p, process, folder
+        self.p2p = p2p
+        self.folder = folder
+        self._process = process
+        self._guard = P2pdGuard(process.pid)
 
     @classmethod
     async def start(
@@ -75,13 +80,13 @@ class P2pd:
         arguments = {
             "listen": f"/unix{runtime}/control",
             "id": str(key_file),
-            "connManager": "1",
             "natPortMap": "0",  # never change a stranger's router
             "autonat": "1",
             "relay": "0",  # libp2p's relays cut streams after 128 KiB; nat/forwarder.py does their job
             "relayService": "0",
             "idleTimeout": "0s",
             "tls": "1",
+            **limit_arguments(),
         }
         if share_contacts:
             arguments["dhtServer" if listen else "dhtClient"] = "1"
@@ -100,7 +105,7 @@ class P2pd:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,
-                env={**os.environ, "GOLOG_LOG_LEVEL": "error"},
+                env={**os.environ, **limit_environment()},
             )
         except OSError as error:
             shutil.rmtree(runtime, ignore_errors=True)
@@ -109,21 +114,27 @@ class P2pd:
         try:
             p2p = await _attach(process, runtime, arguments["listen"], listen)
             key_file.unlink(missing_ok=True)  # p2pd has read it
+            daemon = cls(p2p, process, runtime)
+            await daemon._guard.start(runtime / "control")
         except BaseException:  # even if the start is cancelled
             _end(process, runtime)
             raise
-        return cls(p2p, process, runtime)
+        return daemon
 
     def is_alive(self) -> bool:
         """Whether p2pd is running and hivemind's client reads its answers. The watchdog ends with p2pd, so its death
         is seen within a moment."""
         return self._process.poll() is None and is_client_reading(self.p2p)
 
+    def protect_links(self, linked_peers: Callable[[], Iterable[str]]) -> None:
+        self._guard.link_sources.append(linked_peers)
+
     async def addresses(self) -> list[str]:
         peer_id, maddrs = await self.p2p._client.identify()
         return [f"{maddr}/p2p/{peer_id.to_base58()}" for maddr in maddrs]
 
     async def stop(self) -> None:
+        await self._guard.stop()
         with contextlib.suppress(Exception):  # hivemind's own shutdown may fail: what it leaves ends with the daemon
             await wait_for(self.p2p.shutdown(), SHUTDOWN_S)
         await asyncio.get_running_loop().run_in_executor(None, self.end)

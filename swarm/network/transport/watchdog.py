@@ -17,6 +17,7 @@ import sys
 import threading
 
 PR_SET_PDEATHSIG = 1
+MAX_FILES_VARIABLE = "P2PD_MAX_FILES"
 
 
 def die_with_parent() -> None:
@@ -26,9 +27,23 @@ def die_with_parent() -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
+def limit_open_files(most: int) -> None:
+    """For this process and the daemon. The hard limit is lowered too, since Go raises the soft one to it."""
+    if sys.platform == "win32":  # this module is imported there, but does not run
+        return
+    import resource
+
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = hard if 0 <= hard < most else most
+    with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid it
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+
+
 def main(folder: str, command: list[str]) -> int:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl+C is for the peer; the watchdog ends after it
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    if MAX_FILES_VARIABLE in os.environ:
+        limit_open_files(int(os.environ[MAX_FILES_VARIABLE]))
     with open(os.path.join(folder, "daemon.log"), "wb") as log:
         daemon = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=die_with_parent)
     peer_gone = threading.Event()

@@ -12,14 +12,12 @@ from libp2p.protocol_muxer.multiselect import Multiselect
 from libp2p.protocol_muxer.multiselect_client import MultiselectClient
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
 
-from swarm.network.transport.connection_limits import MAX_LINKS, network_of
+from swarm.network.transport.connection_limits import MAX_CONNECTIONS, MAX_CONNECTIONS_OF_ONE_PEER, network_of
 from swarm.network.transport.py_libp2p.connection import HANDSHAKE_S, BufferBudget, Connection, Stream, make_upgrader
 from swarm.network.transport.py_libp2p.tasks import Condition, Tasks
 from swarm.network.transport.py_libp2p.tcp import Tcp
 from swarm.network.wire.keys import Keypair
 
-MAX_CONNECTIONS = 2 * MAX_LINKS
-MAX_CONNECTIONS_OF_ONE_PEER = 8
 MAX_HANDSHAKES = 128
 """of incoming connections"""
 MAX_DIALS = 128

@@ -84,6 +84,9 @@ class ThreadDaemon:
     def is_alive(self) -> bool:
         return self._thread.is_alive()
 
+    def protect_links(self, linked_peers: Callable[[], Iterable[str]]) -> None:
+        """Nothing to do: the host knows which of its connections carry links."""
+
     async def addresses(self) -> list[str]:
         return [f"{maddr}/p2p/{self.p2p.peer_id}" for maddr in self.p2p.routing.own_maddrs()]
 
