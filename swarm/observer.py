@@ -184,6 +184,14 @@ class Observer:
         self._network.run(self._credit.refresh({}))
         return self._credit.of_model({})
 
+    def unconfirmed(self) -> Credit:
+        """The part of `credit` that peers earned while their updates did not agree with the others'."""
+        return self._credit.unconfirmed()
+
+    def flagged(self) -> list[str]:
+        """The ids of the peers whose updates did not agree with the others' when `credit` was last refreshed."""
+        return self._credit.flagged()
+
     def blocks(self) -> Blocks:
         """The blocks of each fragment, for display. Empty until one of the holders has told them."""
         if not self._blocks:

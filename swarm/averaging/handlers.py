@@ -259,8 +259,10 @@ class RequestHandlers:
         return {}, b""
 
     async def _on_credit(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        page, rest = split_credit((await self._donor(header)).credit(header.get("digest")))
-        return {"credit": page}, rest if header.get("all") is True else b""
+        donor = await self._donor(header)
+        page, rest = split_credit(donor.credit(header.get("digest")))
+        doubts = donor.agreement(header.get("digest")).model_dump(exclude={"averages"}, exclude_defaults=True)
+        return {"credit": page, **doubts}, rest if header.get("all") is True else b""
 
     async def _on_notice(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         return {}, self._fragment(header).roster_watch.encoded_notice()

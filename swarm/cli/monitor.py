@@ -16,8 +16,9 @@ import json
 import math
 import shutil
 import sys
+import textwrap
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -39,6 +40,7 @@ COLUMNS = "{:<16} {:<10} {:>7} {:>7} {:>7} {:>7} {:>6} {:>6}  {}"
 WIDTH_WITH_IDS = 128
 MAX_PEER_ROWS = 64
 STAGES_WIDTH = 79
+FLAG = "?"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -120,7 +122,15 @@ def show(
     blocks = observer.blocks()
     credit = observer.credit()
     view = summary(
-        run.run_id, seen, num_fragments=run.fragments, credit=credit, size=size, blocks=blocks, overview=overview
+        run.run_id,
+        seen,
+        num_fragments=run.fragments,
+        credit=credit,
+        size=size,
+        blocks=blocks,
+        overview=overview,
+        unconfirmed=observer.unconfirmed(),
+        flagged=observer.flagged(),
     )
     if options.json:
         print(json.dumps(view), flush=True)
@@ -144,6 +154,8 @@ def summary(
     size: SwarmSize | None = None,
     blocks: Blocks = (),
     overview: RunOverview | None = None,
+    unconfirmed: Mapping[str, int] = {},
+    flagged: Collection[str] = (),
 ) -> dict[str, Any]:
     """What --json prints. Its keys are a contract; `tokens` are those in committed rounds. A peer's `versions` and
     `digests` have an entry for each fragment, null for those that it does not hold. `contributors` are all peers that
@@ -190,6 +202,9 @@ def summary(
                 **summarise_peer(peer.status),
                 "tokens": peer.status.tokens,
                 "time_shares": peer.status.time_shares.model_dump() if peer.status.time_shares else None,
+                "release": peer.status.release or None,
+                "device": peer.status.device or None,
+                "flagged": peer.peer_id in flagged,
                 "heard_s_ago": round(peer.heard_s_ago, 1),
                 "versions": [tip.version if tip else None for tip in peer.status.tips],
                 "digests": [tip.digest if tip else None for tip in peer.status.tips],
@@ -197,6 +212,10 @@ def summary(
             for peer in alive
         ],
         "contributors": contributors,
+        "unconfirmed": [
+            {"peer_id": row["peer_id"], "name": row["name"], "tokens": row["tokens"]}
+            for row in contributor_rows(unconfirmed, names)
+        ],
         "peers_error": 0 if size is None else size.error,
         "answering": len(alive),
         "time": round(time.time(), 1),
@@ -231,7 +250,9 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
         COLUMNS.format("peer", "role", holds, "tokens", "credit", "tok/s", "loss", "heard", "peer id" * ids).rstrip(),
     ]
     credit = {row["peer_id"]: row["tokens"] for row in view["contributors"]}
-    for peer in seen[:MAX_PEER_ROWS]:
+    flagged = {peer["peer_id"] for peer in view["peer_list"] if peer.get("flagged")}
+    shown = sorted(seen, key=lambda peer: peer.peer_id not in flagged)[:MAX_PEER_ROWS]
+    for peer in shown:
         status = peer.status
         lines.append(
             COLUMNS.format(
@@ -239,7 +260,7 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
                 _shown_role(status) if peer.alive else "silent",
                 span(status.held(), len(view["fragments"]), blocks),
                 format_count(status.tokens),
-                format_count(credit.get(peer.peer_id, 0)),
+                FLAG * (peer.peer_id in flagged) + format_count(credit.get(peer.peer_id, 0)),
                 format_count(status.tokens_per_s),
                 "-" if status.loss is None else f"{status.loss:.3f}",
                 f"{peer.heard_s_ago:.0f} s",
@@ -248,6 +269,12 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
         )
     if len(seen) > MAX_PEER_ROWS:
         lines.append(f"and {len(seen) - MAX_PEER_ROWS:,} more, which --json lists")
+    if flagged:
+        lines.append(f"{FLAG} its updates do not agree with the others' at present")
+    unconfirmed = [f"{printable(row['name'])} {format_count(row['tokens'])}" for row in view.get("unconfirmed", ())]
+    if unconfirmed:
+        lines += textwrap.wrap(f"unconfirmed part of the credit: {', '.join(unconfirmed)}", STAGES_WIDTH)
+    lines += _machine_lines([peer.status for peer in shown])
     if 0 < view["answering"] < view["peers"]:
         lines.append(f"speed, loss and holders are those of the {view['answering']:,} that answer the monitor")
     if view.get("is_complete") and not view["answering"]:
@@ -269,6 +296,18 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
         row = f"{index:>8}  {fragment['version']:>7}  {fragment['holders']:>7}  {current:>15}  {digest[:16]}  {layers}"
         lines.append(row.rstrip())
     return lines
+
+
+def _machine_lines(statuses: Sequence[Status]) -> list[str]:
+    """The peers by release and device, so that a fault that several share stands out."""
+    if not any(status.release for status in statuses):
+        return []
+    names: dict[str, list[str]] = {}
+    for status in statuses:
+        machine = " on ".join(filter(None, [status.release or "0.8 or older", status.device]))
+        names.setdefault(printable(machine), []).append(printable(status.name, max_chars=16))
+    texts = [f"swarm {machine}: {', '.join(own)}" for machine, own in sorted(names.items())]
+    return [line for text in texts for line in textwrap.wrap(text, STAGES_WIDTH, subsequent_indent="  ")]
 
 
 def _outlook_fields(view: Mapping[str, Any]) -> list[str]:

@@ -96,6 +96,10 @@ class FormatRules:
     """a hub source without a revision is read from `main`, or else from its conversion to parquet (hub_files.py)"""
     moves_phases: bool = False
     """the phases keep their shares of a run that the owner shortens (control.py)"""
+    measures_work: bool = False
+    """tokens count as far as their update supports them, and updates that disagree are flagged (reduce/support.py)"""
+    seats_by_speed: bool = False
+    """on a common text the fastest peers keep the seats, and a trainer may pass (roster.py)"""
 
 
 FORMAT_RULES = {
@@ -156,6 +160,8 @@ FORMAT_RULES[9] = replace(
     finds_task_columns=True,
     prefers_main=True,
     moves_phases=True,
+    measures_work=True,
+    seats_by_speed=True,
 )
 
 

@@ -167,6 +167,8 @@ def model_card_facts(
     contributors = [one.model_dump() for one in card.contributors] or contributor_rows(
         mean_credit([state.credit for state in found.states]), found.chosen_names
     )
+    names = {row["peer_id"]: row["name"] for row in contributors} | dict(found.chosen_names)
+    unconfirmed = contributor_rows(mean_credit([state.control.agreement.unconfirmed for state in found.states]), names)
     weights = found.parameters().values() if is_adapter else model.parameters()
     amended = found.states[0].control.changes.applied_to(run)
     sources = model_card.trained_part(amended, found.tokens).named_sources()
@@ -191,6 +193,7 @@ def model_card_facts(
         example_prompt=card.samples[0].prompt if card.samples else "",
         is_chat=is_chat,
         provenance=found.provenance,
+        unconfirmed=[(row["name"], row["tokens"]) for row in unconfirmed],
     )
 
 

@@ -64,6 +64,7 @@ from swarm.train.storage.amendment_file import save_if_newer
 from swarm.train.storage.autosave import Autosave, save_position
 from swarm.train.storage.paused import PausedState
 from swarm.units import format_bytes
+from swarm.version import VERSION
 
 T = TypeVar("T")
 
@@ -273,6 +274,8 @@ class BaseParticipant(ABC):
             caught=averager.context.reputation.caught() if averager else [],
             duty=averager.standby.duty if averager else "training",
             notices=averager.standby.notices if averager else [],
+            flops=averager.context.flops if averager else 0.0,
+            release=VERSION,
             **self._more_status(),
         )
 

@@ -30,14 +30,17 @@ from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.data.shared.manifest import file_sources
 from swarm.errors import SwarmError
 from swarm.events import Activity, Bus, Check, Warning
+from swarm.host.hardware.device import device_name
 from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.host.home import Home
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
+from swarm.network.wire.records import MAX_DEVICE_CHARS
 from swarm.participant import post_training
 from swarm.participant.assemble import PartBuilder
 from swarm.participant.base import BaseParticipant
 from swarm.participant.collector import Collector, is_needed_owner
+from swarm.participant.control.device_watch import DeviceWatch
 from swarm.participant.control.recovery import Recovery
 from swarm.participant.entry.restore import LocalWeights
 from swarm.participant.entry.run_choice import choose_run
@@ -89,6 +92,7 @@ class Participant(BaseParticipant):
         """Whether it declares its text without training, because it has joined a complete run"""
         self._training_tasks: list[concurrent.futures.Future[None]] = []
         self._recovery: Recovery | None = None
+        self._device_watch: DeviceWatch | None = None
         self._on_step = on_step
         self._all_threads = torch.get_num_threads()
 
@@ -160,6 +164,10 @@ class Participant(BaseParticipant):
         device, reason, self.config = choose_checked_device(self.config, self.home.path, self.bus.emit)
         self._check("device", f"{device}: {reason}", began)
         return device
+
+    @functools.cached_property
+    def _device_name(self) -> str:
+        return device_name(self._device)[:MAX_DEVICE_CHARS]
 
     def _load_model(self, choice: RunChoice, device: torch.device) -> None:
         config = self.config
@@ -275,6 +283,9 @@ class Participant(BaseParticipant):
         if isinstance(role, Ready):
             trainer, training = self._prepare_training(role)
             self.role = training
+            if self.averager is not None:
+                weights = self.config.weights
+                self._device_watch = DeviceWatch(self.averager, self._device, weights=weights, home=self.home.path)
             if self._recovery is not None:
                 trainer.on_skipped_step = functools.partial(self._recovery.on_loss, math.inf)
                 trainer.serving.chain.stage_runner.on_loss = self._recovery.on_pipeline_loss
@@ -358,6 +369,7 @@ class Participant(BaseParticipant):
         fields: dict[str, Any] = {"target": span}
         if self.trainer is not None:
             fields = {**role.placement(), "speed": self.trainer.speed, "pieces": self.trainer.piece_limits}
+            fields["device"] = self._device_name
             fields["time_shares"] = self.trainer.time_shares if self._is_training() else None
         if self._is_training():
             fields["serving"] = span
@@ -384,6 +396,8 @@ class Participant(BaseParticipant):
     async def _tick(self) -> None:
         if self._recovery is not None and self.phase is PeerPhase.ACTIVE:
             self._recovery.poll(time.monotonic())
+        if self._device_watch is not None and self.phase is PeerPhase.ACTIVE:
+            self._device_watch.poll()
         await super()._tick()
         if isinstance(self.role, Training):
             self.role.inputs.text.report_changes()

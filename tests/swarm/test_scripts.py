@@ -35,6 +35,7 @@ KEYS = [
     "fragments",
     "peer_list",
     "contributors",
+    "unconfirmed",
     "peers_error",
     "answering",
     "time",
@@ -241,6 +242,28 @@ def test_a_fragment_counts_those_who_hold_it():
     assert [line.split()[2] for line in lines[2:7]] == ["layers", "1-2", "1-5", "3-5", "-"]
     assert "layers 1-2: a  layers 1-5: b  layers 3-5: c  layer 6: no peer" in lines
     assert lines[-2].endswith("layers 3-5") and lines[-1].endswith("no peer holds layer 6")
+
+
+def test_the_monitor_marks_flagged_peers_first_and_shows_releases_and_devices():
+    peers = [seen("a"), seen("b", release="0.9.0", device="RTX 3090"), seen("c", release="0.9.0", device="CPU")]
+    faulty = peers[1].peer_id
+    view = monitor.summary(
+        "demo-0123456789ab", peers, num_fragments=1, credit={faulty: 900}, unconfirmed={faulty: 300}, flagged=[faulty]
+    )
+    assert view["contributors"][0]["tokens"] == 900
+    assert view["unconfirmed"] == [{"peer_id": faulty, "name": "b", "tokens": 300}]
+    assert [(peer["release"], peer["device"], peer["flagged"]) for peer in view["peer_list"]][:2] == [
+        (None, None, False),
+        ("0.9.0", "RTX 3090", True),
+    ]
+    lines = monitor.table(view, peers)
+    assert lines[3].startswith("b ") and "?900" in lines[3]
+    assert lines[7:11] == [
+        "unconfirmed part of the credit: b 300",
+        "swarm 0.8 or older: a",
+        "swarm 0.9.0 on CPU: c",
+        "swarm 0.9.0 on RTX 3090: b",
+    ]
 
 
 def test_an_owner_that_trains_nothing_is_shown_as_a_collector():

@@ -9,8 +9,10 @@ from collections.abc import Mapping, Sequence
 from swarm.averaging.catch_up.tips import ASK_S
 from swarm.averaging.commits.network import Directory, Messenger
 from swarm.averaging.state import credit
+from swarm.averaging.state.agreement import Agreement, flagged_in_most
 from swarm.averaging.state.credit import Credit
 from swarm.errors import NetworkError, PeerGone
+from swarm.network.wire import records
 
 WITNESSES = 3
 """peers that are asked for the same table, so that one of them alone cannot change it"""
@@ -27,15 +29,20 @@ async def ask_credit(
 ) -> list[Credit]:
     """The tables that the first `WITNESSES` of these peers have for the state with this digest, or the first pages
     for their newest one. Each is asked once per deadline, and left out if it refuses or never answers."""
+    return [table for table, _ in await _ask_witnesses(endpoint, fragment, peers, digest, deadlines_s)]
 
-    async def ask(peer_id: str) -> Credit | None:
+
+async def _ask_witnesses(
+    endpoint: Messenger, fragment: int, peers: Sequence[str], digest: str | None, deadlines_s: Sequence[float]
+) -> list[tuple[Credit, Agreement]]:
+    async def ask(peer_id: str) -> tuple[Credit, Agreement] | None:
         header = {"fragment": fragment, "digest": digest, "all": digest is not None}
         for deadline_s in deadlines_s:
             try:
                 answer, rest = await endpoint.call(
                     peer_id, "credit", header, deadline_s=deadline_s, max_answer=credit.MAX_REST_BYTES
                 )
-                return credit.parse_credit(answer.get("credit"), rest)
+                return credit.parse_credit(answer.get("credit"), rest), records.parse(Agreement, answer)
             except PeerGone:
                 continue
             except NetworkError:
@@ -52,6 +59,8 @@ class SwarmCredit:
     def __init__(self, endpoint: Messenger, directory: Directory, num_fragments: int) -> None:
         self._endpoint, self._directory, self._num_fragments = endpoint, directory, num_fragments
         self._asked: dict[int, Credit] = {}
+        self._unconfirmed: dict[int, Credit] = {}
+        self._flagged: dict[int, list[str]] = {}
         self._refreshed_at = float("-inf")
 
     async def refresh(self, own: Mapping[int, Credit]) -> None:
@@ -66,9 +75,18 @@ class SwarmCredit:
         tips = {peer_id: status.tip(fragment) for peer_id, status in self._directory.alive().items()}
         tokens = {peer_id: tip.tokens for peer_id, tip in tips.items() if tip is not None}
         newest_first = sorted(tokens, key=lambda peer_id: -tokens[peer_id])
-        tables = await ask_credit(self._endpoint, fragment, newest_first)
-        if tables:
-            self._asked[fragment] = credit.median_credit(tables)
+        answers = await _ask_witnesses(self._endpoint, fragment, newest_first, None, (ASK_S,))
+        if answers:
+            self._asked[fragment] = credit.median_credit([table for table, _ in answers])
+            self._unconfirmed[fragment] = credit.median_credit([one.unconfirmed for _, one in answers])
+            self._flagged[fragment] = flagged_in_most([one.flagged for _, one in answers])
+
+    def unconfirmed(self) -> Credit:
+        """The part of each peer's credit that is unconfirmed, in the fragments that were asked for."""
+        return credit.mean_credit(list(self._unconfirmed.values()))
+
+    def flagged(self) -> list[str]:
+        return flagged_in_most(list(self._flagged.values()))
 
     def of_model(self, own: Mapping[int, Credit]) -> Credit:
         """The mean over all fragments that are known. `own`: the tables of fragments that this peer holds."""

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from swarm.averaging.state import contributor_history
+from swarm.averaging.state.agreement import Agreement
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState, Manifest
@@ -119,6 +120,10 @@ class Donor:
         """Who has trained how much of the state with this digest; None: of the newest state. It is not kept for that.
         Raises PeerRefused."""
         return self._find(digest).state.credit
+
+    def agreement(self, digest: object) -> Agreement:
+        """Of the same state as `credit`."""
+        return self._find(digest).state.control.agreement
 
     def chunk(self, digest: object, index: object) -> bytes:
         with self._reading(digest, index) as read:

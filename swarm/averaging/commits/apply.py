@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import statistics
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
@@ -26,7 +27,7 @@ from swarm.averaging.commits.result_fetcher import OversizedResult, ResultFetche
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.commits.stale_work import DriftAge
 from swarm.averaging.commits.voters import Candidate, make_voters
-from swarm.averaging.state import finality, outer_step, result_size, vectors
+from swarm.averaging.state import agreement, finality, outer_step, result_size, vectors
 from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState, Manifest, outranks
@@ -214,7 +215,11 @@ class Applier:
         self.last_apply_s = clock() - asked_at
         self._on_applied(commit, base)
         seconds = clock() - began_at
-        self._emit_round(commit, seconds, counted=self._own_share.record(kept))
+        claimed = {peer_id: share.tokens for peer_id, share in commit.contributions.items()}
+        supported = commit.supported_tokens
+        self.context.work_report.on_commit(self.fragment, state.control.agreement.flagged, claimed, supported)
+        speed = supported.get(self.context.keypair.peer_id, 0) / statistics.median(supported.values())
+        self._emit_round(commit, seconds, counted=self._own_share.record(kept, speed=speed))
         return True
 
     async def recompute(self, base: GlobalState, commit: Commit, source: str) -> GlobalState:
@@ -353,6 +358,12 @@ class Applier:
         new = outer_step.advance(run, state, tokens, average, self.layout, peaks=peaks, store=self.context.states)
         if (roster := commit.roster_after(run, state.control.roster)) is not new.control.roster:
             new = replace(new, control=new.control.model_copy(update={"roster": roster}))
+        if commit.cosines or state.control.agreement.averages:
+            credited = outer_step.progress_of_commit(run, tokens)
+            followed = agreement.after_commit(
+                state.control.agreement, commit.cosines, commit.supported_tokens, credited, new.contributor_history
+            )
+            new = replace(new, control=new.control.model_copy(update={"agreement": followed}))
         if commit.proposal.amendment is not None:
             new = amended_state(new, commit.proposal.amendment, base=state, earlier=earlier)
         return new

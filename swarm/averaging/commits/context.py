@@ -22,8 +22,9 @@ from swarm.averaging.commits.network import Directory, Messenger
 from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.commits.upload_meter import UploadMeter
+from swarm.averaging.commits.work_report import WorkReport
 from swarm.averaging.state.opening import RoundQueue
-from swarm.averaging.state.roster import Roster
+from swarm.averaging.state.roster import Roster, is_owner
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.turns import SlowUploads
@@ -35,6 +36,7 @@ from swarm.host.blobs import Blob, LazyBytes
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.host.hardware.write_budget import PRECAUTION_BYTES, DailyAllowance
 from swarm.host.spool import MemorySpool, Spool
+from swarm.network.access.peer_names import PeerNames
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
@@ -90,7 +92,11 @@ class Context:
     results: ResultStore = field(init=False)
     amendments: KnownAmendments = field(init=False)
     colleagues: Colleagues = field(init=False, default_factory=Colleagues)
+    names: PeerNames = field(init=False)
     reputation: Reputation = field(init=False)
+    work_report: WorkReport = field(init=False)
+    flops: float = field(init=False, default=0.0)
+    """As in this peer's status"""
     discards: DiscardReport = field(init=False)
     delays: LineDelays = field(init=False)
     upload_meter: UploadMeter = field(init=False, default_factory=UploadMeter)
@@ -111,7 +117,10 @@ class Context:
         self._sending_to: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._disk_warning_at = -math.inf
         self.amendments = KnownAmendments(self.run)
-        self.reputation = Reputation(self.emit)
+        me = self.keypair.peer_id
+        self.names = PeerNames(lambda: self.directory.alive(), owner=me if is_owner(self.run, me) else None)
+        self.reputation = Reputation(self.emit, names=self.names)
+        self.work_report = WorkReport(me, self.names, self.emit)
         self.discards = DiscardReport(self.emit)
         self.delays = LineDelays(self.endpoint, self.directory, self.spawn)
         self.applying = asyncio.Semaphore(self.retention.max_rounds)
@@ -133,6 +142,17 @@ class Context:
     def before_write(self, fragment: int) -> None:
         """The working weights of that fragment are about to change."""
         self._before_write(fragment)
+
+    def has_personal_texts(self) -> bool:
+        """Whether the run lists a text that a member has brought."""
+        amendment = self.amendments.newest
+        return amendment is not None and not all(text.is_shared for text in amendment.texts)
+
+    def peers_read_one_text(self) -> bool:
+        """False if some peer has a text of its own, which changes the scope of its loss."""
+        statuses = self.directory.alive().values()
+        scopes = {status.health.record.scope for status in statuses if status.health and not status.stands_by}
+        return len(scopes) <= 1 and not self.has_personal_texts()
 
     def has_room_for(self, fragment: int) -> bool:
         """Whether there is memory for a round of this fragment in addition to those in progress."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import statistics
 from collections.abc import Sequence
 from functools import cached_property
 from typing import Annotated, ClassVar, Literal, NamedTuple
@@ -19,6 +20,7 @@ from typing import Annotated, ClassVar, Literal, NamedTuple
 from pydantic import Field
 
 from swarm.averaging.state import standing
+from swarm.averaging.state.agreement import Cosine
 from swarm.averaging.state.contribution import KeptShare, KeptShares
 from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
@@ -37,6 +39,8 @@ Block = Annotated[int, Field(ge=0, le=2**40)]
 Tokens = Annotated[int, Field(ge=1, le=2**40)]
 BUSY_REASON = "busy"
 """the answer of a peer that is already in the round of a better-ranked opener"""
+MAX_MEASURED_PARTS = 8
+"""results of a round that say what their reducer has measured; more would only lengthen the commit"""
 _canonical_json = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
@@ -56,11 +60,17 @@ class Seating(Hashed):
     """What a proposal says about seats (state/roster.py). Members compare it with their state before they sign, so it
     tells a peer without that state how far the run is."""
 
+    ADDED: ClassVar = {"rotates": False, "flops_to_beat": 0.0}
+
     roster: Digest | Literal[""]
     """hash of the roster of the version before; empty if there is none"""
     tokens: TokenCount
     """of the version before"""
     applicants: Annotated[list[PeerIdText], Field(max_length=MAX_SEATS)]
+    rotates: bool = False
+    """members of this private run have brought texts, so that each of them needs a turn"""
+    flops_to_beat: Annotated[float, Field(ge=0)] = 0.0
+    """the opener's advice: a peer with a higher `Status.flops` should apply for a trial. 0 if it is unknown"""
 
 
 class RoundProposal(Hashed):
@@ -134,6 +144,16 @@ class RoundProposal(Hashed):
         """The reducer of each part."""
         return [self.reducer_of(part) for part in self.parts]
 
+    @cached_property
+    def measured_parts(self) -> list[int]:
+        """The parts whose results have `supported` and `cosines`: one of each reducer, spread over the fragment."""
+        if not self.rules.measures_work or self.crowded or self.party_of:
+            return []
+        by_reducer: dict[int, list[int]] = {}
+        for index, part in enumerate(self.parts):
+            by_reducer.setdefault(part.reducer, []).append(index)
+        return [own[place % len(own)] for place, own in enumerate(by_reducer.values())][:MAX_MEASURED_PARTS]
+
     @property
     def opener(self) -> str:
         return self.members[0]
@@ -201,7 +221,7 @@ class CommittedContribution(NamedTuple):
 class PartResult(Hashed):
     """The SHA-256 of a part's result, signed by its reducer."""
 
-    ADDED: ClassVar = {"worksheet": "", "kept": []}
+    ADDED: ClassVar = {"worksheet": "", "kept": [], "supported": [], "cosines": []}
 
     hash: Digest
     signature: Signature
@@ -210,13 +230,22 @@ class PartResult(Hashed):
     kept: Annotated[list[Annotated[int, Field(ge=0, le=100)]], Field(max_length=MAX_MEMBERS)] = []
     """percent of each contribution that is in the result, ordered by member; the rest stays in that peer's drift. Empty
     if all count in full, and before format 3"""
+    supported: Annotated[list[Tokens], Field(max_length=MAX_MEMBERS)] = []
+    """tokens that the size of each contribution supports (reduce/support.py). Empty if it supports all claims"""
+    cosines: Annotated[list[Cosine | None], Field(max_length=MAX_MEMBERS)] = []
+    """of each contribution with the others (state/agreement.py). Empty if they cannot be compared"""
 
     def message(self, proposal_id: str, part: int, contributors: Sequence[Contributor]) -> bytes:
         """What its reducer has signed."""
-        return result_message(proposal_id, part, contributors, self.hash, self.worksheet, self.kept)
+        return result_message(
+            proposal_id, part, contributors, self.hash, self.worksheet, self.kept, self.supported, self.cosines
+        )
 
     def fits(self, proposal: RoundProposal, num_contributors: int) -> bool:
-        """Whether `kept` is valid in this round."""
+        """Whether its lists are valid in this round."""
+        for measured in (self.supported, self.cosines):
+            if measured and not (proposal.rules.measures_work and len(measured) == num_contributors):
+                return False
         return not self.kept or (proposal.rules.holds_back and len(self.kept) == num_contributors)
 
 
@@ -298,16 +327,40 @@ class Commit(Hashed):
             for peer_id in (one.subgroup.tokens if one.subgroup is not None else [self.proposal.members[one.member]])
         )
 
+    @cached_property
+    def supported_tokens(self) -> dict[str, int]:
+        """Peer id -> the tokens of its contribution, as far as at least half of the measured parts support them."""
+        tokens = {peer_id: share.tokens for peer_id, share in self.contributions.items()}
+        results = [self.results[index] for index in self.proposal.measured_parts]
+        for place, peer_id in enumerate(self._contributors_in_order() if results else ()):
+            found = [result.supported[place] if result.supported else tokens[peer_id] for result in results]
+            tokens[peer_id] = min(tokens[peer_id], statistics.median_high(found))
+        return tokens
+
+    @cached_property
+    def cosines(self) -> dict[str, int]:
+        """Peer id -> the mean of its cosines in the measured parts. Their extremes are left out, so that one reducer
+        cannot accuse a peer. Empty unless all of these parts were compared."""
+        tables = [self.results[index].cosines for index in self.proposal.measured_parts]
+        means = {}
+        for place, peer_id in enumerate(self._contributors_in_order() if tables and all(tables) else ()):
+            found = sorted(cosine for table in tables if (cosine := table[place]) is not None)
+            if middle := found[1:-1] or found:
+                means[peer_id] = sum(middle) // len(middle)
+        return means
+
+    def _contributors_in_order(self) -> list[str]:
+        return [self.proposal.members[member] for member in sorted(one.member for one in self.contributors)]
+
     def counted_tokens(self, run: RunConfig, base: GlobalState) -> dict[str, int]:
         """Peer id -> its tokens that count when this commit is applied to `base`."""
-        claimed = {peer_id: share.tokens for peer_id, share in self.contributions.items()}
-        return standing.counted_tokens(run, base, claimed, self.used)
+        return standing.counted_tokens(run, base, self.supported_tokens, self.used)
 
     def roster_after(self, run: RunConfig, roster: Roster | None) -> Roster | None:
         """The roster of the version that this commit makes from one with `roster`."""
         if not rules_of(run).has_seats:
             return None
-        used = {peer_id: self.contributions[peer_id].tokens for peer_id in self.used}
+        used = {peer_id: self.supported_tokens[peer_id] for peer_id in self.used}
         workers = used.keys() - standing.negligible(used, run.averaging.tokens_per_round)
         proposal = self.proposal
         voters = roster.committee if roster is not None else [p for p in proposal.members if p in workers]
@@ -317,7 +370,9 @@ class Commit(Hashed):
             for index, peer_id in enumerate(proposal.seating.applicants if proposal.seating else ())
             if 2 * sum(bits >> index & 1 for bits in votes) > len(voters)
         ]
-        return next_roster(run, roster, RoundOutcome(proposal.base, self.signers, workers, endorsed))
+        rotates = run.is_private and proposal.seating is not None and proposal.seating.rotates
+        outcome = RoundOutcome(proposal.base, self.signers, workers, endorsed, used, proposal.fragment, rotates)
+        return next_roster(run, roster, outcome)
 
     def check(self, num_blocks: int, *, max_claim: int) -> None:
         """Check form, limits and all signatures, but not the base. Raises BadMessage."""
@@ -343,7 +398,7 @@ class Commit(Hashed):
         proposal = self.proposal
         for index, (result, part) in enumerate(zip(self.results, proposal.parts, strict=True)):
             if not result.fits(proposal, len(self.contributors)):
-                raise BadMessage("a commit with a result whose kept shares do not match its contributors")
+                raise BadMessage("a commit with a result whose lists do not match its contributors")
             message = result.message(proposal.id, index, self.contributors)
             if not verify(proposal.members[part.reducer], message, bytes.fromhex(result.signature)):
                 raise BadMessage("a commit with a result that its reducer did not sign")
@@ -409,9 +464,13 @@ def result_message(
     result_hash: str,
     worksheet: str = "",
     kept: Sequence[int] = (),
+    supported: Sequence[int] = (),
+    cosines: Sequence[int | None] = (),
 ) -> bytes:
     """What the reducer of a part signs. It knows the members of the round, but not their subgroups."""
-    made_from: list[object] = [worksheet, list(kept)] if kept else [worksheet] if worksheet else []
+    made_from: list[object] = [worksheet, list(kept), list(supported), list(cosines)]
+    while made_from and not made_from[-1]:  # earlier formats sign fewer fields
+        made_from.pop()
     return _signed("result", proposal_id, part, [(c.member, c.tokens) for c in contributors], result_hash, *made_from)
 
 

@@ -13,6 +13,8 @@ from swarm.events import Event, Warning
 
 SHARE_WINDOW_ROUNDS = 8
 LOW_SHARE, RECOVERED_SHARE = 0.5, 0.7
+FAST_RATIO = 3
+"""the limit on norms holds back much of the update of a peer with this many times the usual tokens. Nothing is lost"""
 SHARE_TOPIC = "counted"
 OPEN_REASON = (
     "an open run limits updates that differ from the others'. In a run started with --private all count in full"
@@ -26,6 +28,7 @@ class OwnShare:
         self._reason = PRIVATE_REASON if run.is_private else OPEN_REASON
         self._fragment, self._emit = fragment, emit
         self._recent: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
+        self._speeds: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
         self._unused: deque[list[KeptShare]] = deque(maxlen=SHARE_WINDOW_ROUNDS - 1)
         """of each recent round, the parts that their reducers left out"""
         self._has_warned = self._has_discarded = False
@@ -50,9 +53,9 @@ class OwnShare:
         shares = [*self._recent, mean_share(kept)][-SHARE_WINDOW_ROUNDS:]
         return len(shares) == SHARE_WINDOW_ROUNDS and not any(shares)
 
-    def record(self, kept: KeptShares) -> float | None:
+    def record(self, kept: KeptShares, *, speed: float = 1.0) -> float | None:
         """Note an applied commit, and return the share of this peer's contribution in it. None if it has not
-        contributed, or if the run's reducers do not report shares."""
+        contributed, or if the run's reducers do not report shares. `speed`: its supported tokens over the median."""
         if not kept or not self._is_reported:
             return None
         share = mean_share(kept)
@@ -78,6 +81,7 @@ class OwnShare:
                 )
             self._recent.append(share)
             self._unused.append([one for one in kept if not one.share])
+            self._speeds.append(speed)
             self._warn_if_low()
         return round(share, 2)
 
@@ -85,7 +89,8 @@ class OwnShare:
         if self._fragment != 0 or len(self._recent) < SHARE_WINDOW_ROUNDS:
             return  # fragments have similar shares, so one warning is enough
         mean = statistics.fmean(self._recent)
-        if mean < LOW_SHARE and not self._has_warned:
+        is_fast = statistics.median(self._speeds) >= FAST_RATIO
+        if mean < LOW_SHARE and not is_fast and not self._has_warned:
             self._has_warned = True
             self._emit(
                 Warning(

@@ -58,6 +58,9 @@ STRIDE_VALUES, MIN_STRIDE = WINDOW_VALUES, 4096
 """values of all rows that are processed together, which fit into the cache; and the
 fewest values of one row, so that calls do not cost more than arithmetic"""
 
+Products = Mapping[str, Mapping[str, float]]
+"""the inner products of all pairs of contributions, by peer ids"""
+
 
 @dataclass(frozen=True)
 class RobustWeighting:
@@ -75,6 +78,9 @@ class RobustWeighting:
     """peers that are left out because their contributions are out of all proportion"""
     faulty: frozenset[str] = frozenset()
     """`faulty_peers`, which are left out too"""
+    supported: Mapping[str, int] = field(default_factory=dict)
+    cosines: Mapping[str, float] = field(default_factory=dict)
+    """both by peer id, as far as they were measured (support.py)"""
 
     def scaled(self, factor: float) -> RobustWeighting:
         factors = {peer_id: factor * one for peer_id, one in self.factors.items()}
@@ -84,6 +90,11 @@ class RobustWeighting:
         """`kept` of these peers, as a result reports it: empty if all count in full."""
         percent = [round(100 * self.kept[peer_id]) for peer_id in peers]
         return percent if min(percent) < 100 else []
+
+    def supported_tokens(self, claimed: Mapping[str, int]) -> list[int]:
+        """`supported` of these peers, as a result reports it: empty if all claims are supported."""
+        tokens = [self.supported.get(peer_id, count) for peer_id, count in claimed.items()]
+        return tokens if tokens != list(claimed.values()) else []
 
 
 def plain(shares: Mapping[str, float]) -> RobustWeighting:
@@ -99,6 +110,7 @@ def robust_weighting(
     *,
     exact: bool = False,
     trusted: Collection[str] = (),
+    products: Products | None = None,
 ) -> RobustWeighting:
     """Compare contributions with each other, as the top of this file describes.
 
@@ -106,11 +118,11 @@ def robust_weighting(
     see `policy.contribution_shares`; `warmth`: see averaging/state/contributor_history.py. Norms are compared with
     those of experienced peers, because the first steps of new peers are short. `exact`: the contributions are gradients
     (`sync` runs), whose exact mean is wanted; only those out of all proportion are left out. The same holds for the
-    `trusted` peers.
+    `trusted` peers. `products`: `inner_products(contributions)`, if the caller has them already.
     """
     if len(contributions) < MIN_FOR_NORM:
         return plain(shares)
-    products = _products(contributions)
+    products = products or inner_products(contributions)
     norms = {peer_id: math.sqrt(row[peer_id]) for peer_id, row in products.items()}
     power = -0.5 if exact else 0.5  # more tokens make a mean gradient less noisy, but a drift longer
     sizes = {peer_id: norm / tokens[peer_id] ** power for peer_id, norm in norms.items()}
@@ -126,7 +138,7 @@ def robust_weighting(
         return _weighting(shares, kept={})
     likely = [p for p, size in sizes.items() if size >= typical / SCALE_LIMIT and p not in too_large]
     doubted = [p for p in likely if p not in trusted]
-    cosines = {p: _usual_cosine(p, likely, products) for p in doubted}
+    cosines = {p: usual_cosine(p, likely, products) for p in doubted}
     against = [p for p, cosine in cosines.items() if cosine < 0 and cosine < -_chance(contributions[p])]
     majority = len(likely) - len(against) > len(norms) / 2  # otherwise either side may be right
     included = [p for p in likely if p not in against] if majority else likely
@@ -168,7 +180,7 @@ def faulty_peers(sizes: Mapping[str, float], tokens: Mapping[str, int], *, usual
     return frozenset(p for p, size in sizes.items() if size > USUAL_SIZE_LIMIT * usual > 0 and exceeds_others(p))
 
 
-def _usual_cosine(peer_id: str, likely: Sequence[str], products: Mapping[str, Mapping[str, float]]) -> float:
+def usual_cosine(peer_id: str, likely: Sequence[str], products: Products) -> float:
     """The median cosine between this contribution and the other `likely` ones."""
     norm = math.sqrt(products[peer_id][peer_id])
     others = [other for other in likely if other != peer_id]
@@ -218,8 +230,8 @@ def _chance(values: Vector) -> float:
     return CHANCE / math.sqrt(max(1, count))  # torch.count_nonzero takes ten times as long
 
 
-def _products(contributions: Mapping[str, Vector]) -> dict[str, dict[str, float]]:
-    """Inner products of all pairs. If a square is too large for fp32 it is infinite, and other products may be NaN."""
+def inner_products(contributions: Mapping[str, Vector]) -> Products:
+    """If a square is too large for fp32 it is infinite, and other products may be NaN."""
     names, numel = sorted(contributions), next(iter(contributions.values())).numel()
     total = torch.zeros(len(names), len(names), dtype=torch.float64)
     for span in cache_strides(numel, len(names)):

@@ -10,13 +10,14 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.reduce import robust
+from swarm.averaging.reduce import robust, support
 from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, RobustWeighting
 from swarm.averaging.state import policy, result_size, scaling, standing
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import Vector
 from swarm.config import AveragingConfig, RunConfig
 from swarm.events import Event, Warning
+from swarm.network.access.peer_names import UNKNOWN_NAMES, PeerNames
 
 MIN_CONTRIBUTORS = 3
 """with fewer, the median is not meaningful"""
@@ -122,19 +123,25 @@ class Trust:
         trusts: Callable[[str], bool] = lambda peer_id: False,
         requires_standing: bool = False,
         detects_faults: bool = False,
+        measures_work: bool = False,
+        names: PeerNames = UNKNOWN_NAMES,
     ) -> None:
-        """`trusts`: see `RunConfig.trusts`; `requires_standing`: see `FormatRules`; `detects_faults`: whether to leave
-        out `robust.faulty_peers`."""
+        """`trusts`: see `RunConfig.trusts`; `requires_standing`, `measures_work`: see `FormatRules`; `detects_faults`:
+        whether to leave out `robust.faulty_peers`."""
         self._fragment, self._emit, self._trusts = fragment, emit, trusts
         self._averaging, self._is_exact = averaging, averaging.method.is_exact
         self._is_robust = averaging.robust and not self._is_exact
         self._requires_standing = requires_standing and self._is_robust
         self._detects_faults = detects_faults and self._is_robust
+        self._measures_work = measures_work and self._is_robust
+        self._names = names
         self._paces = PaceTracker()
         self._reported: set[str] = set()
 
     @classmethod
-    def for_run(cls, run: RunConfig, *, fragment: int, emit: Callable[[Event], None]) -> Trust:
+    def for_run(
+        cls, run: RunConfig, *, fragment: int, emit: Callable[[Event], None], names: PeerNames = UNKNOWN_NAMES
+    ) -> Trust:
         rules = rules_of(run)
         return cls(
             run.averaging,
@@ -144,6 +151,8 @@ class Trust:
             requires_standing=rules.requires_standing,
             # The optimizer of a training script can take steps of any length.
             detects_faults=rules.limits_invited_peers and run.is_private and run.loop is None,
+            measures_work=rules.measures_work and run.loop is None,
+            names=names,
         )
 
     def believed(self, tokens: Mapping[str, int], *, version: int) -> dict[str, int]:
@@ -226,19 +235,28 @@ class Trust:
     ) -> RobustWeighting:
         is_sum = self._averaging.pace.sums_drifts
         trusted = [peer_id for peer_id in believed if self._trusts(peer_id)]
-        shares = policy.contribution_shares(dict.fromkeys(believed, 1) if is_sum else believed, warmth, trusted)
+        has_subgroups = max((peers or {}).values(), default=1) > 1
+        products = None
+        supported = claimed
+        if self._measures_work and len(contributions) >= MIN_CONTRIBUTORS and not has_subgroups:
+            products = robust.inner_products(contributions)
+            supported = support.supported_tokens(products, claimed, warmth)
+        weights = {p: 1 if is_sum else min(count, supported[p]) for p, count in believed.items()}
+        shares = policy.contribution_shares(weights, warmth, trusted)
         tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._is_exact)
-        weighting = (
-            robust.robust_weighting(contributions, tokens, shares, warmth, exact=self._is_exact, trusted=trusted)
-            if self._averaging.robust
-            else robust.plain(shares)
-        )
+        weighting = robust.plain(shares)
+        if self._averaging.robust:
+            weighting = robust.robust_weighting(
+                contributions, tokens, shares, warmth, exact=self._is_exact, trusted=trusted, products=products
+            )
         large = weighting.too_large if plausible_below else ()
         if large and all(result_size.size_of(contributions[peer_id]) < plausible_below for peer_id in large):
             weighting = robust.plain(shares)
+        if products is not None:
+            weighting = replace(weighting, supported=supported, cosines=support.cosines(products, supported))
         if not is_sum:
             return weighting
-        included = [claimed[peer_id] for peer_id, kept in weighting.kept.items() if kept]
+        included = [supported[peer_id] for peer_id, kept in weighting.kept.items() if kept]
         return weighting.scaled(len(included) / scaling.parallelism(included))
 
     def say(self, weighting: RobustWeighting, *, version: int, plausible: Collection[str] = ()) -> None:
@@ -253,8 +271,9 @@ class Trust:
             if peer_id in abnormal and version > 1 and self._is_news(f"left out {peer_id}"):
                 self._emit(
                     Warning(
-                        f"what {peer_id[-6:]} contributes to fragment {self._fragment} has an abnormal size and is left"
-                        " out; if it is yours, look at its loss. It can also happen for a while after a crash"
+                        f"what {self._names.of(peer_id)} contributes to fragment {self._fragment} has an abnormal size"
+                        " and is left out; if it is yours, look at its loss. It can also happen for a while after a"
+                        f" crash{self._names.remedy(peer_id)}"
                     )
                 )
             elif kept < LOG_IF_KEPT_BELOW and peer_id not in abnormal and self._is_news(f"limit {peer_id}"):

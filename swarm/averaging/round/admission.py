@@ -5,11 +5,15 @@ applicants however large the swarm is. The opener lists the best ones, each memb
 itself, and the commit admits the applicants that most of the committee has endorsed (state/roster.py). So an opener can
 delay an applicant, but cannot bring in its friends.
 
+Where seats go by speed, members also endorse *challengers* for a trial: peers whose devices are far faster than the
+slowest trainer's. They know that only from statuses, so a challenger wins nothing until commits support its speed.
+
 Anybody can make keys until one has a low ticket. So members rank applicants by the network that they connect from.
 """
 
 from __future__ import annotations
 
+import statistics
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
@@ -20,12 +24,15 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import (
     DRAW_ROUNDS,
     MIN_TURN_ROUNDS,
+    TRIAL_ROUNDS,
     Roster,
     guest_places,
     is_owner,
     lot,
     reserve_places,
+    trial_places,
 )
+from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.config.averaging import MAX_SEATS
 from swarm.network.transport.connection_limits import network_of
@@ -37,36 +44,99 @@ MAX_DOUBLINGS = 4
 """of the number of winners. It bounds the links of the committee if no newcomer can get a seat for another reason"""
 MAX_VERSIONS_BEHIND = 2
 """a peer that is further behind is still downloading"""
+CHALLENGE_RATIO = 2
+"""a challenger announces this many times the speed of the slowest trainer"""
+CHALLENGER_ODDS = 4
+"""its tickets win this many times as often"""
 
 
 def winning_ticket(run: RunConfig, roster: Roster, holders: float) -> float:
     """The highest ticket that wins among this many holders. From 1 on, all do. It doubles with each draw for which a
-    turn has been overdue without any successor, since most of the holders may be keys that never train."""
+    place has been vacant or a turn overdue without any successor, since most holders may be keys that never train."""
     places = reserve_places(run.averaging.seats) + run.averaging.seats - len(roster.committee)
     proven = [seat for seat in roster.seats if seat.role == "trainer" and seat.was_active]
     ages = [seat.rounds for seat in proven if not is_owner(run, seat.peer_id)] or [0]
-    doublings = min(MAX_DOUBLINGS, max(0, min(min(ages), max(ages) - MIN_TURN_ROUNDS)) // DRAW_ROUNDS)
+    waited = roster.vacant_rounds if roster.by_speed else max(0, min(min(ages), max(ages) - MIN_TURN_ROUNDS))
+    doublings = min(MAX_DOUBLINGS, waited // DRAW_ROUNDS)
     return (WINNERS_PER_PLACE * places << doublings) / max(1.0, holders - len(roster.seats))
+
+
+def flops_to_beat(run: RunConfig, roster: Roster, flops: Mapping[str, float]) -> float:
+    """What a challenger must announce; 0 if nobody can challenge. The supported tokens say which trainer is the
+    slowest. The trainers' `flops` only convert them, by their median, so no single status decides."""
+    measured = [seat for seat in roster.seats if seat.speed and seat.rounds >= TRIAL_ROUNDS]
+    ratios = [flops[seat.peer_id] / seat.speed for seat in measured if flops.get(seat.peer_id)]
+    slowest = min((seat.speed for seat in measured if not is_owner(run, seat.peer_id)), default=0)
+    return CHALLENGE_RATIO * slowest * statistics.median(ratios) if ratios else 0.0
+
+
+def is_challenger(roster: Roster, peer_id: str, flops: float, to_beat: float) -> bool:
+    return roster.by_speed and flops > to_beat > 0 and peer_id not in roster.tried
+
+
+def chosen_by_speed(run: RunConfig, roster: Roster, ranked: Sequence[str], challengers: Collection[str]) -> list[str]:
+    """Whom to endorse if seats go by speed: the challengers in the reserve for a trial, and of the `ranked` peers
+    outside the roster those for which there is a place or which may displace a peer of the reserve."""
+    most = trial_places(run.averaging.seats)
+    in_reserve = [peer_id for peer_id in roster.with_role("reserve") if peer_id in challengers]
+    outside = [peer_id for peer_id in ranked if peer_id in challengers][:most]
+    others = [peer_id for peer_id in ranked if peer_id not in outside]
+    return [*in_reserve, *outside, *others[: max(0, roster.open_places(run) - len(outside))]][:MAX_SEATS]
 
 
 def seating_for(context: Context, state: GlobalState) -> Seating | None:
     """What an opener adds to the round that follows `state`."""
-    roster, applicants = state.control.roster, ranked_applicants(context, state)
+    run, roster = context.run, state.control.roster
+    applicants = ranked_applicants(context, state)
+    rotates = rules_of(run).seats_by_speed and context.has_personal_texts()
     if roster is None:
-        return Seating(roster="", tokens=state.tokens, applicants=applicants) if applicants else None
-    # seats may also end with this commit
-    places = min(MAX_SEATS, roster.open_places(context.run) + reserve_places(context.run.averaging.seats) // 2)
-    return Seating(roster=roster.hash, tokens=state.tokens, applicants=applicants[:places])
+        return Seating(roster="", tokens=state.tokens, applicants=applicants, rotates=rotates) if applicants else None
+    if roster.by_speed:
+        applicants = chosen_by_speed(run, roster, applicants, _challengers(context, state))
+    else:  # seats may also end with this commit
+        del applicants[min(MAX_SEATS, roster.open_places(run) + reserve_places(run.averaging.seats) // 2) :]
+    to_beat = flops_to_beat(run, roster, _announced_flops(context))
+    return Seating(
+        roster=roster.hash, tokens=state.tokens, applicants=applicants, rotates=rotates, flops_to_beat=to_beat
+    )
 
 
 def endorsement(context: Context, state: GlobalState, proposal: RoundProposal) -> int:
     """The applicants of a proposal that this member endorses: bit i stands for the i-th one."""
     if proposal.seating is None:
         return 0
-    named, roster = proposal.seating.applicants, state.control.roster
-    places = context.run.averaging.seats if roster is None else roster.open_places(context.run)
-    best = ranked_applicants(context, state)[: places + reserve_places(context.run.averaging.seats)]
-    return sum(1 << index for index, peer_id in enumerate(named) if peer_id in best)
+    run, roster = context.run, state.control.roster
+    ranked = ranked_applicants(context, state)
+    places = run.averaging.seats if roster is None else roster.open_places(run)
+    best = set(ranked[: places + reserve_places(run.averaging.seats)])
+    if roster is not None and roster.by_speed:
+        challengers = _challengers(context, state)
+        best = set(challengers) | (best if places else set())
+    return sum(1 << index for index, peer_id in enumerate(proposal.seating.applicants) if peer_id in best)
+
+
+def _announced_flops(context: Context) -> dict[str, float]:
+    flops = {peer_id: status.flops for peer_id, status in context.directory.alive().items() if not status.leaving}
+    return flops | {context.keypair.peer_id: context.flops}
+
+
+def _challengers(context: Context, state: GlobalState) -> list[str]:
+    """Those of the reserve, and the best ones outside the roster. A fragment that follows an earlier one admits the
+    peers of that roster instead. The owner's peer always gets a seat."""
+    run, roster = context.run, state.control.roster
+    assert roster is not None
+    reserve = roster.with_role("reserve")
+    ranked = ranked_applicants(context, state)
+    others = _other_rosters(context, state.fragment)
+    earlier = next((one for index, one in others.items() if index < state.fragment and roster.follows(one)), None)
+    if earlier is not None:
+        listed = [seat.peer_id for seat in earlier.seats if seat.role != "leaving"]
+        seated = [peer_id for peer_id in reserve if peer_id in earlier.with_role("trainer")]
+        return seated + [peer_id for peer_id in ranked if peer_id in listed]
+    flops = _announced_flops(context)
+    to_beat = flops_to_beat(run, roster, flops)
+    faster = [p for p in [*reserve, *ranked] if is_owner(run, p) or is_challenger(roster, p, flops.get(p, 0), to_beat)]
+    return faster[: len(reserve) + reserve_places(run.averaging.seats)]
 
 
 def ranked_applicants(context: Context, state: GlobalState) -> list[str]:

@@ -163,6 +163,9 @@ class PartChecker:
                 result.kept, weighting.kept_percent(claimed)
             ):
                 return False
+            supported = weighting.supported_tokens(claimed) if index in proposal.measured_parts else []
+            if not _is_same_support(result.supported, supported):
+                return False
             again, said = (compress.decompress_values(one[:], num_blocks, fine, bits) for one in (made, data))
             wanted = left.add_(again)
             size = float(wanted.norm())
@@ -253,6 +256,11 @@ def _moved_weight(believed: Mapping[str, int], expected: Mapping[str, int]) -> f
 
 def _is_same_kept(said: Sequence[int], found: Sequence[int]) -> bool:
     return all(abs(one - other) <= KEPT_TOLERANCE for one, other in zip_longest(said, found, fillvalue=100))
+
+
+def _is_same_support(said: Sequence[int], found: Sequence[int]) -> bool:
+    pairs = zip_longest(said, found, fillvalue=0)
+    return all(math.isclose(one, other, rel_tol=TOLERANCE, abs_tol=1) for one, other in pairs)
 
 
 def _is_close(mine: torch.Tensor, theirs: torch.Tensor, size: float) -> bool:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -35,6 +35,7 @@ from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import in_parts
 from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribution, WorkArchive, Worksheet
 from swarm.averaging.state import contributor_history, result_size, vectors
+from swarm.averaging.state.agreement import COSINE_UNIT
 from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS, MAX_WAIT_S
 from swarm.averaging.state.rules import rules_of
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
@@ -118,7 +119,7 @@ class PartReducer:
         self._feedback: dict[tuple[int, int], Feedback] = {}
         """by the first and the end block of a part"""
         self.archive = WorkArchive(context)
-        self.trust = Trust.for_run(context.run, fragment=applier.fragment, emit=context.emit)
+        self.trust = Trust.for_run(context.run, fragment=applier.fragment, emit=context.emit, names=context.names)
 
     async def expect(self, proposal: RoundProposal) -> None:
         """Take contributions to `proposal` from now on: this peer takes part in it."""
@@ -279,9 +280,16 @@ class PartReducer:
             named = [Contributor(member=member, tokens=count) for member, count in contributors]
             listed = worksheet.hash if worksheet is not None else ""
             kept = verdict.kept_percent(claimed) if rules_of(run).holds_back else []
-            message = result_message(proposal.id, index, named, result_hash, listed, kept)
+            supported: list[int] = []
+            cosines: list[int | None] = []
+            if index in proposal.measured_parts:
+                supported = verdict.supported_tokens(claimed)
+                cosines = self._reported_cosines(verdict, claimed)
+            message = result_message(proposal.id, index, named, result_hash, listed, kept, supported, cosines)
             signature = self._context.keypair.sign(message).hex()
-            result = PartResult(hash=result_hash, signature=signature, worksheet=listed, kept=kept)
+            result = PartResult(
+                hash=result_hash, signature=signature, worksheet=listed, kept=kept, supported=supported, cosines=cosines
+            )
             gathered.results[index, contributors] = _Reduced(result, left, worksheet)
         self._on_result(proposal, index, contributors, result)
         header = {
@@ -295,6 +303,14 @@ class PartReducer:
             if peer_id != self._context.keypair.peer_id:
                 gathered.sending.append(self._context.spawn(self._hand_over(peer_id, header, data)))
         return result
+
+    def _reported_cosines(self, verdict: RobustWeighting, peers: Iterable[str]) -> list[int | None]:
+        """Updates on different texts need not agree. No reducer judges its own work."""
+        if not verdict.cosines or not self._context.peers_read_one_text():
+            return []
+        found = {peer_id: round(COSINE_UNIT * min(1, max(-1, one))) for peer_id, one in verdict.cosines.items()}
+        found.pop(self._context.keypair.peer_id, None)
+        return [found.get(peer_id) for peer_id in peers]
 
     def _next_feedback(self, proposal: RoundProposal, error: torch.Tensor) -> QuantisedVector | None:
         """A single contribution of 8 bits is quantized already, so its result has too little error to keep."""

@@ -91,6 +91,7 @@ class RosterWatch:
         roster = state.control.roster or (view.roster if view is not None else None)
         if roster is None:
             return
+        seating = commit.proposal.seating if commit is not None else None
         self.view = RosterView(
             state.version,
             roster,
@@ -101,6 +102,7 @@ class RosterWatch:
             is_own=True,
             is_confirmed=not is_first,
             patience_s=patience_s(self._context.run, commit.proposal.push_s if commit is not None else 0.0),
+            flops_to_beat=seating.flops_to_beat if seating is not None else 0.0,
         )
         before = self.applier.roster_before
         if commit is not None and before is not None:

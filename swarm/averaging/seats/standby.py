@@ -21,7 +21,7 @@ from typing import get_args
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.round.admission import MAX_VERSIONS_BEHIND, awake, winning_ticket
+from swarm.averaging.round.admission import CHALLENGER_ODDS, MAX_VERSIONS_BEHIND, awake, is_challenger, winning_ticket
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.seats.surplus import SurplusWatch
 from swarm.averaging.seats.view import RosterView
@@ -150,6 +150,8 @@ class Standby:
         # if other peers hold as many fragments as this one
         holders = self._context.directory.estimated_peers() * len(self._context.rosters) / run.fragments
         limit = winning_ticket(run, view.roster, holders) * 2 ** view.silences(now)
+        if is_challenger(view.roster, self._me, self._context.flops, view.flops_to_beat):
+            limit *= CHALLENGER_ODDS
         return is_owner(run, self._me) or bool(view.roster.ticket(self._me) < limit)
 
     def _has_linked(self, now: float) -> bool:

@@ -83,6 +83,8 @@ class RosterView:
     """it is that of this peer's state, and not of a notice"""
     is_confirmed: bool = True
     """False: it is that of the state with which this peer began, which may be old"""
+    flops_to_beat: float = 0.0
+    """see `Seating`"""
 
     def silences(self, now: float) -> int:
         """How often `patience_s` has passed without a new version."""
@@ -107,7 +109,7 @@ def view_of_notice(run: RunConfig, notice: RosterNotice, now: float) -> RosterVi
     commit, proposal = notice.commit, notice.commit.proposal
     assert proposal.seating is not None
     after = commit.roster_after(run, notice.roster)
-    claims = {peer_id: commit.contributions[peer_id].tokens for peer_id in commit.used}
+    claims = {peer_id: commit.supported_tokens[peer_id] for peer_id in commit.used}
     return RosterView(
         proposal.version,
         after or notice.roster,
@@ -117,4 +119,5 @@ def view_of_notice(run: RunConfig, notice: RosterNotice, now: float) -> RosterVi
         heard_at=now,
         patience_s=patience_s(run, proposal.push_s),
         is_own=False,
+        flops_to_beat=proposal.seating.flops_to_beat,
     )

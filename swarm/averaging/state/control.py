@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from swarm.averaging.state.agreement import NO_AGREEMENT, Agreement
 from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.rules import rules_of
 from swarm.config import MAX_FRAGMENTS, PhaseConfig, RunConfig, TrainConfig
@@ -199,6 +200,7 @@ class ControlState(Strict):
     """None: every holder trains"""
     chunk_hash: Literal["sha256", "blake3"] = "sha256"
     """of the chunks of the state (global_state.py)"""
+    agreement: Agreement = NO_AGREEMENT
 
     @property
     def changes(self) -> Changes:

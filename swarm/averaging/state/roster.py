@@ -5,24 +5,31 @@ fewer than half of the seats are working. Without one, every holder trains. The 
 digest, and only a commit changes it (`next_roster`). That function needs no weights, so a peer that stands by can
 follow it too.
 
-    applicant --endorsed by most of the committee--> reserve --a seat is due--> trainer --its turn ends--> leaving
+    applicant --endorsed by most of the committee--> reserve --a free seat, a trial or a turn--> trainer --> leaving
+
+From format 9 on, the fastest peers keep the seats. A peer that announces a much higher speed than the slowest trainer's
+gets a *trial* beside the others, after which the one with the fewest supported tokens leaves. In earlier formats, and
+where peers have different texts, seats *rotate*: the oldest turn ends.
 
 The *committee* are the trainers whose work a commit has used. Only they open rounds, reduce, vote and admit others, and
-a turn ends only when a successor has joined them. So keys that do not train decide nothing and displace nobody.
+a seat passes on only when a successor has joined them. So keys that do not train decide nothing and displace nobody.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+import statistics
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 from pydantic import Field
 
+from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.turns import MAX_PASSES
 from swarm.config import RunConfig
-from swarm.network.wire.records import Digest, PeerIdText, Strict
+from swarm.network.wire.records import OMITTED_IF_EMPTY, Digest, PeerIdText, Strict
 
 MAX_LISTED_PEERS = 64
 """all of them fit into one round without subgroups"""
@@ -36,9 +43,19 @@ LEAVING_ROUNDS = 2
 """time for a trainer whose turn has ended to hand in the rest of its drift"""
 DRAW_ROUNDS = 4
 """rounds between two draws of the lottery for applicants"""
+TRIAL_ROUNDS = 4
+"""over which the speed of a new trainer is measured"""
+LATER_TRIAL_ROUNDS = TRIAL_ROUNDS + LEAVING_ROUNDS + MAX_PASSES + 1
+"""the same after the first fragment. By then the seat of the peer that has lost in the first one has ended by itself"""
+TRIAL_MARGIN = 1.5
+"""a peer displaces a trainer only if it is this many times as fast"""
+MAX_TRIED = 16
+RETRY_ROUNDS = 64
+"""each time that these have passed, one peer that has lost its trial may try again"""
 
 Role = Literal["trainer", "reserve", "leaving"]
 _Rounds = Annotated[int, Field(ge=0, le=2**40)]
+_Amount = Annotated[float, Field(ge=0)]
 
 
 class Seat(Strict):
@@ -50,14 +67,24 @@ class Seat(Strict):
     """rounds in a row in which it was not active"""
     was_active: bool = False
     """in this role: a commit has used a trainer's work, or has the signature of a peer in the reserve"""
+    passed: Annotated[_Rounds, OMITTED_IF_EMPTY] = 0
+    """rounds since its last work that a trainer has signed, as it does on a slow uplink (turns.py)"""
+    speed: Annotated[_Amount, OMITTED_IF_EMPTY] = 0.0
+    """a moving average of a trainer's supported tokens per unit of time (`_round_length`), if seats go by speed"""
+    waited: Annotated[_Amount, OMITTED_IF_EMPTY] = 0.0
+    """the length of the rounds since its last work. What misses a round goes into the next one"""
 
-    def after_round(self, *, is_active: bool) -> Seat:
+    def after_round(self, *, is_active: bool, passes: bool = False, tokens: int = 0, length: float = 0.0) -> Seat:
+        """`length`: of the round; 0 if speeds are not measured."""
+        waited = round(self.waited + length, 4)
+        if not is_active:
+            counts = {"passed": self.passed + 1} if passes else {"missed": self.missed + 1}
+            return self.model_copy(update={"rounds": self.rounds + 1, "waited": waited, **counts})
+        speed = tokens / waited if waited else 0.0
+        if self.speed and speed:
+            speed += (self.speed - speed) / 2 ** (1 + self.missed + self.passed)
         return Seat(
-            peer_id=self.peer_id,
-            role=self.role,
-            rounds=self.rounds + 1,
-            missed=0 if is_active else self.missed + 1,
-            was_active=self.was_active or is_active,
+            peer_id=self.peer_id, role=self.role, rounds=self.rounds + 1, was_active=True, speed=round(speed, 1)
         )
 
     @property
@@ -74,6 +101,12 @@ class Roster(Strict):
     """of the last two draws: digests of states, which nobody knew before"""
     rounds: _Rounds = 0
     """since the roster was formed"""
+    by_speed: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """False: seats rotate, and the following fields are empty"""
+    vacant_rounds: Annotated[_Rounds, OMITTED_IF_EMPTY] = 0
+    """rounds in a row with an open place to which nobody was admitted"""
+    tried: Annotated[list[PeerIdText], Field(max_length=MAX_TRIED), OMITTED_IF_EMPTY] = []
+    """peers that have lost a trial, the earliest first"""
 
     @property
     def peers(self) -> list[str]:
@@ -126,10 +159,19 @@ class RoundOutcome:
     """contributors whose work was used and is not negligible"""
     endorsed: Sequence[str]
     """applicants that more than half of the committee has endorsed, or of the workers if there is no roster yet"""
+    tokens: Mapping[str, int] = field(default_factory=dict)
+    """supported tokens of the workers"""
+    fragment: int = 0
+    rotates: bool = False
+    """see `Seating`"""
 
 
 def reserve_places(seats: int) -> int:
     return max(2, seats // 4)
+
+
+def trial_places(seats: int) -> int:
+    return max(1, seats // 12)
 
 
 def guest_places(seats: int) -> int:
@@ -144,49 +186,122 @@ def lot(seed: str, peer_id: str) -> float:
 
 def next_roster(run: RunConfig, roster: Roster | None, outcome: RoundOutcome) -> Roster | None:
     """The roster after a commit."""
+    by_speed = rules_of(run).seats_by_speed and run.has_common_text and not outcome.rotates
     if roster is None:
-        return _first_roster(run, outcome)
+        return _first_roster(run, outcome, by_speed=by_speed)
     if not outcome.workers:  # as in a rollback: such a commit must not end the seats of those who have trained
         return roster
     most = run.averaging.seats
-    aged = [
-        seat.after_round(is_active=seat.peer_id in (outcome.workers if seat.role == "trainer" else outcome.signers))
-        for seat in roster.seats
-    ]
+    length = _round_length(roster, outcome) if by_speed else 0.0
+    aged = [_aged(run, seat, outcome, length) for seat in roster.seats]
     trainers, reserve, leaving = (
         [seat for seat in aged if seat.role == role and not seat.is_over] for role in ("trainer", "reserve", "leaving")
     )
-    # a peer that already contributes has a seat in another fragment
-    ready = sorted((seat for seat in reserve if not seat.missed), key=lambda seat: seat.peer_id not in outcome.workers)
-    due = [s for s in trainers if s.was_active and s.rounds >= MIN_TURN_ROUNDS and not is_owner(run, s.peer_id)]
-    # besides the free seats, one successor a round begins while the trainer that it will replace continues
-    for seat in ready[: max(most - len(trainers), int(len(trainers) < most + len(due)))]:
+    choose = _chosen_by_speed if by_speed else _successors
+    for seat in choose(run, trainers, reserve, outcome):
         reserve.remove(seat)
         trainers.append(Seat(peer_id=seat.peer_id, was_active=seat.peer_id in outcome.workers))
-    for seat in due[: max(0, sum(seat.was_active for seat in trainers) - most)]:
+    losers = _slowest(run, trainers, outcome) if by_speed else _oldest(run, trainers)
+    for seat in losers:
         trainers.remove(seat)
         leaving.append(Seat(peer_id=seat.peer_id, role="leaving"))
     if 2 * sum(seat.was_active for seat in trainers) < most:
         return None
     listed = set(roster.peers)
     admitted = [peer_id for peer_id in outcome.endorsed if peer_id not in listed]
-    room = max(0, min(most + reserve_places(most), MAX_LISTED_PEERS - len(leaving)) - len(trainers) - len(reserve))
+    places = min(most + reserve_places(most), MAX_LISTED_PEERS - len(leaving)) - len(trainers)
+    if by_speed:  # nobody ever leaves a full reserve by itself, so its oldest members make room for faster peers
+        idle = [seat for seat in reserve if seat.was_active and seat.peer_id not in outcome.endorsed]
+        idle = [seat for seat in idle if not is_owner(run, seat.peer_id)]
+        for seat in idle[: min(trial_places(most), len(admitted), max(0, len(reserve) + len(admitted) - places))]:
+            reserve.remove(seat)
+    room = max(0, places - len(reserve))
     reserve += [Seat(peer_id=peer_id, role="reserve") for peer_id in admitted[:room]]
     rounds = roster.rounds + 1
     seeds = roster.seeds if rounds % DRAW_ROUNDS else [roster.seeds[-1], outcome.base]
-    return Roster(seats=[*trainers, *reserve, *leaving], seeds=seeds, rounds=rounds)
+    seats = [*trainers, *reserve, *leaving]
+    if not by_speed:
+        return Roster(seats=seats, seeds=seeds, rounds=rounds)
+    tried = roster.tried if rounds % RETRY_ROUNDS else roster.tried[1:]
+    tried = [*tried, *(seat.peer_id for seat in losers if seat.rounds <= _trial_rounds(outcome))][-MAX_TRIED:]
+    vacant_rounds = roster.vacant_rounds + 1 if room and not admitted else 0
+    return Roster(seats=seats, seeds=seeds, rounds=rounds, by_speed=True, vacant_rounds=vacant_rounds, tried=tried)
 
 
-def _first_roster(run: RunConfig, outcome: RoundOutcome) -> Roster | None:
-    """Seats are drawn by lot among the workers. Those endorsed come first: they have the seats of another fragment, and
-    a peer trains either all of its fragments or none."""
+def _first_roster(run: RunConfig, outcome: RoundOutcome, *, by_speed: bool) -> Roster | None:
+    """The fastest workers get the seats, or those that are drawn by lot. The endorsed ones come first: they have the
+    seats of another fragment, and a peer trains either all of its fragments or none."""
     most = run.averaging.seats
     endorsed = [peer_id for peer_id in outcome.endorsed if peer_id in outcome.workers]
     if len(outcome.workers) <= most and 2 * len(endorsed) <= most:
         return None
-    drawn = sorted(outcome.workers, key=lambda peer_id: (not is_owner(run, peer_id), lot(outcome.base, peer_id)))
+    tokens = outcome.tokens if by_speed else {}
+    drawn = sorted(outcome.workers, key=lambda p: (not is_owner(run, p), -tokens.get(p, 0), lot(outcome.base, p)))
     seated = list(dict.fromkeys([*endorsed, *drawn]))[:most]
-    return Roster(seats=[Seat(peer_id=peer_id, was_active=True) for peer_id in seated], seeds=[outcome.base])
+    seats = [Seat(peer_id=peer_id, was_active=True, speed=float(tokens.get(peer_id, 0))) for peer_id in seated]
+    return Roster(seats=seats, seeds=[outcome.base], by_speed=by_speed)
+
+
+def _round_length(roster: Roster, outcome: RoundOutcome) -> float:
+    """Peers have no common clock, so the tokens of trainers with known speeds tell how long a round was. The unit is
+    the round that formed the roster."""
+    steady = [seat for seat in roster.seats if seat.speed and not seat.waited and seat.peer_id in outcome.tokens]
+    return statistics.median([outcome.tokens[seat.peer_id] / seat.speed for seat in steady] or [1.0])
+
+
+def _aged(run: RunConfig, seat: Seat, outcome: RoundOutcome, length: float) -> Seat:
+    has_signed = seat.peer_id in outcome.signers
+    if seat.role != "trainer":
+        return seat.after_round(is_active=has_signed)
+    may_pass = rules_of(run).seats_by_speed and seat.was_active and seat.passed < MAX_PASSES
+    has_sent = seat.peer_id in outcome.tokens
+    return seat.after_round(
+        is_active=seat.peer_id in outcome.workers,
+        passes=may_pass and has_signed and not has_sent,
+        tokens=outcome.tokens.get(seat.peer_id, 0),
+        length=length,
+    )
+
+
+def _ready(reserve: list[Seat], outcome: RoundOutcome) -> list[Seat]:
+    """Those that can begin to train. One that already contributes has a seat in another fragment, and comes first."""
+    return sorted((seat for seat in reserve if not seat.missed), key=lambda seat: seat.peer_id not in outcome.workers)
+
+
+def _due(run: RunConfig, trainers: list[Seat]) -> list[Seat]:
+    return [s for s in trainers if s.was_active and s.rounds >= MIN_TURN_ROUNDS and not is_owner(run, s.peer_id)]
+
+
+def _successors(run: RunConfig, trainers: list[Seat], reserve: list[Seat], outcome: RoundOutcome) -> list[Seat]:
+    """Besides the free seats, one successor a round begins while the trainer that it will replace continues."""
+    free = run.averaging.seats - len(trainers)
+    return _ready(reserve, outcome)[: max(free, int(free + len(_due(run, trainers)) > 0))]
+
+
+def _oldest(run: RunConfig, trainers: list[Seat]) -> list[Seat]:
+    return _due(run, trainers)[: max(0, sum(seat.was_active for seat in trainers) - run.averaging.seats)]
+
+
+def _chosen_by_speed(run: RunConfig, trainers: list[Seat], reserve: list[Seat], outcome: RoundOutcome) -> list[Seat]:
+    """Those that get a free seat or a trial. The committee grants a trial by endorsing a peer of the reserve."""
+    most = run.averaging.seats
+    ready = _ready(reserve, outcome)
+    seated_earlier = [seat for seat in ready if outcome.fragment and seat.peer_id in outcome.workers]
+    endorsed = [seat for seat in ready if seat.peer_id in outcome.endorsed and seat not in seated_earlier]
+    chosen = seated_earlier + endorsed[: max(0, most + trial_places(most) - len(trainers) - len(seated_earlier))]
+    return chosen + [seat for seat in ready if seat not in chosen][: max(0, most - len(trainers) - len(chosen))]
+
+
+def _slowest(run: RunConfig, trainers: list[Seat], outcome: RoundOutcome) -> list[Seat]:
+    """Those that leave because more trainers have been measured than there are seats."""
+    rounds = _trial_rounds(outcome)
+    measured = [seat for seat in trainers if seat.was_active and seat.rounds >= rounds]
+    ranked = sorted(measured, key=lambda seat: seat.speed / (TRIAL_MARGIN if seat.rounds == rounds else 1))
+    return [seat for seat in ranked if not is_owner(run, seat.peer_id)][: max(0, len(measured) - run.averaging.seats)]
+
+
+def _trial_rounds(outcome: RoundOutcome) -> int:
+    return LATER_TRIAL_ROUNDS if outcome.fragment else TRIAL_ROUNDS
 
 
 def is_owner(run: RunConfig, peer_id: str) -> bool:

@@ -87,6 +87,8 @@ class ModelCardFacts:
     example_prompt: str = ""
     """a message that it answers, or a text that it continues"""
     provenance: Provenance = field(default_factory=Provenance)
+    unconfirmed: Sequence[tuple[str, int]] = ()
+    """the (name, tokens) of contributors that were flagged for a time (averaging/state/agreement.py)"""
 
 
 def render_model_card(facts: ModelCardFacts) -> str:
@@ -113,6 +115,7 @@ def render_model_card(facts: ModelCardFacts) -> str:
         *_amendments(facts.amendments),
         PEOPLE_HEADING,
         _people(facts.contributors, facts.names),
+        *_unconfirmed(facts.unconfirmed),
         *([HISTORY_HEADING, history] if history else []),
         "## What is in it",
         *([] if facts.dtype == "float32" else [f"The weights are rounded to {facts.dtype}."]),
@@ -289,6 +292,12 @@ def _people(contributors: Sequence[tuple[str | None, int]], names: Sequence[str]
     table = "\n".join(["| who | tokens | share |", "|-|-:|-:|", *rows])
     text = f"Tokens in the signed results of all rounds, as the mean over the model's fragments:\n\n{table}"
     return f"{text}\n\nOther named contributors: {more}." if more else text
+
+
+def _unconfirmed(tokens: Sequence[tuple[str, int]]) -> list[str]:
+    listed = ", ".join(f"{_harmless(name)} {count:,}" for name, count in tokens)
+    text = "Some of these tokens are unconfirmed, because the updates did not agree with the other peers' at the time"
+    return [f"{text}: {listed}."] if tokens else []
 
 
 def _harmless(name: str, *, max_chars: int = 40) -> str:

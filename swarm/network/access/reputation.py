@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from swarm.events import Event, Warning
+from swarm.network.access.peer_names import UNKNOWN_NAMES, PeerNames
 from swarm.network.wire.records import MAX_CAUGHT
 
 FAILURES = 2
@@ -44,8 +45,15 @@ class _Record:
 class Reputation:
     """Tracks which peers are suspects and which are excluded (caught). `clock` returns seconds."""
 
-    def __init__(self, emit: Callable[[Event], None], *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        emit: Callable[[Event], None],
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        names: PeerNames = UNKNOWN_NAMES,
+    ) -> None:
         self._emit, self._clock = emit, clock
+        self._names = names
         self._records: OrderedDict[str, _Record] = OrderedDict()
         self._accusations: OrderedDict[str, frozenset[str] | None] = OrderedDict()
         """accuser -> the peers that its last status named, or None if it is ignored because a peer that it accused was
@@ -117,8 +125,8 @@ class Reputation:
             record.caught_at = self._clock()
             self._emit(
                 Warning(
-                    f"{peer_id[-6:]} {why}: this peer now excludes it. If the machine is yours, check its memory and"
-                    " its version of swarm, and start this peer again"
+                    f"{self._names.of(peer_id)} {why}: this peer now excludes it. If the machine is yours, check its"
+                    f" memory and its version of swarm, and start this peer again{self._names.remedy(peer_id)}"
                 )
             )
 

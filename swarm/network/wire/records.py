@@ -276,6 +276,9 @@ class Health(Strict):
     """the number of the newest rollback that all its fragments have"""
 
 
+MAX_DEVICE_CHARS = 40
+
+
 class Status(Strict):
     """The state that a peer reports about itself."""
 
@@ -329,6 +332,11 @@ class Status(Strict):
     duty: Duty = "training"
     notices: Annotated[list[Annotated[int, Field(ge=0, le=2**40)]], Field(max_length=MAX_FRAGMENTS)] = []
     """by fragment, the version of which it can give a notice (averaging/seats/notices.py); 0: none"""
+    flops: Annotated[float, Field(ge=0, le=1e20)] = 0.0
+    """speed of its device in a matrix product, divided by its share of the model; 0 until the run has a roster"""
+    release: Annotated[str, Field(max_length=20)] = ""
+    device: Annotated[str, Field(max_length=MAX_DEVICE_CHARS)] = ""
+    """such as `CPU` or the product name of a GPU. Both are empty before release 0.9"""
 
     @property
     def stands_by(self) -> bool:
@@ -344,7 +352,7 @@ class Status(Strict):
         """A copy without the keys that peers of format 1 refuse."""
         later = (
             "health stalled upload_rate formats abstains caught text pace presence duty notices pieces collects"
-            " time_shares"
+            " time_shares flops release device"
         ).split()
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 

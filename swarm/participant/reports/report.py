@@ -310,6 +310,9 @@ def standby_activity(averager: Averager) -> Activity | None:
         "waiting": "this one is idle until it is selected",
     }[averager.standby.duty]
     seats = averager.context.run.averaging.seats
+    if any(roster and roster.by_speed for roster in averager.context.rosters.values()):
+        why = f"the {seats} fastest peers train, and one that is twice as fast as the slowest gets a trial"
+        return Activity("waiting", f"for a seat: {why}; {doing}")
     return Activity("waiting", f"for a seat: {seats} peers train at a time; {doing}")
 
 

@@ -234,9 +234,8 @@ def play_storage(seed: int, counts: Counter[str]) -> str:
 
         def advance_both(run: RunConfig, state: GlobalState, *arguments: Any, **options: Any) -> GlobalState:
             if (base := story.right_states.get(state.digest)) is not None:
-                right = advance(
-                    run, replace(base, credit=state.credit), *arguments, **options | {"store": StateStore()}
-                )
+                in_memory: dict[str, Any] = options | {"store": StateStore()}
+                right = advance(run, replace(base, credit=state.credit), *arguments, **in_memory)
                 story.right_states[right.digest] = right
             return advance(run, state, *arguments, **options)
 

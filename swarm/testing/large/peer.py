@@ -66,6 +66,7 @@ class SeatPeer(Peer):
         super().__init__(
             around, key, disk, name=name, holds=holds, keep=FULL_RETENTION, tokens=STEP_TOKENS, every_s=every_s
         )
+        self.averager.context.flops = 1 / every_s
 
     @property
     def duty(self) -> str:
@@ -98,7 +99,12 @@ class SeatPeer(Peer):
             self.around.loop.time() // BEAT_S,
         )
         if self._status is None or self._status[0] != key:
-            seats = {"duty": standby.duty, "notices": standby.notices, "tokens_per_s": speed}
+            seats = {
+                "duty": standby.duty,
+                "notices": standby.notices,
+                "tokens_per_s": speed,
+                "flops": self.averager.context.flops,
+            }
             self._status = key, super().status().model_copy(update=seats)
         return self._status[1]
 

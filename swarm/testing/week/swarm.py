@@ -151,7 +151,9 @@ class Friend(peer.Peer):
 
     def status(self) -> Status:
         speed = self._is_training() * self._tokens / self._every_s * len(self.holds) / self.swarm.run.fragments
-        return super().status().model_copy(update={"duty": self.averager.standby.duty, "tokens_per_s": speed})
+        flops = self.averager.context.flops = self._tokens / self._every_s
+        seats = {"duty": self.averager.standby.duty, "tokens_per_s": speed, "flops": flops}
+        return super().status().model_copy(update=seats)
 
     async def sleep(self, seconds: float) -> None:
         """Close the lid of the laptop."""

@@ -14,6 +14,7 @@ import functools
 import hashlib
 import math
 import platform
+import shutil
 import tempfile
 from collections.abc import Callable, Collection
 from dataclasses import replace
@@ -36,7 +37,7 @@ from swarm.host.hardware.device import (
     release_cached_memory,
 )
 from swarm.host.hardware.device_faults import COPY_STREAMS, avoid, fault_of, faults_of
-from swarm.host.hardware.device_timing import TIMED_FEATURES, product_seconds
+from swarm.host.hardware.device_timing import TIMED_FEATURES, TIMED_TOKENS, TIMED_WIDTH, product_seconds
 from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.host.system import IS_WINDOWS
 from swarm.model.compute.autocast import fast_half_dtype, half_autocast, has_bf16_tensor_cores, set_fast_half_dtype
@@ -188,6 +189,20 @@ def measure_precision(device: torch.device) -> dict[str, float]:
             best = "bfloat16"  # these cards are equally fast in both, so the timing was disturbed
         set_fast_half_dtype(device, PRECISIONS[best])
     return seconds
+
+
+def measure_flops(device: torch.device) -> float:
+    """The speed of a device in its fastest type. Raises RuntimeError if it has no free memory."""
+    seconds = product_seconds(device, fast_half_dtype(device) or torch.float32, TIMED_WIDTH)
+    return 4 * TIMED_TOKENS * TIMED_WIDTH**2 / seconds
+
+
+def repeat_check(device: torch.device, weights: str, home: Path) -> str:
+    """The problem of a device that has passed its check before, if any. The stored verdicts are removed, so the next
+    start also repeats the check of the run's own model."""
+    for verdicts in ("devices", "precision"):
+        shutil.rmtree(home / "cache" / verdicts, ignore_errors=True)
+    return check_device(device, weights=weights).problem
 
 
 def fastest_mode(run: RunConfig, device: torch.device, *, weights: str = "auto") -> MemoryMode:

@@ -25,3 +25,11 @@ def test_a_part_that_is_always_left_out_is_discarded_with_one_warning_until_it_i
     assert commit(0.0) == commit(0.0) == [1.0, 0.7]
     assert len(events) == 1 and "that part is discarded" in events[0].text
     assert commit(0.4) == [0.4, 0.7] and commit(0.0) == [0.0, 0.7]
+
+
+def test_a_much_faster_peer_is_not_warned_that_most_of_its_update_waits():
+    for speed, warnings in [(30.0, 0), (1.0, 1)]:
+        events = []
+        own = OwnShare(RUN, fragment=0, emit=events.append)
+        shares = {own.record((KeptShare(0, 1, 0.2),), speed=speed) for _ in range(SHARE_WINDOW_ROUNDS)}
+        assert (shares, len(events)) == ({0.2}, warnings)

@@ -1,0 +1,130 @@
+"""On a common text the fastest peers keep the seats: the rules alone, and in simulated swarms."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+
+import pytest
+from benches.scale import volunteer_seats
+
+from swarm.averaging.round.admission import flops_to_beat, winning_ticket
+from swarm.averaging.state.roster import MIN_TURN_ROUNDS, TRIAL_ROUNDS, RoundOutcome, next_roster
+from swarm.averaging.state.turns import MAX_PASSES
+from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
+from swarm.network.wire.keys import Keypair
+from swarm.participant.reports.report import standby_activity
+from swarm.testing.faults.harm import BROKEN
+from swarm.testing.faults.loop import play
+from swarm.testing.large.swarm import STEP_S, LargeSwarm
+
+IDS = [Keypair(f"{number:32}".encode()).peer_id for number in range(12)]
+OWNER, NEWCOMER = IDS[0], IDS[11]
+SPEEDS = dict(zip(IDS, [100, 300, 200, 900, 150, 100], strict=False))
+
+
+def with_common_text(run):
+    return dataclasses.replace(run, share_text=True, text_digest="1" * 64, data=DataConfig(files=["text.txt"]))
+
+
+RUN = with_common_text(
+    RunConfig(
+        name="seats",
+        model=ModelConfig(config={"model_type": "gptj"}),
+        data=DataConfig(stdlib=True),
+        format=SPOKEN_FORMATS[1],
+        access=AccessConfig(OWNER, "open"),
+        averaging=AveragingConfig(seats=4),
+    )
+)
+
+
+def after(roster, speeds, *, rounds=1, endorsed=(), length=1, passing=(), run=RUN, rotates=False):
+    for _ in range(rounds):
+        peers = roster.with_role("trainer") if roster else speeds
+        tokens = {peer_id: length * speeds[peer_id] for peer_id in peers if peer_id not in passing}
+        signers = roster.peers if roster else peers
+        roster = next_roster(run, roster, RoundOutcome("1" * 64, signers, tokens, endorsed, tokens, rotates=rotates))
+    return roster
+
+
+def after_trial(speed):
+    speeds = SPEEDS | {NEWCOMER: speed}
+    roster = after(after(after(None, SPEEDS), speeds, endorsed=IDS[9:11]), speeds, rounds=TRIAL_ROUNDS)
+    roster = after(roster, speeds, rounds=2, endorsed=[NEWCOMER])
+    assert roster.with_role("trainer")[-1] == NEWCOMER and roster.with_role("reserve") == IDS[10:11]
+    return after(roster, speeds, rounds=TRIAL_ROUNDS, length=5)
+
+
+def test_the_owner_and_the_fastest_workers_get_the_seats_and_keep_them():
+    roster = after(None, SPEEDS)
+    assert roster.committee == [OWNER, IDS[3], IDS[1], IDS[2]]
+    later = after(after(roster, SPEEDS, endorsed=IDS[4:6]), SPEEDS, rounds=4 * MIN_TURN_ROUNDS)
+    assert (later.committee, later.with_role("reserve")) == (roster.committee, IDS[4:6])
+    assert winning_ticket(RUN, later, 1000) == winning_ticket(RUN, after(later, SPEEDS, rounds=20), 1000) < 0.01
+
+
+def test_a_newcomer_displaces_the_slowest_trainer_only_if_commits_show_it_to_be_clearly_faster():
+    won = after_trial(400)
+    assert NEWCOMER in won.committee and won.with_role("leaving") == [IDS[2]] and not won.tried
+    lost = after_trial(250)
+    assert lost.with_role("leaving") == lost.tried == [NEWCOMER]
+
+
+def test_no_single_status_decides_who_may_challenge():
+    roster = after(after(None, SPEEDS), SPEEDS, rounds=TRIAL_ROUNDS)
+    flops = {peer_id: 10.0 * speed for peer_id, speed in SPEEDS.items()}
+    assert flops_to_beat(RUN, roster, flops) == flops_to_beat(RUN, roster, flops | {IDS[2]: 1e15}) == 4000
+
+
+def test_a_pass_is_no_miss_and_does_not_lower_the_speed():
+    roster = after(after(None, SPEEDS), SPEEDS, rounds=MAX_PASSES, passing=[IDS[3]], length=3)
+    assert IDS[3] in roster.committee
+    handed_in = after(roster, SPEEDS | {IDS[3]: (3 * MAX_PASSES + 1) * 900})
+    assert [seat.speed for seat in handed_in.seats] == [100, 900, 300, 200]
+    assert IDS[3] not in after(roster, SPEEDS, rounds=3, passing=[IDS[3]]).peers, "signing alone keeps no seat"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"rotates": True},
+        {"run": dataclasses.replace(RUN, share_text=False, text_digest="")},
+        {"run": dataclasses.replace(RUN, format=8)},
+    ],
+    ids=["personal texts", "unshared text", "format 8"],
+)
+def test_seats_rotate_where_each_peer_needs_a_turn_and_in_earlier_formats(options):
+    roster = after(after(None, SPEEDS, **options), SPEEDS, endorsed=[NEWCOMER], **options)
+    roster = after(roster, SPEEDS | {NEWCOMER: 50}, rounds=MIN_TURN_ROUNDS + 1, **options)
+    assert NEWCOMER in roster.committee
+    assert roster.model_dump().keys() == {"seats", "seeds", "rounds"}, "the hash of format 8"
+    assert roster.seats[0].model_dump().keys() == {"peer_id", "role", "rounds", "missed", "was_active"}
+
+
+def test_hundreds_of_volunteers_who_come_and_go_train_almost_like_the_fastest_of_them():
+    run = dataclasses.replace(RUN, averaging=AveragingConfig(adaptive=True))
+    assert volunteer_seats.measure(volunteer_seats.crowd_of(run, 300, seed=0), 300)["ratio"] > 0.85
+
+
+@pytest.mark.parametrize("is_honest", [True, False], ids=["a fast peer", "a peer that only says so"])
+def test_a_waiting_peer_gets_a_trial_in_all_fragments_and_keeps_its_seats_if_it_is_fast(is_honest):
+    async def scenario(loop):
+        swarm = LargeSwarm(loop, 9, seats=4, seed=0, founders=9, values=(4096, 4096), configure=with_common_text)
+        while swarm.roster() is None:
+            await swarm.advance(1)
+        await swarm.advance(TRIAL_ROUNDS + 2)
+        before = set(swarm.roster().committee)
+        newcomer = next(peer for peer in swarm.honest() if peer.duty in ("waiting", "applying"))
+        assert "the 4 fastest peers train" in standby_activity(newcomer.averager).text
+        newcomer.averager.context.flops = 5 / STEP_S
+        newcomer._every_s = STEP_S / 5 if is_honest else STEP_S / 1.1
+        credit = swarm.state().credit[newcomer.id]
+        await swarm.advance(26)
+        seated = set(swarm.roster().committee)
+        assert swarm.state().credit[newcomer.id] > credit, "it has had a trial"
+        assert seated == set(swarm.roster(1).committee) == {p.id for p in swarm.honest() if p.duty == "training"}
+        assert seated - before == ({newcomer.id} if is_honest else set()) and len(seated) == 4
+
+    BROKEN.clear()
+    play(scenario, random.Random(0))
