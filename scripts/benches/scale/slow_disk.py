@@ -31,7 +31,7 @@ from swarm.host.control_socket import ask_peer
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STATE_BYTES = 652e6
-RUN = ("--full", "--share-text", "--sequence-length=128", "--set=total_tokens=400000", "--set=tokens_per_round=512")
+RUN = ("--full", "--share-text", "--sequence-length=128", "--epochs=20", "--set=max_round_s=30")
 PEER = ("--listen=/ip4/127.0.0.1/tcp/0", "--mdns=off", "--relay=off", "--page=off", "--threads=1", "--no-validation")
 SLOW_DISK = """
 import os, time
