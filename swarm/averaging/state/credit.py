@@ -46,7 +46,7 @@ class _CreditMessage(Strict):
     """A table as another peer sends it."""
 
     credit: Annotated[_Table, Field(max_length=MAX_LISTED + 1)]
-    rest: Annotated[_Table, Field(max_length=MAX_CREDITED - MAX_LISTED)] = {}
+    rest: Annotated[_Table, Field(max_length=MAX_CREDITED)] = {}
 
 
 def with_commit(credit: Credit, contributions: Mapping[str, int], history: ContributorHistory, tokens: int) -> Credit:
@@ -77,12 +77,12 @@ def mean_credit(tables: Collection[Credit]) -> Credit:
     return _sorted({peer_id: round(tokens / len(tables)) for peer_id, tokens in total.items()})
 
 
-def split_credit(credit: Credit) -> tuple[Credit, bytes]:
+def split_credit(credit: Credit, most: int = MAX_LISTED) -> tuple[Credit, bytes]:
     """(first page, the rest as JSON). The page is a whole table by itself, in which the rest is part of `OTHERS`."""
     listed = [peer_id for peer_id in credit if peer_id != OTHERS]
-    if len(listed) <= MAX_LISTED:
+    if len(listed) <= most:
         return credit, b""
-    page, rest = ({p: credit[p] for p in peers} for peers in (listed[:MAX_LISTED], listed[MAX_LISTED:]))
+    page, rest = ({p: credit[p] for p in peers} for peers in (listed[:most], listed[most:]))
     others = credit.get(OTHERS, 0) + sum(rest.values())
     return {**page, OTHERS: others}, json.dumps(rest, separators=(",", ":")).encode()
 

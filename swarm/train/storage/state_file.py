@@ -38,6 +38,8 @@ from swarm.host.store.states import sha256 as sha256
 from swarm.network.wire import records
 from swarm.network.wire.records import Tip
 
+LONG_CONTROL_BYTES = 12 * 1024
+"""Beside a longer control state, as in a large swarm, the header has room for less of the credit table"""
 MORE_CREDIT = "more-credit"
 """a tensor of bytes: the part of the credit table for which the header has no room"""
 _DTYPES = {torch.int64: "I64", torch.float32: "F32", torch.bfloat16: "BF16", torch.uint8: "U8"}
@@ -104,12 +106,14 @@ def _content(state: GlobalState) -> tuple[dict[str, Vector], dict[str, str]]:
     }
     if state.contributor_history:
         said["roll"] = contributor_history.canonical_history(state.contributor_history).decode()
+    control = state.control.canonical()
     if state.credit:
-        page, rest = credit.split_credit(state.credit)
+        is_crowded = len(control) > LONG_CONTROL_BYTES
+        page, rest = credit.split_credit(state.credit, credit.MAX_LISTED // (4 if is_crowded else 1))
         said["credit"] = json.dumps(page, separators=(",", ":"))
         if rest:
             tensors[MORE_CREDIT] = torch.frombuffer(bytearray(rest), dtype=torch.uint8)
-    if control := state.control.canonical():
+    if control:
         said["course"] = control.decode()
     return tensors, said
 

@@ -226,8 +226,9 @@ def test_damage_at_a_lone_peer_gets_no_valid_hash(tmp_path, no_autosave, rounds_
             file.write(damage)
         await asyncio.sleep(30)
         assert state_of(peer).version == 2 + rounds_before
-        assert [text for text in warnings_of(peer) if f"{path} is damaged" in text and "restart" in text]
-        assert "damaged" in save(peer, tmp_path) and load(tmp_path).digest == intact
+        assert [text for text in warnings_of(peer) if f"{path} is damaged" in text and "intact checkpoint" in text]
+        save(peer, tmp_path)
+        assert len(checkpoint.all_checkpoints(tmp_path)) == 2 and load(tmp_path).digest == intact
 
     play_live(scenario, **PLAIN)
 

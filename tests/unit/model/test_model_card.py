@@ -134,6 +134,12 @@ def test_contributors_are_listed_with_their_tokens() -> None:
     assert people.endswith("\n\nOther named contributors: `Grace`.")
 
 
+def test_unconfirmed_tokens_are_listed_apart() -> None:
+    assert "unconfirmed" not in render_model_card(facts())
+    text = render_model_card(facts(contributors=[("Ada", 1125), ("Grace", 375)], unconfirmed=[("Grace", 200)]))
+    assert "| `Grace` | 375 | 25.0% |" in text and "at the time: `Grace` 200." in text
+
+
 @pytest.mark.parametrize("name", ["x`](http://evil) <script>", "a\n# Title", "pipe|cell", "\x1b[2J", "z" * 300])
 def test_names_are_harmless(name: str) -> None:
     line = next(

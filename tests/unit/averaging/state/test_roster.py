@@ -69,7 +69,7 @@ def test_an_applicant_votes_only_after_a_commit_has_used_its_work() -> None:
     roster = after(FULL, endorsed=IDS[8:20])
     assert roster.with_role("reserve") == IDS[8:10]
     for _ in range(rules.MISSED_ROUNDS):
-        roster = after(roster, workers=IDS[:7])
+        roster = after(roster, workers=IDS[:7], signers=[*IDS[:7], *IDS[8:10]])
     assert roster.with_role("trainer") == [*IDS[:7], IDS[8]] and roster.committee == IDS[:7]
     assert after(roster).committee == [*IDS[:7], IDS[8]]
 
@@ -119,7 +119,7 @@ def test_the_roster_ends_when_most_seats_are_gone_and_not_when_no_work_counts() 
     roster = FULL
     for _ in range(rules.MISSED_ROUNDS):
         assert after(roster, workers=[]) == roster
-        roster = after(roster, workers=IDS[:3])
+        roster = after(roster, workers=IDS[:3], signers=IDS[:3])
     assert roster is None
 
 

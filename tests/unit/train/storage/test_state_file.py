@@ -15,10 +15,12 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from swarm.averaging.state import contributor_history
+from swarm.averaging.state.agreement import Agreement
 from swarm.averaging.state.contributor_history import MAX_ENTRIES, Entry
-from swarm.averaging.state.control import ControlState
+from swarm.averaging.state.control import AddedText, AppliedChanges, Changes, ControlState
 from swarm.averaging.state.credit import MAX_LISTED, OTHERS
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.roster import Roster, Seat
 from swarm.errors import HomeError, StateError
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
@@ -91,6 +93,26 @@ def test_credit_comes_back_and_the_longest_header_is_not_too_long(tmp_path: Path
     assert read(path, state).credit == credit
     assert state_file.read_tip(path) == (3, tip_of(state)), "peers of release 025c8e6 read no more of it either"
     assert path.stat().st_size <= state_file.file_bytes(NUMEL, 2)
+
+
+def test_the_header_has_room_for_a_full_roster_with_flags_and_amendments(tmp_path: Path) -> None:
+    ids = sorted(Keypair(f"{number:32}".encode()).peer_id for number in range(MAX_LISTED))
+    seats = [Seat(peer_id=one, rounds=10**5, was_active=True, speed=1e8 + 0.5, waited=1.2345) for one in ids[:64]]
+    added = AddedText(digest="1" * 64, size=10**9, restart_tokens=10**11)
+    changes = Changes(number=10**9, learning_rate=3e-4, total_tokens=10**12, added_text=added)
+    averages = {one[-10:]: [-1000, 1000] for one in ids[:64]}
+    control = ControlState(
+        roster=Roster(seats=seats, seeds=["1" * 64] * 2, by_speed=True, tried=ids[:16]),
+        amendments=[AppliedChanges(changes=changes, version=10**5, tokens=10**11)] * 24,
+        agreement=Agreement(averages=averages, flagged=ids[:24], unconfirmed=dict.fromkeys(ids[:24], 10**10)),
+    )
+    listed = tuple(Entry(one, 10**5, 10**7, 10**10) for one in ids[:MAX_ENTRIES])
+    credit = dict.fromkeys(ids, 10**10)
+    state = GlobalState(
+        3, 10**5, 400 * 10**10, *torch.ones(1, NUMEL), (*torch.ones(2, NUMEL),), listed, credit, control
+    )
+    state_file.write_state(path := tmp_path / "state.safetensors", state)
+    assert state_file.read_control(path) == control and read(path, state).credit == credit
 
 
 def test_credit_of_more_peers_than_the_header_has_room_for_comes_back(tmp_path: Path) -> None:
