@@ -36,7 +36,7 @@ from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress, quantise
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.codec.seekable import PartShape
-from swarm.errors import BadMessage, NetworkError, PeerGone
+from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.host.blobs import Blob
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire import records
@@ -118,7 +118,9 @@ class PartChecker:
 
     async def _check(self, commit: Commit, index: int, before: _Before) -> None:
         reducer, reputation = commit.proposal.reducer_of(commit.proposal.parts[index]), self._context.reputation
-        is_in_time = self._applier.last_apply_s < KEPT_S  # a faster reducer may have dropped its inputs otherwise
+        clock = asyncio.get_running_loop().time
+        committed_at = clock() - self._applier.last_apply_s
+        checked_at = clock()
         try:
             if await self._is_made_again(commit, index, before):
                 reputation.passed(reducer)
@@ -130,7 +132,9 @@ class PartChecker:
         except NetworkError as error:
             log.info("fragment %d: %s does not provide its inputs: %s", self._applier.fragment, reducer[-6:], error)
             is_alive = not isinstance(error, PeerGone) or self._context.endpoint.is_responsive(reducer)
-            # a late answer looks like an evasion
+            # On a slow machine or uplink, the request may have come after the reducer had dropped its inputs.
+            asked_by = clock() if isinstance(error, PeerRefused) else checked_at
+            is_in_time = asked_by - committed_at < KEPT_S / 2
             if is_alive and is_in_time and not self._context.run.trusts(reducer):
                 reputation.evaded(reducer, "results of rounds")
 

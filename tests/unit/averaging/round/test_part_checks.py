@@ -122,6 +122,29 @@ def test_a_member_that_applies_commits_slowly_blames_no_reducer(make_world):
     play(scenario())
 
 
+def test_a_member_whose_requests_wait_on_its_uplink_blames_no_reducer(make_world):
+    async def scenario():
+        world = make_world(tokens_per_round=10**6, max_round_s=100.0)
+        slow, *others = world.peers.values()
+        for other in others:
+            other.averager.context.chance = Never()
+        call = slow.averager.context.call
+        asked = []
+
+        async def call_slowly(peer_id, method, *arguments, **options):
+            if method == "work":
+                asked.append(peer_id)
+                await asyncio.sleep(worksheet.KEPT_S + 2)
+            return await call(peer_id, method, *arguments, **options)
+
+        slow.averager.context.call = call_slowly
+        found = checks(slow)
+        await rounds(world, 3)
+        assert asked and "evaded" not in found
+
+    play(scenario())
+
+
 def test_a_replayed_commit_is_not_checked(make_world):
     async def scenario():
         world = make_world()
