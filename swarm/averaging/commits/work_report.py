@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from swarm.averaging.state.agreement import flagged_in_most
@@ -37,7 +38,9 @@ class WorkReport:
     ) -> None:
         before = self._overcounted.get(fragment, {})
         absent = {peer_id: rounds for peer_id, rounds in before.items() if peer_id not in claimed}
-        cut = {peer_id: before.get(peer_id, 0) + 1 for peer_id in claimed if supported[peer_id] < claimed[peer_id]}
+        usual = statistics.median(supported.values() or [0])
+        # The optimizer of a slow peer takes many rounds to reach full steps, and its count hardly matters.
+        cut = {p: before.get(p, 0) + 1 for p, count in claimed.items() if count > max(usual, supported[p])}
         self._overcounted[fragment] = absent | cut
         self._flagged[fragment] = flagged
         lasting = [

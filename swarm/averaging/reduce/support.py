@@ -12,21 +12,27 @@ from swarm.averaging.state import agreement
 
 CLAIM_TOLERANCE = 2.5
 """a claim counts in full up to this multiple of what the size of its contribution suggests"""
+HARMLESS_RATIO = 1.5
+"""up to this multiple of the median, a claim hardly changes the progress or the others' weights"""
 
 
-def supported_tokens(products: Products, claimed: Mapping[str, int], warmth: Mapping[str, float]) -> dict[str, int]:
+def supported_tokens(
+    products: Products, claimed: Mapping[str, int], warmth: Mapping[str, float], *, has_roster: bool = False
+) -> dict[str, int]:
     """Peer id -> its claim, or the tokens that its norm suggests if the claim is far higher.
 
     A drift grows with the root of its tokens if it is all noise, and with the tokens if it is all signal. Each peer
-    gets the more favorable of the two estimates, and a new one is allowed the short steps of its `warmth`."""
+    gets the more favorable of the two estimates, and a new one is allowed the short steps of its `warmth`. An
+    optimizer also takes short steps after each start, so a harmless claim is doubted only if it could win a seat."""
     norms = _usable_norms(products)
     supported = dict(claimed)
     if len(norms) < MIN_FOR_NORM:
         return supported
+    harmless = 0 if has_roster else HARMLESS_RATIO * statistics.median_low(claimed.values())
     for peer_id, norm in norms.items():
         ratios = {other: norm / warmth.get(peer_id, 1.0) / norms[other] for other in norms if other != peer_id}
         estimate = statistics.median_high(claimed[other] * max(ratio, ratio**2) for other, ratio in ratios.items())
-        if claimed[peer_id] > CLAIM_TOLERANCE * estimate:
+        if claimed[peer_id] > max(harmless, CLAIM_TOLERANCE * estimate):
             supported[peer_id] = max(1, round(estimate))
     return supported
 

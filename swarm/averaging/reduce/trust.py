@@ -175,11 +175,12 @@ class Trust:
         claimed: Mapping[str, int] | None = None,
         empty_below: float = 0.0,
         plausible_below: float = 0.0,
+        has_roster: bool = False,
     ) -> RobustWeighting:
         """The weighting of these contributions. Changes nothing, so it may run in another thread. `warmth`: see
         `policy.counted`; `peers`: the number of peers of whose work each contribution is the mean; `claimed`: the
         tokens that the commit will name, by default the believed ones; `empty_below`: see `result_size.empty_below`;
-        `plausible_below`: see `result_size.plausible_below`.
+        `plausible_below`: see `result_size.plausible_below`; `has_roster`: of the round.
 
         An adaptive run gives all drifts the same factor, since a drift already grows with its tokens. Their sum is
         divided by the parallelism, so the result is about as long as the drift of the fastest peer (scaling.py)."""
@@ -193,12 +194,13 @@ class Trust:
         with_work = {p: count for p, count in with_work.items() if p not in faulty}
         major = self._compared(with_work)
         if len(major) == len(contributions):
-            return self._compare(contributions, believed, warmth, peers, claimed, plausible_below)
+            return self._compare(contributions, believed, warmth, peers, claimed, plausible_below, has_roster)
         nothing = dict.fromkeys(contributions, 0.0)
         if not major:
             return RobustWeighting(nothing, nothing)
         warm = {p: warmth[p] for p in major if p in warmth}
-        found = self._compare({p: contributions[p] for p in major}, {p: believed[p] for p in major}, warm, peers, major)
+        values = {p: contributions[p] for p in major}
+        found = self._compare(values, {p: believed[p] for p in major}, warm, peers, major, has_roster=has_roster)
         factors, kept = nothing | found.factors, nothing | found.kept
         norm_per_token = statistics.median(float(contributions[p][:].norm()) / count for p, count in major.items())
         for p in with_work.keys() - major.keys():
@@ -232,6 +234,7 @@ class Trust:
         peers: Mapping[str, int] | None,
         claimed: Mapping[str, int],
         plausible_below: float = 0.0,
+        has_roster: bool = False,
     ) -> RobustWeighting:
         is_sum = self._averaging.pace.sums_drifts
         trusted = [peer_id for peer_id in believed if self._trusts(peer_id)]
@@ -240,7 +243,7 @@ class Trust:
         supported = claimed
         if self._measures_work and len(contributions) >= MIN_CONTRIBUTORS and not has_subgroups:
             products = robust.inner_products(contributions)
-            supported = support.supported_tokens(products, claimed, warmth)
+            supported = support.supported_tokens(products, claimed, warmth, has_roster=has_roster)
         weights = {p: 1 if is_sum else min(count, supported[p]) for p, count in believed.items()}
         shares = policy.contribution_shares(weights, warmth, trusted)
         tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._is_exact)

@@ -158,7 +158,9 @@ class PartChecker:
             shape = PartShape(num_blocks, fine, bits)
             values = in_parts.open_contributions(work.contributions, shape, self._context.states.transient.keep)
             bounds = before.empty_below, result_size.plausible_below(self._context.run, before.size_limit)
-            weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed, *bounds)
+            weighting = self._trust.judge(
+                values, work.believed, warm, work.peers, claimed, *bounds, proposal.has_roster
+            )
             feedback = None if work.feedback is None else vectors.dequantised(work.feedback)
             made, left, weighting = reduce_part(
                 values, work.believed, feedback, num_fine=fine, bits=bits, weighting=weighting, limit=before.size_limit

@@ -255,7 +255,7 @@ class PartReducer:
                 if feedback is not None and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before = feedback = None
                 bounds = result_size.empty_below(state), result_size.plausible_below(run, max_size)
-                verdict = self.trust.judge(values, tokens, warm, peers, claimed, *bounds)
+                verdict = self.trust.judge(values, tokens, warm, peers, claimed, *bounds, proposal.has_roster)
                 data, left, verdict = reduce_part(
                     values,
                     tokens,

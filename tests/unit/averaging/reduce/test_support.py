@@ -37,14 +37,20 @@ def drifts(steps, *, signal=0.1):
 @pytest.mark.parametrize("steps", [[8] * 8, [1] * 7 + [30], [30] * 7 + [1], [1, 2, 4, 8, 16, 30, 30, 1]], ids=str)
 def test_honest_claims_count_in_full_at_any_speed(steps, signal):
     claimed = {peer_id: 100 * count for peer_id, count in zip(IDS, steps, strict=True)}
-    assert support.supported_tokens(robust.inner_products(drifts(steps, signal=signal)), claimed, {}) == claimed
+    assert (
+        support.supported_tokens(robust.inner_products(drifts(steps, signal=signal)), claimed, {}, has_roster=True)
+        == claimed
+    )
 
 
-def test_a_newcomer_whose_optimizer_warms_up_counts_in_full():
+def test_short_steps_cost_a_peer_nothing_unless_it_is_warm_and_competes_for_a_seat():
     values = drifts([8] * 8)
     values[ADA] *= 0.2
+    products = robust.inner_products(values)
     claimed = dict.fromkeys(IDS, 800)
-    assert support.supported_tokens(robust.inner_products(values), claimed, {ADA: 0.2}) == claimed
+    assert support.supported_tokens(products, claimed, {}) == claimed
+    assert support.supported_tokens(products, claimed, {ADA: 0.2}, has_roster=True) == claimed
+    assert support.supported_tokens(products, claimed, {}, has_roster=True)[ADA] == pytest.approx(160, rel=0.05)
 
 
 @pytest.mark.parametrize("factor", [3, 10, 40])
@@ -132,5 +138,5 @@ def test_the_owner_is_told_of_a_wrong_count_that_lasts():
     owner, told = warnings_of(OWNER)
     for supported in [100] * (OVERCOUNTED_ROUNDS - 1) + [1000] + [100] * OVERCOUNTED_ROUNDS:
         assert not told
-        owner.on_commit(0, [], {ADA: 1000}, {ADA: supported})
+        owner.on_commit(0, [], {OWNER: 100, ADA: 1000, IDS[1]: 10}, {OWNER: 100, ADA: supported, IDS[1]: 1})
     assert told[0].text.startswith("ada (") and told[0].text.endswith(f"swarm remove {ADA}")
