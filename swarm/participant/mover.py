@@ -130,7 +130,10 @@ class Mover:
         return None if self.serving == NO_STAGE else list(self.serving)
 
     def status_target(self) -> Span | None:
-        return None if self.target == self.serving else list(self.target)
+        """A stage that stands by serves nothing, but names its place, so that newcomers take the other fragments."""
+        if self.target == self.serving and not self._context.averager.standby.surplus.stands_by:
+            return None
+        return list(self.target)
 
     def status_claim(self) -> StageClaim | None:
         claim = self.claim
@@ -158,6 +161,8 @@ class Mover:
     def _should_decide(self) -> bool:
         """In a run with rosters a peer sees few holders of other stages, so a gap is real only if training stops."""
         averager = self._context.averager
+        if averager.standby.surplus.stands_by:  # with other fragments, it may complete a pipeline
+            return not averager.is_complete()
         has_roster = any(averager.context.rosters.values())
         return averager.may_train() and not (has_roster and self._context.trainer.tokens_per_s)
 

@@ -3,6 +3,9 @@
 The ends of the model are taken first, because the embedding and the LM head make them the largest fragments, and the
 remaining gap stays contiguous. A newcomer does not know who will follow, so it assumes machines like its own and takes
 an equal share, which leaves it memory for a faster mode. If the others turn out to be smaller, it extends its stage.
+
+Beside peers with the whole model, the stages form a pipeline of their own. It grows from the first fragment on, since
+whole peers send no microbatches, but can compute the rest of one.
 """
 
 from __future__ import annotations
@@ -27,6 +30,18 @@ def best_covering(gaps: Bools, stages: Iterable[StageSpan]) -> list[StageSpan]:
     costs = {stage: (*_shape(left := gaps_after(gaps, stage)), int(left.sum())) for stage in stages}
     least = min(costs.values(), default=None)
     return [stage for stage, cost in costs.items() if cost == least]
+
+
+def pipeline_length(gaps: Bools, stage: StageSpan) -> int:
+    """The number of fragments before the first gap that `stage` leaves."""
+    return int(min(np.flatnonzero(gaps_after(gaps, stage)), default=len(gaps)))
+
+
+def longest_pipeline(gaps: Bools, stages: Iterable[StageSpan]) -> list[StageSpan]:
+    """The stages with which a microbatch gets furthest before it meets a gap."""
+    lengths = {stage: pipeline_length(gaps, stage) for stage in stages}
+    longest = max(lengths.values())
+    return [stage for stage, length in lengths.items() if length == longest]
 
 
 def peers_needed(gaps: Bools, stages: Collection[StageSpan]) -> float:

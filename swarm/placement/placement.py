@@ -1,8 +1,9 @@
 """Decides which fragments a peer holds, and when it moves to others. Every peer runs this rule for itself.
 
-There is no coordinator: each peer decides from the statuses of all. A newcomer fills gaps (coverage.py), or else takes
-the stage that raises the swarm's `placement_value` (throughput.py) most. Later a peer extends its stage if it is faster
-than its neighbors, and moves when another stage would gain enough to pay for the download. One peer moves at a time:
+There is no coordinator: each peer decides from the statuses of all. A newcomer fills gaps, or lengthens the pipeline
+beside whole peers (coverage.py), or else takes the stage that raises the swarm's `placement_value` (throughput.py)
+most. Later a peer extends its stage if it is faster than its neighbors, and moves when that lengthens the pipeline, or
+when another stage would gain enough to pay for the download. One peer moves at a time:
 
 - A move must be the best one in two decisions in a row. The figures are noisy, and needless moves cost downloads
   (Petals reloads the very same blocks, its issue 389).
@@ -27,7 +28,14 @@ from enum import Enum
 
 import numpy as np
 
-from swarm.placement.coverage import best_covering, equal_share, gaps_after, peers_needed
+from swarm.placement.coverage import (
+    best_covering,
+    equal_share,
+    gaps_after,
+    longest_pipeline,
+    peers_needed,
+    pipeline_length,
+)
 from swarm.placement.placement_snapshot import (
     NO_STAGE,
     Claim,
@@ -103,7 +111,10 @@ def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer, *, previous: Stage
     stages = _allowed(me) or longest_stages(me.stages)
     if me.has_own_text and (gaps[0] or not gaps.any()):
         stages = [stage for stage in stages if stage[0] == 0] or stages
-    options = np.array(best_covering(gaps, stages))
+    if gaps.any():
+        options = np.array(best_covering(gaps, stages))
+    else:
+        options = np.array(longest_pipeline(snapshot.pipeline_gaps(me), stages))
     longest = _stage(options, _best(snapshot.placement_values(me, options), options, me.peer_id))
     return equal_share(longest, gaps, me.stages, snapshot.fragments)
 
@@ -119,7 +130,7 @@ def decide(
     if gaps.any():
         claim = _healing(snapshot, me, gaps)
     elif memory.claim is not None and not memory.claim.heals:
-        claim = _extension(snapshot, me) or _gainful(snapshot, me, load_s=load_s)
+        claim = _lengthening(snapshot, me) or _extension(snapshot, me) or _gainful(snapshot, me, load_s=load_s)
         if claim is not None and claim.stage != memory.claim.stage:
             claim = None
     else:
@@ -128,7 +139,7 @@ def decide(
         memory = replace(memory, looked_at_s=now_s, claim=None)
         if now_s - memory.moved_at_s < REST_S:
             return Decision(PlacementAction.STAY, memory)
-        claim = _extension(snapshot, me) or _gainful(snapshot, me, load_s=load_s)
+        claim = _lengthening(snapshot, me) or _extension(snapshot, me) or _gainful(snapshot, me, load_s=load_s)
         wanted = claim.stage if claim is not None else None
         if wanted is None or wanted != memory.wanted:
             return Decision(PlacementAction.STAY, replace(memory, wanted=wanted))
@@ -195,6 +206,18 @@ def _expects_more_peers(snapshot: PlacementSnapshot, me: PlacedPeer) -> bool:
     return len(holders) < peers_needed(np.ones(len(snapshot.fragments), dtype=bool), me.stages) < math.inf
 
 
+def _lengthening(snapshot: PlacementSnapshot, me: PlacedPeer) -> Claim | None:
+    """The stage with which the pipeline beside whole peers gets longest, if it gets longer.
+
+    The swarm's value does not show this gain, since it treats whole peers like stages and knows nothing of standby."""
+    if me.has_own_text:
+        return None
+    gaps = snapshot.pipeline_gaps(me)
+    stage = longest_pipeline(gaps, _allowed(me) or [me.target])[-1]
+    added = pipeline_length(gaps, stage) - pipeline_length(gaps, me.target)
+    return Claim(stage, MIN_GAIN * added) if added > 0 else None
+
+
 def _extension(snapshot: PlacementSnapshot, me: PlacedPeer) -> Claim | None:
     """The shortest stage around the present one with which this peer relieves slower neighbors."""
     if me.target not in me.stages:
@@ -216,7 +239,8 @@ def _gainful(snapshot: PlacementSnapshot, me: PlacedPeer, *, load_s: float) -> C
         return None
     if me.has_own_text and (claim := _return_to_text(snapshot, me)):
         return claim
-    options, worths, before = _prospects(snapshot, me, _allowed(me) or [me.target])
+    stages = longest_pipeline(snapshot.pipeline_gaps(me), _allowed(me) or [me.target])
+    options, worths, before = _prospects(snapshot, me, stages)
     overlap = np.minimum(options[:, 1], me.target[1]) - np.maximum(options[:, 0], me.target[0])
     missing = options[:, 1] - options[:, 0] - np.maximum(overlap, 0)
     gains = (worths - before) * sum(snapshot.fragments.work) / me.speed - LOAD_GAIN_PER_S * load_s * missing

@@ -117,6 +117,14 @@ class PlacementSnapshot:
             gaps[first:end] = False
         return gaps
 
+    def pipeline_gaps(self, me: PlacedPeer) -> Bools:
+        """(F,) which fragments no other peer serves or is loading, apart from peers with the whole model."""
+        places = self._places
+        num_fragments = len(self.fragments)
+        stages = places.others(me) & (places.target[:, 1] - places.target[:, 0] < num_fragments)
+        gaps: Bools = _count(places.serving[stages], num_fragments) + _count(places.target[stages], num_fragments) == 0
+        return gaps
+
     def served_rates(self, me: PlacedPeer) -> Floats:
         """(F,) microbatches per second that the other peers can compute for each fragment now, if each divides its time
         equally over its stage."""
@@ -169,8 +177,6 @@ class _Places:
         first, end = (self.serving if serving else self.target)[others].T
         stages = stages_of(first, end, self.speed[others], num_fragments=num_fragments)
         own = masks_of(options[:, 0], options[:, 1], num_fragments)
-        if set(end[(first == 0) & (end > 0)].tolist()) == {num_fragments}:
-            own[options[:, 0] > 0] = 0  # peers with the whole model send no microbatches to later stages
         return fair_rates(stages, self.work, own=own, own_speed=speed, prices=self._prices_of(serving), sweeps=sweeps)
 
     def _prices_of(self, serving: bool) -> Floats:

@@ -78,7 +78,7 @@ def test_a_first_stage_says_why_it_stands_by_and_returns_for_a_last_stage(start)
     wait_until(lambda: first.participant.trainer.tokens > trained, timeout_s=WAIT_S, what="the stage's steps")
 
 
-@pytest.mark.parametrize("fragments", ["auto", "0:1"])
+@pytest.mark.parametrize("fragments", ["auto", "0:1", "2:3"])
 def test_the_friend_downloads_the_result(start, monkeypatch, fragments):
     assert_same_result(owner_and_surplus_friend(start, fragments), monkeypatch)
 

@@ -10,6 +10,7 @@ import dataclasses
 import random
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import torch
@@ -51,6 +52,7 @@ class StageHolder:
     def __init__(self, run: RunConfig, part: tuple[int, int], start: Weights, swarm: LockChain) -> None:
         self.held = build_held_model(run, part=part)
         self._swarm = swarm
+        self.standby = SimpleNamespace(duty="training")
         self.start, self.end = part
         parameters = dict(self.held.model.named_parameters())
         states = {i: start_state(i, start[i], swarm.tokens, outer_step.num_buffers(run)) for i in range(*part)}

@@ -2,6 +2,8 @@
 
 The stage adds a contribution to its own fragments, but the whole peers train less of their own text. Where a further
 contribution counts little (state/scaling.py), these fragments would advance more slowly than without the stage.
+
+Later stages have no work without a first one, so all stages decide by this rule until they cover the model together.
 """
 
 from __future__ import annotations
@@ -16,12 +18,15 @@ from swarm.network.wire.records import Status
 
 SERVING_COST = 1.2
 """The assumed cost of another peer's token relative to an own one, for the codec, small pieces and the LM head"""
-TOO_FEW_LAYERS = "the other peers would spend more time on its later layers than it saves them. More memory may help"
+TOO_FEW_LAYERS = (
+    "the other peers would spend more time on the remaining layers than it saves them. More memory may help, or a"
+    " friend whose machine holds those layers"
+)
 SLOW_UPLINK = "its uplink would lengthen the rounds by more than it saves the other peers"
 
 
 class Dependence(NamedTuple):
-    """How a first stage relies on whole peers. A stage that stands by decides again when this changes."""
+    """How the stages rely on whole peers. A stage that stands by decides again when this changes."""
 
     whole_peers: frozenset[str]
     covered: int
@@ -34,7 +39,7 @@ def dependence(
 ) -> Dependence | None:
     """None unless the holder of these fragments needs whole peers, and these could complete the run without it."""
     may_stand_by = rules_of(run).limits_trainers and run.averaging.pace.follows_peers and run.has_common_text
-    if 0 not in held or not may_stand_by:
+    if not held or not may_stand_by:
         return None
     whole_peers = set()
     uncovered = set(range(run.fragments)).difference(held)

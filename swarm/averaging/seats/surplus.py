@@ -4,7 +4,7 @@ All members judge by the same commits: the contributions give their speeds, and 
 the previous round. The owner and the fastest peers continue. A surplus peer receives no results, since those would
 load the lines just as much. It catches up when a trainer leaves, and otherwise downloads the finished model.
 
-A first stage beside whole peers stands by in the same way, by the rule of first_stage.py.
+A stage beside whole peers stands by in the same way, by the rule of first_stage.py.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from swarm.host.hardware.malloc import keep_freed_memory, return_freed_memory
 from swarm.host.store.last_plan import limits_before_upgrade
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Status
-from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer
+from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer, StageSpan
 from swarm.placement.stage_transition import next_fragment
 from swarm.train.holding import peer_snapshot
 from swarm.train.holding.memory_planner import HoldingPlan
@@ -67,8 +67,9 @@ def uncontested_plan(
     `announce(plan)` exchanges statuses with all peers and returns theirs, so at least one of two rivals notices."""
     for _ in range(PLAN_ATTEMPTS):
         plan = make_plan(statuses)
-        wanted = set(range(*plan.fragment_span)) - _covered(statuses)
-        if plan.fragment_span == (0, len(plan.planner.sizes)) or not wanted & _covered(announce(plan)):
+        whole = (0, len(plan.planner.sizes))
+        wanted = set(range(*plan.fragment_span)) - _covered(statuses, whole)
+        if plan.fragment_span == whole or not wanted & _covered(announce(plan), whole):
             break
         announce(None)
         time.sleep(random.uniform(0, MAX_BACKOFF_S))
@@ -76,8 +77,10 @@ def uncontested_plan(
     return plan
 
 
-def _covered(statuses: Mapping[str, Status]) -> set[int]:
-    return {index for status in statuses.values() for index in range(*(status.target or status.serving or NO_STAGE))}
+def _covered(statuses: Mapping[str, Status], whole: StageSpan) -> set[int]:
+    """The fragments of other stages. Peers with the whole model are left out, since they would hide every rival."""
+    spans = [status.target or status.serving or NO_STAGE for status in statuses.values()]
+    return {index for span in spans if tuple(span) != whole for index in range(*span)}
 
 
 def first_part(

@@ -92,7 +92,7 @@ class ProgressReporter:
             self._missing = missing
             yield missing_fragments_warning(missing, peer.blocks, self._chosen_span)
         if trainer is not None or averager is None or (averager.is_serving and not averager.held()):
-            span = own.serving
+            span = own.serving or own.target
             idle = no_work_warning(span, others.values(), run.fragments) if span and not missing else None
             if (idle is not None) != self.was_idle:
                 self.was_idle = idle is not None

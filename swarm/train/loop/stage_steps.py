@@ -58,11 +58,19 @@ class StageSteps:
                 self._step(fragment)
 
     def step_rest(self, fragment: int | None = None) -> None:
-        """Take a step with the remaining tokens, because this peer leaves or drops `fragment`."""
+        """Take a step with the remaining tokens, because this peer leaves or drops `fragment`.
+
+        A surplus peer discards them. Its weights are old, so a round for that step would fork the history."""
+        is_surplus = self._averager.standby.duty == "surplus"
         if isinstance(self._compute, StageInTurns):
-            self._step_in_turns(self._compute)
+            if is_surplus:
+                self._compute.take_steps(self.size.most_tokens)
+            else:
+                self._step_in_turns(self._compute)
         for index in self._compute.fragments if fragment is None else [fragment]:
-            if self._compute.gradients.tokens(index):
+            if is_surplus:
+                self._compute.gradients.take(index)
+            elif self._compute.gradients.tokens(index):
                 self._step(index)
 
     def is_ready(self, start: int, end: int, version: int) -> bool:

@@ -55,8 +55,23 @@ def test_only_layers_that_no_stage_holds_depend_on_whole_peers(run):
     assert covered(status(), status(1, 4, leaving=True)) == 1
     assert covered(status(), status(1, 4)) is None
     assert covered(status(leaving=True), status(duty="surplus")) is None
-    assert covered(status(), held=[3]) is None
     assert covered(status(), held=range(4)) is None
+    assert covered(status(), held=[]) is None
+
+
+def test_later_stages_decide_like_the_first_one(run):
+    def found(held, *stages):
+        return dependence(run, held, dict(enumerate([status(), *stages])), total_tokens=1)
+
+    assert found([1], status(0, 1, duty="surplus")) == found([0], status(1, 2, duty="surplus")) is not None
+    assert found([2, 3], status(0, 2, duty="surplus")) is None
+    assert found([2, 3]).covered == 0
+
+
+@pytest.mark.parametrize("whole_peers", [1, 2, 20])
+def test_a_later_stage_without_a_first_one_stands_by_in_the_longest_run(run, whole_peers):
+    run = replace(run, train=replace(run.train, total_tokens=10**6 * run.train.step_tokens))
+    assert reason_to_stand_by(run, [status()] * whole_peers, covered=0, model_bytes=1e6, upload_s=0)
 
 
 def test_strangers_and_peers_without_its_text_do_not_displace_a_stage(run):

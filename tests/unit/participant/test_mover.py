@@ -1,4 +1,4 @@
-"""A peer that may read no text never moves to the fragment whose holders read it."""
+"""When a stage considers a move, and what it tells other peers and its user."""
 
 from __future__ import annotations
 
@@ -13,6 +13,15 @@ from swarm.placement.placement_snapshot import FragmentCosts, PlacedPeer, Placem
 from swarm.testing.placement import stages_within
 
 THREE = FragmentCosts((1.0,) * 3)
+
+
+def averager(*, roster: Any = None, stands_by: bool = False, is_complete: bool = False) -> Any:
+    return SimpleNamespace(
+        may_train=lambda: not stands_by,
+        is_complete=lambda: is_complete,
+        standby=SimpleNamespace(surplus=SimpleNamespace(stands_by=stands_by)),
+        context=SimpleNamespace(rosters={1: roster}),
+    )
 
 
 @pytest.mark.parametrize("may_read_text", [False, True])
@@ -46,9 +55,24 @@ def test_a_seated_peer_looks_for_gaps_only_when_training_stops(roster: Any, toke
     context: Any = SimpleNamespace(
         planner=SimpleNamespace(fragments=lambda: THREE),
         trainer=SimpleNamespace(tokens_per_s=tokens_per_s),
-        averager=SimpleNamespace(may_train=lambda: True, context=SimpleNamespace(rosters={1: roster})),
+        averager=averager(roster=roster),
     )
     assert Mover("me", context, [], serving=(1, 2), target=(1, 2), may_move=True)._should_decide() is decides
+
+
+def first_stage(**facts: bool) -> Mover:
+    context: Any = SimpleNamespace(planner=SimpleNamespace(fragments=lambda: THREE), averager=averager(**facts))
+    return Mover("me", context, [], serving=(0, 2), target=(0, 2), may_move=True)
+
+
+def test_a_stage_that_stands_by_names_its_place() -> None:
+    assert first_stage(stands_by=True).status_target() == [0, 2]
+    assert first_stage().status_target() is None
+
+
+def test_a_stage_that_stands_by_may_move_until_the_run_is_complete() -> None:
+    assert first_stage(stands_by=True)._should_decide()
+    assert not first_stage(stands_by=True, is_complete=True)._should_decide()
 
 
 @pytest.mark.parametrize(

@@ -429,6 +429,65 @@ def test_stage_is_not_extended_into_a_mode_that_costs_more_than_it_gains():
     assert asked(snapshot(holder("slow", (4, 8))), me, PlacementState(), LATE_S).memory.wanted is None
 
 
+@pytest.mark.parametrize("whole_speed", [0.2, 1.0, 30.0])
+@pytest.mark.parametrize(
+    "rooms, stages",
+    [
+        ([4, 4], [(0, 4), (4, 8)]),
+        ([3, 3, 3], [(0, 3), (3, 6), (5, 8)]),
+        ([2, 2, 2, 2], [(0, 2), (2, 4), (4, 6), (6, 8)]),
+        ([2, 5, 1], [(0, 2), (2, 7), (7, 8)]),
+    ],
+)
+def test_newcomers_form_a_pipeline_beside_a_whole_peer_and_stay(rooms, stages, whole_speed):
+    peers = [holder("whole", (0, 8), speed=whole_speed)]
+    for number, room in enumerate(rooms):
+        peer = joiner(str(number), room=room)
+        stage = choose_stage(snapshot(*peers), peer)
+        peers.append(replace(peer, serving=stage, target=stage))
+    swarm = Simulated(named(peers))
+    assert targets(swarm)[1:] == stages
+    assert not swarm.run(140)
+
+
+def beside_a_whole_peer(*stages: StageSpan) -> Simulated:
+    return Simulated(named(holder(str(number), stage) for number, stage in enumerate([(0, 8), *stages])))
+
+
+@pytest.mark.parametrize(
+    "before, after",
+    [
+        ([(0, 4), (0, 4)], [(0, 4), (4, 8)]),
+        ([(4, 8), (4, 8)], [(0, 4), (4, 8)]),
+        ([(0, 4), (0, 4), (0, 4)], [(0, 4), (0, 4), (4, 8)]),
+        ([(0, 3), (0, 3), (5, 8)], [(0, 3), (3, 6), (5, 8)]),
+        ([(4, 8)], [(0, 4)]),
+    ],
+)
+def test_one_stage_moves_if_that_lengthens_the_pipeline_beside_a_whole_peer(before, after):
+    swarm = beside_a_whole_peer(*before)
+    assert len(swarm.run(700)) == 1
+    assert sorted(targets(swarm)[1:]) == after
+
+
+@pytest.mark.parametrize("stages", [[(0, 4)], [(0, 4), (4, 8), (0, 4)], [(0, 4), (4, 8), (4, 8)]])
+def test_a_stage_that_is_left_over_stays(stages):
+    assert not beside_a_whole_peer(*stages).run(140)
+
+
+def test_the_only_first_stage_does_not_leave_to_relieve_a_whole_peer():
+    me = holder("me", (0, 5))
+    known = snapshot(me, holder("whole", (0, 8)), holder("a", (1, 6)), holder("b", (1, 5), speed=4))
+    assert asked(known, me, PlacementState(), LATE_S).memory.wanted is None
+
+
+def test_peers_with_their_own_text_keep_fragment_0_beside_a_whole_peer():
+    me = replace(holder("me", (0, 4)), has_own_text=True)
+    known = snapshot(holder("whole", (0, 8)), holder("first", (0, 4)))
+    assert choose_stage(known, replace(me, serving=NO_STAGE, target=NO_STAGE)) == (0, 4)
+    assert asked(known, me, PlacementState(), LATE_S).memory.wanted is None
+
+
 def test_restarted_peer_keeps_the_stage_that_only_it_has():
     assert choose_stage(snapshot(), joiner(room=4), previous=(4, 8)) == (4, 8)
     assert choose_stage(snapshot(holder("a", (4, 8))), joiner(room=4), previous=(4, 8)) == (0, 4)

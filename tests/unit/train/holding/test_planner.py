@@ -480,6 +480,14 @@ def test_newcomer_plans_again_when_another_has_chosen_the_same_gap(monkeypatch, 
     assert announced[0][1] == 6 and announced[-1] == plan.fragment_span == (2, 4)
 
 
+def test_two_halves_that_arrive_at_once_beside_a_whole_peer_take_different_ones(monkeypatch):
+    monkeypatch.setattr("swarm.participant.entry.first_part.MAX_BACKOFF_S", 0)
+    before = {"whole": holding(0, 6)}
+    after = {**before, "rival": holding(0, 3)}
+    plan = uncontested_plan(lambda statuses: place(statuses, max_fragments=3), lambda _: after, before)
+    assert plan.fragment_span == (3, 6)
+
+
 def test_base_that_ordinary_machines_cannot_hold_is_quantized_by_a_large_one(monkeypatch):
     monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda: 10**12)
     model = ModelConfig(config={**GPTJ, "n_embd": 8192}, lora=LoraConfig(base="bf16"))

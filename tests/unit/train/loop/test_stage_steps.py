@@ -115,6 +115,17 @@ def test_a_quarter_of_a_step_has_half_the_learning_rate(takes_turns, fragment, o
     assert {rate for rate, _ in optimizer_steps} == {RATE / 2}
 
 
+@pytest.mark.parametrize("takes_turns", [False, True], ids=["resident", "in turns"])
+@pytest.mark.parametrize("fragment", [None, 1], ids=["leaves", "drops a fragment"])
+def test_a_surplus_stage_discards_the_rest_of_a_step(takes_turns, fragment):
+    holder = local_holder(takes_turns=takes_turns)
+    learn(holder.compute, 0, Batch(TOKENS[:1]))
+    for duty in ("surplus", "training"):
+        holder.books.standby.duty = duty
+        holder.steps.step_rest(fragment)
+    assert not holder.books.told
+
+
 def test_a_peer_with_the_whole_model_also_halves_the_rate_for_a_quarter_of_a_step(optimizer_steps):
     holder = local_holder()
     holder.steps.size.rows = 1

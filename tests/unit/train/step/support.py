@@ -24,6 +24,7 @@ class Books:
     def __init__(self):
         self.told = []
         self.discards = defaultdict(int)
+        self.standby = SimpleNamespace(duty="training")
 
     def trained_fragment(self, fragment, tokens, gradients=None):
         self.told.append((fragment, tokens, gradients or {}))
