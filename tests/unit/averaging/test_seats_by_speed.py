@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import random
+from types import SimpleNamespace
 
 import pytest
 from benches.scale import volunteer_seats
 
-from swarm.averaging.round.admission import flops_to_beat, winning_ticket
+from swarm.averaging.round.admission import flops_to_beat, is_challenger, seating_for, winning_ticket
+from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state.roster import MIN_TURN_ROUNDS, TRIAL_ROUNDS, RoundOutcome, next_roster
 from swarm.averaging.state.turns import MAX_PASSES
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
@@ -69,6 +71,35 @@ def test_a_newcomer_displaces_the_slowest_trainer_only_if_commits_show_it_to_be_
     assert NEWCOMER in won.committee and won.with_role("leaving") == [IDS[2]] and not won.tried
     lost = after_trial(250)
     assert lost.with_role("leaving") == lost.tried == [NEWCOMER]
+    assert is_challenger(lost, IDS[8], 2.0, 1.0) and not is_challenger(lost, NEWCOMER, 2.0, 1.0)
+
+
+def test_a_challenger_wins_the_lottery_more_often():
+    roster = after(None, SPEEDS)
+    view = SimpleNamespace(roster=roster, flops_to_beat=2.0, silences=lambda now: 0)
+    directory = SimpleNamespace(estimated_peers=lambda: 40 * RUN.fragments)
+
+    def wins(peer_id, flops):
+        keypair = SimpleNamespace(peer_id=peer_id)
+        context = SimpleNamespace(run=RUN, keypair=keypair, directory=directory, rosters={0: roster}, flops=flops)
+        return Standby(context, list, total_tokens=int, on_change=print)._wins(view, 0.0)
+
+    slow, fast = (sum(wins(f"peer {number}", flops) for number in range(400)) for flops in (1.0, 3.0))
+    assert fast > 3 * slow > 0
+
+
+@pytest.mark.parametrize("has_personal_texts", [False, True])
+def test_an_opener_asks_for_turns_if_members_have_brought_texts(has_personal_texts):
+    context = SimpleNamespace(
+        run=RUN,
+        keypair=SimpleNamespace(peer_id=OWNER),
+        directory=SimpleNamespace(alive=dict),
+        rosters={},
+        flops=0.0,
+        has_personal_texts=lambda: has_personal_texts,
+    )
+    state = SimpleNamespace(fragment=0, tokens=0, control=SimpleNamespace(roster=after(None, SPEEDS)))
+    assert seating_for(context, state).rotates == has_personal_texts
 
 
 def test_no_single_status_decides_who_may_challenge():

@@ -18,6 +18,7 @@ from swarm.config import AveragingConfig
 from swarm.network.access.peer_names import PeerNames
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
+from tests.unit.averaging.test_seats_by_speed import RUN as SEATED_RUN
 
 KEYS = [Keypair(f"{number:32}".encode()) for number in range(8)]
 IDS = [key.peer_id for key in KEYS]
@@ -83,6 +84,13 @@ def test_one_reducer_can_neither_cut_tokens_nor_accuse_a_peer():
     assert (commit.supported_tokens[ADA], commit.cosines[ADA]) == (1000, 300)
     assert commit_with([lying, lying, honest]).supported_tokens[ADA] == 1
     assert not commit_with([honest, honest, {}]).cosines, "one reducer knows of a peer with another text"
+
+
+def test_seats_go_by_the_supported_tokens():
+    run = dataclasses.replace(SEATED_RUN, averaging=AveragingConfig(seats=7, tokens_per_round=1000))
+    cut = commit_with([{"supported": [1000] * 3 + [100] + [1000] * 4}])
+    assert cut.roster_after(run, None).committee.count(IDS[3]) == 0
+    assert IDS[3] in commit_with([{}]).roster_after(run, None).committee
 
 
 def test_measurements_are_signed_and_refused_in_earlier_formats():

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from dataclasses import replace
 
 import pytest
 import torch
@@ -44,9 +45,9 @@ class Never(random.Random):
 def make_world(make_run, keys):
     """Call it inside a scenario: four peers that check all that they may; the last one may lie."""
 
-    def make(bits=4, tokens_per_round=2000, max_round_s=20.0):
+    def make(bits=4, tokens_per_round=2000, max_round_s=20.0, **changes):
         run = make_run({"total_tokens": 10**9}, bits=bits, tokens_per_round=tokens_per_round, max_round_s=max_round_s)
-        world = World(run, LAYOUT, seed=1)
+        world = World(replace(run, **changes), LAYOUT, seed=1)
         for number, key in enumerate(keys[:4]):
             Peer(world, key).averager.context.chance = Always(number)
         return world
@@ -204,6 +205,19 @@ def test_reducer_that_invents_results_is_caught_and_excluded(make_world, lies):
         newest = [history(honest[0]).commit(honest[0].tip[0] - number).proposal for number in range(4)]
         assert all(proposal.reducer_of(part) != liar.id for proposal in newest for part in proposal.parts)
         assert len({peer.tip[1] for peer in honest}) == 1
+
+    play(scenario())
+
+
+def test_a_reducer_that_understates_the_tokens_of_others_fails_its_checks(make_world):
+    async def scenario():
+        world = make_world(format=9)
+        *honest, liar = world.peers.values()
+        real = reducer_of(liar).trust.judge
+        reducer_of(liar).trust.judge = lambda *known: replace(real(*known), supported={honest[0].id: 1})
+        found = [checks(peer) for peer in honest]
+        await rounds(world, 4)
+        assert any("failed" in one for one in found)
 
     play(scenario())
 
