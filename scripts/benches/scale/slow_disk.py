@@ -18,6 +18,7 @@ import pty
 import re
 import shlex
 import signal
+import socket
 import struct
 import subprocess
 import sys
@@ -107,12 +108,14 @@ def main() -> None:
     (folder / "sitecustomize.py").write_text(slow_disk, encoding="utf-8")
     owner = folder / "owner"
     ada = folder / "ada"
+    with socket.create_server(("127.0.0.1", 0)) as probe:  # the owner must find her again after her restart
+        limits = "--max-memory=2.6GB", f"--listen=/ip4/127.0.0.1/tcp/{probe.getsockname()[1]}", *PEER[1:]
     with contextlib.ExitStack() as stack:
         starter = Terminal(stack, owner, "start", MODEL, options.text, *RUN, *PEER)
         wait(lambda: committed_tokens(owner) or list(owner.glob("runs/*/checkpoints/0*")), "the owner")
         line = subprocess.check_output([sys.executable, "-m", "swarm", "invite", "ada", f"--home={owner}"], text=True)
         words = shlex.split(line)
-        joining = "peer", *words[words.index("--initial-peers") :], "--name=ada", "--max-memory=2.6GB", *PEER
+        joining = "peer", *words[words.index("--initial-peers") :], "--name=ada", *limits
         friend = Terminal(stack, ada, *joining, path=folder)
         train_on(ada, 0)
         starter.process.send_signal(signal.SIGINT)
@@ -128,7 +131,7 @@ def main() -> None:
         friend.finish()
         print(f"  committed before Ctrl+C: {tokens:,}; saved: {saved_tokens(ada):,}", flush=True)
 
-        Terminal(stack, ada, "peer", "--max-memory=2.6GB", *PEER[1:], path=folder)
+        Terminal(stack, ada, "peer", *limits, path=folder)
         tokens = train_on(ada, saved_tokens(ada))
         Terminal(stack, owner, "remove", "ada").finish()
         print(f"  committed before: {tokens:,}; at the owner: {saved_tokens(owner):,}")

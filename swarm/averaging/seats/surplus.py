@@ -60,7 +60,7 @@ class SurplusWatch:
         # The last fragment has to share the line with all others from its first round on.
         if commit.proposal.fragment != run.fragments - 1 or len(appliers) < run.fragments:
             return
-        if self.stands_by or not trainer_count.limits_trainers(run) or self._has_personal_text():
+        if self.stands_by or not trainer_count.limits_trainers(run) or self._context.has_personal_texts():
             return
         before = self._last_tokens
         tokens = Counter({peer_id: share.tokens for peer_id, share in commit.contributions.items() if share.tokens})
@@ -136,7 +136,7 @@ class SurplusWatch:
             model_bytes=own_bytes * run.fragments / len(appliers),
             upload_s=own_bytes / upload_rate if is_line_known else 0.0,
         )
-        if reason and not self._has_personal_text():
+        if reason and not self._context.has_personal_texts():
             self._choice = dependence
             self.reason = f"this peer holds a part of the model, and {reason}"
 
@@ -148,16 +148,11 @@ class SurplusWatch:
             return False
         choice = self._choice
         if not isinstance(choice, _Choice):
-            return dependence != choice or self._has_personal_text()
+            return dependence != choice or self._context.has_personal_texts()
         earlier = [peer_id for peer_id in self._peers_with(statuses, "surplus") if peer_id < self._me]
         active = self._peers_with(statuses, "training", "following")
-        has_changed = total_tokens > choice.total_tokens or self._has_personal_text()
+        has_changed = total_tokens > choice.total_tokens or self._context.has_personal_texts()
         return has_changed or len(active) + len(earlier) < choice.trainers
-
-    def _has_personal_text(self) -> bool:
-        """Whether a member has brought a text of their own. The shares of the texts then set the peers' speeds."""
-        amendment = self._context.amendments.newest
-        return amendment is not None and not all(text.is_shared for text in amendment.texts)
 
     def _peers_with(self, statuses: Mapping[str, Status], *duties: Duty) -> list[str]:
         staying = {peer_id: status for peer_id, status in statuses.items() if not status.leaving}
