@@ -144,7 +144,7 @@ class Context:
         self._before_write(fragment)
 
     def has_personal_texts(self) -> bool:
-        """Whether the run lists a text that a member has brought. The shares of the texts then set the peers' speeds."""
+        """Whether a member has brought a text. The shares of the texts then set the peers' speeds."""
         amendment = self.amendments.newest
         return amendment is not None and not all(text.is_shared for text in amendment.texts)
 
