@@ -121,18 +121,11 @@ def _announced_flops(context: Context) -> dict[str, float]:
 
 
 def _challengers(context: Context, state: GlobalState) -> list[str]:
-    """Those of the reserve, and the best ones outside the roster. A fragment that follows an earlier one admits the
-    peers of that roster instead. The owner's peer always gets a seat."""
+    """Those of the reserve, and the best ones outside the roster. The owner's peer always gets a seat."""
     run, roster = context.run, state.control.roster
     assert roster is not None
     reserve = roster.with_role("reserve")
     ranked = ranked_applicants(context, state)
-    others = _other_rosters(context, state.fragment)
-    earlier = next((one for index, one in others.items() if index < state.fragment and roster.follows(one)), None)
-    if earlier is not None:
-        listed = [seat.peer_id for seat in earlier.seats if seat.role != "leaving"]
-        seated = [peer_id for peer_id in reserve if peer_id in earlier.with_role("trainer")]
-        return seated + [peer_id for peer_id in ranked if peer_id in listed]
     flops = _announced_flops(context)
     to_beat = flops_to_beat(run, roster, flops)
     faster = [p for p in [*reserve, *ranked] if is_owner(run, p) or is_challenger(roster, p, flops.get(p, 0), to_beat)]
