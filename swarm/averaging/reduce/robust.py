@@ -162,19 +162,23 @@ def robust_weighting(
     )
 
 
-def faulty_peers(sizes: Mapping[str, float], tokens: Mapping[str, int], *, usual: float) -> frozenset[str]:
+def faulty_peers(
+    sizes: Mapping[str, float], tokens: Mapping[str, int], *, usual: float, recent: Collection[str] = ()
+) -> frozenset[str]:
     """The peers whose contributions are far larger than both the others' and the `usual` size of recent results.
 
     Neither comparison suffices alone: the others' steps are short while their optimizers warm up, and all steps grow
     when the learning rate rises. Together they also decide between two contributors. A fast or late peer may be larger
-    in proportion to its tokens, as if its drift were all signal."""
+    in proportion to its tokens, as if its drift were all signal. The `recent` contributors are compared only with each
+    other, since a newcomer's first steps are short, and the usual size lags in a young run."""
 
     def expected(peer_id: str, other: str) -> float:
         ratio = tokens[peer_id] / tokens[other]
         return sizes[other] * max(ratio, math.sqrt(ratio))
 
     def exceeds_others(peer_id: str) -> bool:
-        estimates = [expected(peer_id, other) for other in sizes if other != peer_id and sizes[other]]
+        others = [other for other in sizes if other != peer_id and (other in recent or peer_id not in recent)]
+        estimates = [expected(peer_id, other) for other in others if sizes[other]]
         return bool(estimates) and sizes[peer_id] > SCALE_LIMIT * statistics.median_high(estimates)
 
     return frozenset(p for p, size in sizes.items() if size > USUAL_SIZE_LIMIT * usual > 0 and exceeds_others(p))

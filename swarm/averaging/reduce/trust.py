@@ -176,11 +176,13 @@ class Trust:
         empty_below: float = 0.0,
         plausible_below: float = 0.0,
         has_roster: bool = False,
+        recent: Collection[str] = (),
     ) -> RobustWeighting:
         """The weighting of these contributions. Changes nothing, so it may run in another thread. `warmth`: see
         `policy.counted`; `peers`: the number of peers of whose work each contribution is the mean; `claimed`: the
         tokens that the commit will name, by default the believed ones; `empty_below`: see `result_size.empty_below`;
-        `plausible_below`: see `result_size.plausible_below`; `has_roster`: of the round.
+        `plausible_below`: see `result_size.plausible_below`; `has_roster`: of the round; `recent`: see
+        `robust.faulty_peers`.
 
         An adaptive run gives all drifts the same factor, since a drift already grows with its tokens. Their sum is
         divided by the parallelism, so the result is about as long as the drift of the fastest peer (scaling.py)."""
@@ -190,7 +192,7 @@ class Trust:
             for p, values in contributions.items()
             if not self._requires_standing or self._trusts(p) or _exceeds(values, empty_below * claimed[p] ** 0.5)
         }
-        faulty = self._faulty(contributions, claimed, empty_below, plausible_below)
+        faulty = self._faulty(contributions, claimed, empty_below, plausible_below, recent)
         with_work = {p: count for p, count in with_work.items() if p not in faulty}
         major = self._compared(with_work)
         if len(major) == len(contributions):
@@ -216,12 +218,13 @@ class Trust:
         tokens: Mapping[str, int],
         empty_below: float,
         plausible_below: float,
+        recent: Collection[str],
     ) -> frozenset[str]:
         if not self._detects_faults or len(contributions) < 2:
             return frozenset()
         sizes = {peer_id: result_size.size_of(values) for peer_id, values in contributions.items()}
         usual = result_size.EMPTY_RATIO * empty_below * max(tokens.values()) ** 0.5
-        faulty = robust.faulty_peers(sizes, tokens, usual=usual)
+        faulty = robust.faulty_peers(sizes, tokens, usual=usual, recent=recent)
         if self._averaging.method.is_long:  # no peer learns such a text so well that its steps become short
             return faulty
         return frozenset(peer_id for peer_id in faulty if sizes[peer_id] >= plausible_below)

@@ -243,6 +243,7 @@ class PartReducer:
             state, run = self._applier.ledger.state, self._applier.run
             max_size = result_size.size_limit(run, state, claimed.values(), proposal.members)
             limit = math.inf if proposal.party_of else max_size
+            recent = [entry.peer_id for entry in state.contributor_history]
             # the history does not know all peers of a crowded round
             warm = {} if proposal.crowded else contributor_history.warmth(state.contributor_history, tokens, run)
 
@@ -255,7 +256,7 @@ class PartReducer:
                 if feedback is not None and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before = feedback = None
                 bounds = result_size.empty_below(state), result_size.plausible_below(run, max_size)
-                verdict = self.trust.judge(values, tokens, warm, peers, claimed, *bounds, proposal.has_roster)
+                verdict = self.trust.judge(values, tokens, warm, peers, claimed, *bounds, proposal.has_roster, recent)
                 data, left, verdict = reduce_part(
                     values,
                     tokens,

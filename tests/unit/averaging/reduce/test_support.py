@@ -148,3 +148,11 @@ def test_the_owner_is_told_of_a_wrong_count_that_lasts():
         assert not told
         owner.on_commit(0, [], {OWNER: 100, ADA: 1000, IDS[1]: 10}, {OWNER: 100, ADA: supported, IDS[1]: 1})
     assert told[0].text.startswith("ada (") and told[0].text.endswith(f"swarm remove {ADA}")
+
+
+def test_the_short_first_steps_of_a_newcomer_do_not_make_the_owner_faulty():
+    sizes = {OWNER: 0.0054, ADA: 0.00014}
+    tokens = {OWNER: 512, ADA: 128}
+    assert not robust.faulty_peers(sizes, tokens, usual=0.0012, recent=[OWNER])
+    assert robust.faulty_peers(sizes, tokens, usual=0.0012, recent=[OWNER, ADA]) == {OWNER}
+    assert robust.faulty_peers(sizes, tokens, usual=0.0012, recent=[ADA]) == {OWNER}
