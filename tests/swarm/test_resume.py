@@ -13,10 +13,10 @@ from unittest import mock
 
 import pytest
 
-from swarm.averaging.catch_up.patience import Patience
 from swarm.events import Validation
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
+from swarm.network.chunk_transfer import Patience
 from swarm.peer import process
 from swarm.peer.local_swarm import LocalPeer
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
