@@ -106,6 +106,8 @@ class RoundScheduler:
             self._ready = None
             for fragment in list(self._fragments.values()):
                 try:
+                    if statuses and fragment.ledger.state.has_damaged_files:  # any read may have found that
+                        fragment.applier.mark_damaged("have changed on disk")
                     fragment.applier.voters.poll(loop.time())
                     fragment.rounds.poll()
                     fragment.rounds.member.uplinks.is_last_chance = self._is_ending(fragment)

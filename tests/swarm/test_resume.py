@@ -212,7 +212,7 @@ def test_a_donor_is_killed_in_the_middle_of_a_download(
 ) -> None:
     run = write_run(folder)
     run.write_text(run.read_text().replace("n_embd: 48", "n_embd: 256"))  # 54 chunks instead of 4
-    caplog.set_level(logging.INFO, logger="swarm.averaging.catch_up.download")
+    caplog.set_level(logging.INFO, logger="swarm.network.chunk_transfer")
     with Swarm(folder) as swarm, peers_in_process() as make:
         victim = swarm.start_peer("--new-swarm", "--run", str(run))
         swarm.wait_for(lambda: "ready" in victim.newest, timeout_s=60, what="the first donor")

@@ -201,10 +201,33 @@ def test_a_damaged_file_is_noticed_and_the_state_downloaded(tmp_path, no_autosav
         else:
             for name, size in peer.disk.spool.sizes("result-").items():
                 peer.disk.spool.write(name, b"\1\2", size - 8)
-        assert "damaged" in save(peer, tmp_path) and len(checkpoint.all_checkpoints(tmp_path)) == 1
+        save(peer, tmp_path)
+        assert any("was not written" in text and "damaged" in text for text in warnings_of(peer))
+        assert len(checkpoint.all_checkpoints(tmp_path)) == 1
         await asyncio.sleep(30)
         await swarm.settle()
         assert any("changed on disk" in text for text in warnings_of(peer))
+
+    play_live(scenario, **PLAIN)
+
+
+@pytest.mark.parametrize("damaged_peer", [0, 1])
+def test_rounds_of_two_peers_go_on_if_damage_is_found_outside_a_commit(tmp_path, no_autosave, damaged_peer):
+    async def scenario(swarm):
+        peers = [swarm.add(keep=FILE_RETENTION if number == damaged_peer else FULL_RETENTION) for number in range(2)]
+        peer = peers[damaged_peer]
+        await reach(peer, 2)
+        save(peer, tmp_path)
+        await reach(peer, 3)
+        with next(tmp_path.glob("*/*.safetensors")).open("r+b") as file:
+            file.seek(-1024, 2)
+            file.write(b"\1\2")
+        save(peer, tmp_path)
+        assert state_of(peer).has_damaged_files
+        await asyncio.sleep(1)
+        assert peer.averager.abstains() == [0], "or the other peer would have no majority, and no newer state to give"
+        await asyncio.sleep(90)
+        assert (await swarm.settle()).version > 5 and not state_of(peer).has_damaged_files
 
     play_live(scenario, **PLAIN)
 
