@@ -81,14 +81,15 @@ def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
     async def scenario(swarm):
         first, *others = sorted(surplus_peers(swarm), key=lambda peer: peer.id)
         await swarm.advance(1)
-        assert swarm.state().tokens < TOTAL_TOKENS
+        await asyncio.sleep(1.5)
+        assert swarm.state().tokens < TOTAL_TOKENS and others
         swarm.kill(0)
         await wait_until(first.averager.may_train)
         assert first.averager.states()[0].version >= swarm.state().version - 1
         await swarm.advance(1)
         assert {peer.duty for peer in others} == {"surplus"}
 
-    play_run(scenario, seed=2)  # with which the run has two more rounds
+    play_run(scenario, seed=9)  # with which two peers stand by, and the run has two more rounds
 
 
 @pytest.mark.slow
