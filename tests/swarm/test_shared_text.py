@@ -95,7 +95,7 @@ def test_real_peers_divide_a_pass_and_a_newcomer_goes_on_where_they_are(make, tm
     def noting(reader):
         row = draw(reader)
         drawn.append((reader, row.tokens.tobytes()))
-        time.sleep(0.02)  # so that a pass takes many heartbeats
+        time.sleep(0.04)  # so that a pass takes many heartbeats, even if they are late on a busy machine
         return row
 
     monkeypatch.setattr(SplitReader, "next_row", noting)
