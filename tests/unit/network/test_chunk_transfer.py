@@ -12,7 +12,7 @@ import pytest
 from swarm.errors import BadMessage, DiskFull, PeerGone, PeerRefused
 from swarm.host import operations
 from swarm.host.partial_file import PartialFile, even_chunks
-from swarm.network import progress_exchange
+from swarm.network import chunk_transfer, progress_exchange
 from swarm.network.chunk_transfer import SHORT_STALL_S, FileDownload, Patience
 from swarm.testing.faults.loop import play
 
@@ -163,3 +163,50 @@ def test_another_peer_is_awaited_while_its_count_changes(monkeypatch, advances_u
         with operations.track(topic="awaited" if now[0] <= (advances_until or 0) else "other"):
             operations.advance()
     assert ends_at <= now[0] <= ends_at + 10
+
+
+class Recorded(chunk_transfer.ChunkTransfer):
+    """The source `liar` sends wrong chunks, and the disk is full for the first `failed_writes`."""
+
+    def __init__(self, failed_writes=0):
+        super().__init__(20, range(20))
+        self.asked = []
+        self.failed_writes = failed_writes
+
+    async def request(self, source, index):
+        self.asked.append(source)
+        await asyncio.sleep(5)
+        if source == "liar":
+            raise BadMessage("a wrong chunk")
+        return b"chunk"
+
+    async def keep(self, index, data):
+        self.failed_writes -= 1
+        if self.failed_writes >= 0:
+            raise OSError(errno.ENOSPC, "full")
+
+
+def test_a_source_that_has_lied_is_not_asked_again_and_each_chunk_counts_as_progress():
+    transfer = Recorded()
+    before = operations.count()
+    with operations.track():
+        play(lambda loop: transfer.attempt(["liar", "friend"], lambda done, total: None), random.Random(0))
+    assert not transfer.missing and transfer.asked.count("liar") == 1
+    assert operations.count() > before
+
+
+def test_a_transfer_that_needs_the_disk_waits_for_space():
+    transfer = Recorded(failed_writes=3)
+    transfer.waits_for_space = True
+    play(lambda loop: transfer.attempt(["friend"], lambda done, total: None), random.Random(0))
+    assert not transfer.missing and len(transfer.asked) == 20
+
+
+def test_each_new_chunk_renews_the_patience():
+    async def scenario(loop):
+        patience = chunk_transfer.Patience()
+        for done in range(1, 400):
+            patience.on_progress(done, 400)
+            assert await patience.retries(has_donors=False) and await patience.retries(has_donors=False)
+
+    play(scenario, random.Random(0))
