@@ -52,10 +52,12 @@ TRIAL_MARGIN = 1.5
 MAX_TRIED = 16
 RETRY_ROUNDS = 64
 """each time that these have passed, one peer that has lost its trial may try again"""
+MAX_AMOUNT = 2.0**50
+"""bounds the speeds and lengths of a roster, which may come from another peer"""
 
 Role = Literal["trainer", "reserve", "leaving"]
 _Rounds = Annotated[int, Field(ge=0, le=2**40)]
-_Amount = Annotated[float, Field(ge=0)]
+_Amount = Annotated[float, Field(ge=0, le=MAX_AMOUNT)]
 
 
 class Seat(Strict):
@@ -70,22 +72,23 @@ class Seat(Strict):
     passed: Annotated[_Rounds, OMITTED_IF_EMPTY] = 0
     """rounds since its last work that a trainer has signed, as it does on a slow uplink (turns.py)"""
     speed: Annotated[_Amount, OMITTED_IF_EMPTY] = 0.0
-    """a moving average of a trainer's supported tokens per unit of time (`_round_length`), if seats go by speed"""
+    """a moving average of a trainer's supported tokens in a round as long as the newest one, if seats go by speed"""
     waited: Annotated[_Amount, OMITTED_IF_EMPTY] = 0.0
-    """the length of the rounds since its last work. What misses a round goes into the next one"""
+    """the time since its last work, in such rounds. What misses a round goes into the next one"""
 
     def after_round(self, *, is_active: bool, passes: bool = False, tokens: int = 0, length: float = 0.0) -> Seat:
-        """`length`: of the round; 0 if speeds are not measured."""
-        waited = round(self.waited + length, 4)
+        """`length`: of the round, as a multiple of the one before; 0 if speeds are not measured. Each round becomes the
+        unit of time, since the errors of a fixed unit would multiply over a long run."""
+        speed = min(self.speed * length, MAX_AMOUNT)
+        waited = min(self.waited / length + 1, MAX_AMOUNT) if length else 0.0
         if not is_active:
             counts = {"passed": self.passed + 1} if passes else {"missed": self.missed + 1}
-            return self.model_copy(update={"rounds": self.rounds + 1, "waited": waited, **counts})
-        speed = tokens / waited if waited else 0.0
-        if self.speed and speed:
-            speed += (self.speed - speed) / 2 ** (1 + self.missed + self.passed)
-        return Seat(
-            peer_id=self.peer_id, role=self.role, rounds=self.rounds + 1, was_active=True, speed=round(speed, 1)
-        )
+            amounts = {"speed": round(speed, 1), "waited": round(waited, 4)}
+            return self.model_copy(update={"rounds": self.rounds + 1, **counts, **amounts})
+        if length:
+            old_share = 0.5 ** (1 + self.missed + self.passed) if speed else 0.0
+            speed = round(old_share * speed + (1 - old_share) * tokens / waited, 1)
+        return Seat(peer_id=self.peer_id, role=self.role, rounds=self.rounds + 1, was_active=True, speed=speed)
 
     @property
     def is_over(self) -> bool:
@@ -243,10 +246,10 @@ def _first_roster(run: RunConfig, outcome: RoundOutcome, *, by_speed: bool) -> R
 
 
 def _round_length(roster: Roster, outcome: RoundOutcome) -> float:
-    """Peers have no common clock, so the tokens of trainers with known speeds tell how long a round was. The unit is
-    the round that formed the roster."""
+    """As a multiple of the round before. Peers have no common clock, so the tokens of trainers with known speeds tell
+    how long a round was."""
     steady = [seat for seat in roster.seats if seat.speed and not seat.waited and seat.peer_id in outcome.tokens]
-    return statistics.median([outcome.tokens[seat.peer_id] / seat.speed for seat in steady] or [1.0])
+    return min(statistics.median([outcome.tokens[seat.peer_id] / seat.speed for seat in steady] or [1.0]), MAX_AMOUNT)
 
 
 def _aged(run: RunConfig, seat: Seat, outcome: RoundOutcome, length: float) -> Seat:

@@ -11,10 +11,11 @@ from benches.scale import volunteer_seats
 
 from swarm.averaging.round.admission import flops_to_beat, is_challenger, seating_for, winning_ticket
 from swarm.averaging.seats.standby import Standby
-from swarm.averaging.state.roster import MIN_TURN_ROUNDS, TRIAL_ROUNDS, RoundOutcome, next_roster
+from swarm.averaging.state.roster import MAX_AMOUNT, MIN_TURN_ROUNDS, TRIAL_ROUNDS, Roster, RoundOutcome, next_roster
 from swarm.averaging.state.turns import MAX_PASSES
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import parse
 from swarm.participant.reports.report import standby_activity
 from swarm.testing.faults.harm import BROKEN
 from swarm.testing.faults.loop import play
@@ -136,6 +137,21 @@ def test_seats_rotate_where_each_peer_needs_a_turn_and_in_earlier_formats(option
 def test_hundreds_of_volunteers_who_come_and_go_train_almost_like_the_fastest_of_them():
     run = dataclasses.replace(RUN, averaging=AveragingConfig(adaptive=True))
     assert volunteer_seats.measure(volunteer_seats.crowd_of(run, 300, seed=0), 300)["ratio"] > 0.85
+
+
+def test_speeds_keep_their_scale_in_a_long_run():
+    rng = random.Random(0)
+    roster = after(None, SPEEDS)
+    for _ in range(3000):
+        roster = after(roster, {peer_id: round(speed * rng.uniform(500, 1500)) for peer_id, speed in SPEEDS.items()})
+    assert all(400 < seat.speed / SPEEDS[seat.peer_id] < 1600 for seat in roster.seats)
+
+
+@pytest.mark.parametrize("speed", [5e-324, MAX_AMOUNT])
+def test_absurd_speeds_in_a_notice_lead_to_a_valid_roster(speed):
+    seats = [seat.model_copy(update={"speed": speed}) for seat in after(None, SPEEDS).seats]
+    roster = after(Roster(seats=seats, seeds=["1" * 64], by_speed=True), SPEEDS, rounds=2, passing=[IDS[3]])
+    assert parse(Roster, roster.model_dump()) == roster
 
 
 @pytest.mark.parametrize("is_honest", [True, False], ids=["a fast peer", "a peer that only says so"])
