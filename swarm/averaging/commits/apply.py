@@ -217,7 +217,8 @@ class Applier:
         seconds = clock() - began_at
         claimed = {peer_id: share.tokens for peer_id, share in commit.contributions.items()}
         supported = commit.supported_tokens
-        self.context.work_report.on_commit(self.fragment, state.control.agreement.flagged, claimed, supported)
+        recent = {entry.peer_id for entry in state.contributor_history}
+        self.context.work_report.on_commit(self.fragment, state.control.agreement.flagged, claimed, supported, recent)
         speed = supported.get(self.context.keypair.peer_id, 0) / statistics.median(supported.values())
         self._emit_round(commit, seconds, counted=self._own_share.record(kept, speed=speed))
         return True

@@ -34,10 +34,17 @@ class WorkReport:
         return self._me in self._reported[DISAGREES]
 
     def on_commit(
-        self, fragment: int, flagged: Collection[str], claimed: Mapping[str, int], supported: Mapping[str, int]
+        self,
+        fragment: int,
+        flagged: Collection[str],
+        claimed: Mapping[str, int],
+        supported: Mapping[str, int],
+        recent: Collection[str] = (),
     ) -> None:
+        """`claimed`, `supported`: the tokens of the commit's contributors. A peer that has missed it is remembered only
+        while it is among the `recent` ones, so that the warning about a removed peer ends."""
         before = self._overcounted.get(fragment, {})
-        absent = {peer_id: rounds for peer_id, rounds in before.items() if peer_id not in claimed}
+        absent = {peer_id: rounds for peer_id, rounds in before.items() if peer_id in recent and peer_id not in claimed}
         usual = statistics.median(supported.values() or [0])
         # The optimizer of a slow peer takes many rounds to reach full steps, and its count hardly matters.
         cut = {p: before.get(p, 0) + 1 for p, count in claimed.items() if count > max(usual, supported[p])}

@@ -42,11 +42,12 @@ KEY_CHARS = 10
 """of a peer id. Whole ids would not fit into the header of a state's file"""
 
 Cosine = Annotated[int, Field(ge=-COSINE_UNIT, le=COSINE_UNIT)]
+_Key = Annotated[str, Field(max_length=KEY_CHARS)]
 _Averages = Annotated[list[Cosine], Field(min_length=2, max_length=2)]
 
 
 class Agreement(Strict):
-    averages: Annotated[dict[str, _Averages], Field(max_length=MAX_FOLLOWED)] = {}
+    averages: Annotated[dict[_Key, _Averages], Field(max_length=MAX_FOLLOWED)] = {}
     """the end of a peer id -> its cosine, and the expected one"""
     flagged: Annotated[list[PeerIdText], Field(max_length=MAX_UNCONFIRMED)] = []
     unconfirmed: Annotated[dict[PeerIdText, TokenCount], Field(max_length=MAX_UNCONFIRMED)] = {}

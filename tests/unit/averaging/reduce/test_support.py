@@ -148,6 +148,9 @@ def test_the_owner_is_told_of_a_wrong_count_that_lasts():
         assert not told
         owner.on_commit(0, [], {OWNER: 100, ADA: 1000, IDS[1]: 10}, {OWNER: 100, ADA: supported, IDS[1]: 1})
     assert told[0].text.startswith("ada (") and told[0].text.endswith(f"swarm remove {ADA}")
+    for recent, is_over in [([OWNER, ADA], False), ([OWNER], True)]:
+        owner.on_commit(0, [], {OWNER: 100}, {OWNER: 100}, recent)
+        assert told[-1].is_over == is_over
 
 
 def test_the_short_first_steps_of_a_newcomer_do_not_make_the_owner_faulty():
