@@ -39,7 +39,7 @@ from swarm.errors import ConfigError
 from swarm.host.program import guarded, quiet_libraries, start
 
 if TYPE_CHECKING:
-    from swarm.testing.faults.outcome import Outcome
+    from swarm.testing.faults.scenario import Outcome
 
 PROGRESS_S = 10.0
 PROTECTED_FORMAT = 2

@@ -26,8 +26,8 @@ from swarm.model.support.extras import composite_prefixes
 from swarm.model.wrappers import renamed
 from swarm.peer.local_swarm import environment
 from swarm.train.holding.held_model import CPU
-from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.model_details import with_model_details
+from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.train.loop.serving import stage_compute
 from swarm.train.step.training_step import TrainingStep
 

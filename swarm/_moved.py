@@ -25,6 +25,10 @@ _MOVED = {  # (old package, new package): modules
     ("", "host.libraries"): "installation",
     ("", "peer.options"): "peer_options",
     ("", "peer.supervision"): "every_gpu peer_signals restart",
+    ("averaging.state", "averaging.decisions"): (
+        "common_versions finality shares staleness standing trainer_count unlinked"
+    ),
+    ("averaging.state", "averaging.methods"): "long_run",
     ("averaging.sync", "averaging.catch_up"): (
         "amendment_exchange ask_credit departure download reconcile state_sync tips"
     ),
@@ -44,33 +48,34 @@ _MOVED = {  # (old package, new package): modules
     ("data.shared", "data.sources"): "chunk_writer",
     ("data.shared", "data.stream"): "shared_stream split_reader",
     ("evaluation", "evaluation.offline"): (
-        "answer_metrics chosen_rows evaluation_report given_text lm_eval_harness raft_benchmark raft_benchmark_files "
-        "task_accuracy"
+        "chosen_rows evaluation_report given_text lm_eval_harness raft_benchmark raft_benchmark_files task_accuracy"
     ),
     ("evaluation", "evaluation.online"): "shared_validation validator",
-    ("host", "host.hardware"): (
-        "device device_timing disk_use huge_pages malloc memory retention sensors stay_awake write_budget"
-    ),
+    ("host", "host.hardware"): "device device_timing disk_use malloc memory retention sensors stay_awake write_budget",
     ("host", "host.hub"): "download_progress gated_models hub_answer hub_client",
     ("host", "host.libraries"): "installation torch_companions",
     ("inference", "cli"): "model_options",
     ("inference", "evaluation"): "held_out_evaluation validation_set",
     ("inference", "evaluation.offline"): (
-        "answer_metrics evaluation_report lm_eval_harness raft_benchmark raft_benchmark_files task_accuracy"
+        "evaluation_report lm_eval_harness raft_benchmark raft_benchmark_files task_accuracy"
     ),
     ("inference", "evaluation.online"): "validator",
+    ("model", "model.base"): "frozen_matrix received_base",
     ("model", "model.compute"): "autocast gelu packed_mask segment_attention split_bf16",
     ("model", "model.export"): "export_settings hf_folder model_card peft_adapter",
-    ("network", "network.access"): "membership reputation tickets",
-    ("network", "network.discovery"): (
-        "dht dht_access fragment_holders heartbeats join peer_directory peer_table record_tree removal_notices"
+    ("model", "model.weights"): (
+        "drawn_tensor hub_download hub_tensors initial_weights new_rows safetensors_reader stored_tensor weight_init "
+        "weight_slices"
     ),
+    ("network", "network.access"): "membership reputation tickets",
+    ("network", "network.discovery"): "dht heartbeats join peer_directory peer_table record_tree removal_notices",
     ("network", "network.nat"): "first_contact hole_punching port_mapping reachability",
     ("network", "network.transport"): (
         "bandwidth body_budget daemon dial_guard endpoint hivemind_patches incoming_requests link pacing send_queue "
         "throttle watchdog"
     ),
     ("network", "network.wire"): "background_tasks call_rates frames interfaces keys maddr records",
+    ("network.nat", "network.transport"): "dial_guard",
     ("participant", "participant.contacts"): (
         "access_file address_book invitation inviting join_command nearby own_forwarders"
     ),
@@ -82,6 +87,7 @@ _MOVED = {  # (old package, new package): modules
     ("peer", "peer.options"): "kept_invitation mdns_choice option_checks peer_options run_settings stored_role verbs",
     ("peer", "peer.supervision"): "child_peer every_gpu peer_signals restart service_files shutdown_deadline",
     ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",
+    ("session", "host"): "control_socket",
     ("session", "peer"): "joining local_swarm process_shell steering taking_turns",
     ("session", "peer.ending"): "run_ending",
     ("session", "peer.management"): "run_survey spoken_code",
@@ -91,8 +97,13 @@ _MOVED = {  # (old package, new package): modules
         "announcer follower following group_invitation letter_poller owned_group owner_boards"
     ),
     ("testing", "peer"): "local_swarm",
+    ("train.holding", "train.holding.checks"): "cpu_precision device_check",
+    ("train.holding", "train.holding.plan"): (
+        "block_memory disk_needs fragment_sizes memory_modes memory_planner microbatches mode_selector peer_snapshot "
+        "planner speed_forecast turn_modes"
+    ),
     ("train.life", "participant"): "assemble leave mover participant peer_text",
-    ("train.life", "participant.contacts"): "access_file",
+    ("train.life", "participant.contacts"): "access_file address_book",
     ("train.life", "participant.control"): "amendment_keeper recovery",
     ("train.life", "participant.entry"): "arrive first_part restore run_choice",
     ("train.life", "participant.reports"): "contributor_book report",
@@ -101,16 +112,24 @@ _MOVED = {  # (old package, new package): modules
     ("train.optim", "train.step"): "grpo",
 }
 _RENAMED = {
+    "api.loop.loop_ending": "api.loop.loop_peer",
     "api.loop.loop_node": "api.loop.loop_participant",
     "api.loop.loop_session": "api.loop.loop_peer",
+    "api.loop.weight_copies": "api.loop.loop_participant",
+    "api.progress_bar": "api.handle",
+    "averaging.catch_up.divergence": "averaging.catch_up.replayer",
+    "averaging.catch_up.outlook": "averaging.catch_up.backlog",
     "averaging.catch_up.patience": "network.chunk_transfer",
+    "averaging.catch_up.rewind": "averaging.catch_up.state_sync",
     "averaging.commits.memory_check": "averaging.state.state_store",
     "averaging.commits.oversized": "averaging.commits.result_fetcher",
     "averaging.commits.result_sources": "averaging.commits.result_fetcher",
+    "averaging.reduce.median": "averaging.reduce.robust",
     "averaging.reduce.pace": "averaging.reduce.trust",
     "averaging.round.patience": "averaging.round.deadlines",
+    "averaging.seats.first_stage": "averaging.seats.surplus",
+    "averaging.state.buckets": "averaging.state.layout",
     "averaging.state.course": "averaging.state.control",
-    "averaging.state.long_run": "averaging.methods.long_run",
     "averaging.sync.heads": "averaging.catch_up.tips",
     "config_access": "config.access",
     "config_data": "config.data",
@@ -121,46 +140,79 @@ _RENAMED = {
     "data.copied_text": "data.stream.sample_reader",
     "data.file_patterns": "data.files.local_files",
     "data.file_places": "data.files.file_offsets",
+    "data.files.compressed_streams": "data.files.file_content",
+    "data.files.pdf_text": "data.files.office",
     "data.hub_samples": "data.sources.hub",
     "data.opening_stream": "data.stream.concatenated_stream",
     "data.sample_file": "data.stream.sample_reader",
+    "data.sources.copied_passages": "data.sources.held_out_split",
+    "data.sources.held_out_balance": "data.sources.held_out_split",
+    "data.text.chat_exports": "data.text.chat_rows",
+    "data.text.spellings": "data.text.row_formats",
     "data.text_parts": "data.files.text_documents",
     "data.token_file": "data.stream.concatenated_stream",
     "evaluation.answer_cache": "evaluation.measurement",
+    "evaluation.answer_metrics": "evaluation.offline.task_accuracy",
     "evaluation.exam": "evaluation.measurement",
     "evaluation.final_exam": "evaluation.online.shared_scorecard",
     "evaluation.noise": "train.storage.verdict",
+    "evaluation.offline.answer_metrics": "evaluation.offline.task_accuracy",
     "evaluation.post_training_sets": "evaluation.validation_set",
     "evaluation.questions": "evaluation.generation",
     "evaluation.score_keeper": "evaluation.online.shared_scorecard",
     "evaluation.stage_validator": "evaluation.online.validator",
     "evaluation.stored_outcomes": "evaluation.online.stored_model",
+    "forecast.block_time": "forecast.measured",
+    "host.hardware.huge_pages": "host.program",
+    "host.huge_pages": "host.program",
+    "host.store.progress": "host.store.run_store",
+    "inference.answer_metrics": "evaluation.offline.task_accuracy",
+    "inference.runtimes.quantization": "inference.runtimes.gguf_export",
+    "model.adapters.fused_product": "model.adapters.linear",
     "model.block_compiler": "model.compute.compile_trials",
-    "network.nat.dial_guard": "network.transport.dial_guard",
+    "model.export.legacy_keys": "model.export.export_settings",
+    "network.dht_access": "network.discovery.dht",
+    "network.discovery.dht_access": "network.discovery.dht",
+    "network.discovery.fragment_holders": "network.discovery.peer_directory",
+    "network.fragment_holders": "network.discovery.peer_directory",
     "network.places": "network.transport.connection_limits",
+    "network.transport.greeting": "network.transport.endpoint",
+    "new_run.encoding_question": "new_run.questions",
+    "new_run.fitting_base": "new_run.settings",
+    "new_run.from_scratch": "new_run.settings",
+    "new_run.label_column": "new_run.questions",
+    "new_run.new_model.shapes": "new_run.new_model.design",
+    "new_run.row_length": "new_run.settings",
+    "participant.control.rollback_choice": "participant.control.recovery",
     "participant.join_line": "participant.contacts.join_command",
     "participant.mailbox.owner_changes": "participant.mailbox.owner_mailbox",
     "participant.node": "participant.base",
     "participant.own_status": "participant.base",
     "peer_session": "peer.process",
     "pipeline.finished": "pipeline.admission",
+    "pipeline.piece_tuner": "pipeline.origin",
+    "placement.coverage": "placement.placement",
     "plan_report": "forecast.report",
-    "session.control_socket": "host.control_socket",
     "session.option_table": "config.peer",
     "session.peer_session": "peer.process",
     "session.rendezvous_session": "peer.rendezvous",
     "testing.faults.books": "testing.faults.invariants",
+    "testing.faults.outcome": "testing.faults.scenario",
     "testing.faults.story": "testing.faults.scenario",
-    "train.life.address_book": "participant.contacts.address_book",
+    "testing.faults.text_tally": "testing.faults.evening",
     "train.life.join_line": "participant.contacts.join_command",
     "train.life.lazy_text": "participant.text.training_text",
     "train.life.own_status": "participant.base",
     "train.life.text": "participant.text.training_text",
+    "train.loop.own_microbatches": "train.loop.trainer",
+    "train.loop.peer_step": "train.loop.trainer",
     "train.loop.stage": "train.loop.trainer",
     "train.loop.whole": "train.loop.trainer",
     "train.optim.compiling_inner": "train.step.training_step",
     "train.optim.inner": "train.step.training_step",
     "train.optim.optimizers": "train.step.fragment_set",
+    "train.storage.disk_plan": "train.holding.plan.disk_needs",
+    "ui.time_saved": "ui.ending",
 }
 NEW_NAMES = {
     f"swarm.{old}.{module}".replace("..", "."): f"swarm.{new}.{module}"

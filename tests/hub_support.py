@@ -36,7 +36,9 @@ def small_hub(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SmallHu
     monkeypatch.setattr(datasets.config, "USE_PARQUET_EXPORT", False)  # it asks a server of another name
     monkeypatch.setattr("transformers.utils.hub._hf_api", None, raising=False)  # keeps its first address
     monkeypatch.setattr("huggingface_hub.utils._http.time", SimpleNamespace(sleep=server.waits.append))
-    monkeypatch.setattr("swarm.model.hub_download.time", SimpleNamespace(sleep=server.waits.append, monotonic=float))
+    monkeypatch.setattr(
+        "swarm.model.weights.hub_download.time", SimpleNamespace(sleep=server.waits.append, monotonic=float)
+    )
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     monkeypatch.delenv("HF_TOKEN", raising=False)
     yield server

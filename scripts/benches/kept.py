@@ -15,7 +15,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 import swarm
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 
 SOURCES = (Path(swarm.__file__).parent, Path(__file__).parents[1])
 

@@ -20,8 +20,8 @@ from typing import Any, Self
 import torch
 
 from benches.labpeer import DidNotFinish
+from swarm.averaging.decisions.trainer_count import upload_share
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.trainer_count import upload_share
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
 from swarm.events import Round
 from swarm.forecast.needs import costs_of

@@ -18,7 +18,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from swarm.errors import ConfigError, HomeError, one_line
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 
 REWARDS_FOLDER = "rewards"
 _ADVICE = 'put the function into a file of its own, and pass reward="FILE.py:FUNCTION"'

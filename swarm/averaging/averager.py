@@ -23,6 +23,8 @@ from swarm.averaging.commits import result_fetcher
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.decisions import finality
+from swarm.averaging.decisions.common_versions import CommonVersions
 from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.handlers import RequestHandlers
@@ -33,8 +35,7 @@ from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import OpenStart, SpareKeeper
 from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.spares.serving import SpareCopies, Store
-from swarm.averaging.state import finality, outer_step
-from swarm.averaging.state.common_versions import CommonVersions
+from swarm.averaging.state import outer_step
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout

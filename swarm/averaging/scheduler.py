@@ -1,4 +1,4 @@
-"""Finds the rounds that are due, opens them as state/opening.py decides, and chooses whom to invite.
+"""Finds the rounds that are due, opens them as decisions/opening.py decides, and chooses whom to invite.
 
 A round of a fragment is due when its holders have trained enough tokens, or have waited long enough, or when one of
 them leaves. Statuses report each holder's version and pending tokens. Only holders are invited. If the fragment has a
@@ -19,6 +19,8 @@ from weakref import WeakKeyDictionary
 
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.decisions import staleness
+from swarm.averaging.decisions.opening import FEWEST_RESTED_ROUNDS, Decision, View, decide
 from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.lead import LeadLimit
@@ -26,8 +28,7 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.progress import HolderProgress
 from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
-from swarm.averaging.state import policy, staleness
-from swarm.averaging.state.opening import FEWEST_RESTED_ROUNDS, Decision, View, decide
+from swarm.averaging.state import policy
 from swarm.averaging.state.rules import rules_of
 from swarm.errors import NetworkError, StateError
 from swarm.network.discovery.peer_table import ALIVE_S

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
-from swarm.averaging.state.opening import FEWEST_RESTED_ROUNDS, LINE_SHARE
-from swarm.averaging.state.shares import uploaded_fragments
+from swarm.averaging.decisions.opening import FEWEST_RESTED_ROUNDS, LINE_SHARE
+from swarm.averaging.decisions.shares import uploaded_fragments
 from swarm.config import RunConfig
 
 DAY_S = 86_400

@@ -77,7 +77,7 @@ def _network(home: Path) -> Iterator[tuple[str, str]]:
 
 
 def _precision(home: Path) -> Iterator[tuple[str, str]]:
-    from swarm.train.holding.precision_verdict import stored_verdicts  # imports pydantic, which --help need not
+    from swarm.train.holding.checks.precision_verdict import stored_verdicts  # imports pydantic, which --help need not
 
     for verdict in stored_verdicts(home)[:SHOWN_VERDICTS]:
         yield "precision", f"{verdict.subject}: {verdict}"

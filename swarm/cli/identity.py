@@ -34,7 +34,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def export_identity(options: argparse.Namespace) -> int:
-    from swarm.host.home import Home, atomic_write  # imported here, because --help must not wait for hivemind
+    from swarm.host.files import atomic_write
+    from swarm.host.home import Home
     from swarm.host.saved_run import stored_run_ids
     from swarm.host.store.run_store import RunStore
     from swarm.network.wire.keys import Keypair

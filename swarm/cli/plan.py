@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from swarm.forecast.hardware import HardwareSpec
     from swarm.forecast.needs import Costs, FewestMachines, MachineMemory
     from swarm.forecast.topology import LineTopology
-    from swarm.train.holding.memory_planner import HoldingPlan
+    from swarm.train.holding.plan.memory_planner import HoldingPlan
 
 DEFAULT_MEMORY = ("6GB+28GB", "8GB+28GB", "12GB+28GB", "24GB+56GB")
 """GPU + main memory that a peer may use, on computers with 32 and 64 GB. A GPU sold as 6 GB has 6 GiB, of which its
@@ -90,8 +90,8 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
     from swarm.forecast.outlook import describe_peers
     from swarm.model.architecture import is_folder
     from swarm.model.source_config import with_file_config
-    from swarm.train.holding.memory_planner import planner_of
     from swarm.train.holding.model_details import planned_run
+    from swarm.train.holding.plan.memory_planner import planner_of
     from swarm.train.optim.long_run_defaults import with_file_defaults
 
     model = with_file_config(run.model, lambda text: print_wrapped(f"warning: {text}"))
@@ -284,7 +284,7 @@ def _describe_disk(
 ) -> dict[str, int]:
     """Without an `outlook`, rounds are as frequent as a usual home line allows."""
     from swarm.forecast.needs import usual_rounds_per_day
-    from swarm.train.holding.disk_needs import disk_needs
+    from swarm.train.holding.plan.disk_needs import disk_needs
 
     run = holding.planner.run
     if outlook:

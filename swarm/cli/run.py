@@ -108,8 +108,8 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: RunSurvey) -> int:
+    from swarm.averaging.decisions.finality import total_tokens
     from swarm.averaging.state.control import NO_CHANGES
-    from swarm.averaging.state.finality import total_tokens
     from swarm.averaging.texts.plan import TextPlan
     from swarm.network.wire.keys import Keypair
     from swarm.participant.text.text_limits import limit_text
@@ -214,7 +214,7 @@ def _offer_decay(
     options: argparse.Namespace, config: RunConfig, changes: Changes, *, tokens: int, seconds_left: float | None
 ) -> int | None:
     """The run's new length if the owner wants a short decay, and None for an immediate stop."""
-    from swarm.averaging.state.finality import total_tokens
+    from swarm.averaging.decisions.finality import total_tokens
     from swarm.config.data import TASK_FORMATS
     from swarm.peer.management.run_length import decayed_length, untrained_sources
 

@@ -33,10 +33,9 @@ from swarm.host.program import confirm, guarded, print_stderr, start_words
 from swarm.inference.model_target import is_hub_id
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.early_checks import check_early
-from swarm.new_run.encoding_question import with_encoding
-from swarm.new_run.label_column import with_label_column
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.new_model.request import is_model_folder, is_new_model
+from swarm.new_run.questions import with_encoding, with_label_column
 from swarm.new_run.run_files import list_run_files, options_of
 from swarm.peer.options.last_limits import with_last_limits
 from swarm.peer.options.peer_options import parse_peer_config

@@ -71,7 +71,7 @@ class FormatRules:
     follows_pending_work: bool = False
     """a phase begins at its tokens, including those that are in no commit yet (averager.py)"""
     reads_all_streams: bool = False
-    """compressed files are read past padding and with any window, and damage is an error (compressed_streams.py)"""
+    """compressed files are read past padding and with any window, and damage is an error (file_content.py)"""
     reads_more_layouts: bool = False
     """folders and extensions name splits, <doc> tags end documents, and JSON holds bare chats or documents by name"""
     grows_models: bool = False
@@ -97,7 +97,7 @@ class FormatRules:
     moves_phases: bool = False
     """the phases keep their shares of a run that the owner shortens (control.py)"""
     measures_work: bool = False
-    """tokens count as far as their update supports them, and updates that disagree are flagged (reduce/support.py)"""
+    """tokens count as far as their update supports them, and updates that disagree are flagged (reduce/trust.py)"""
     seats_by_speed: bool = False
     """on a common text the fastest peers keep the seats, and a trainer may pass (roster.py)"""
 

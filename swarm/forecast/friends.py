@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 
+from swarm.averaging.decisions import trainer_count
 from swarm.averaging.methods import method_of
-from swarm.averaging.state import trainer_count
 from swarm.config import RunConfig
 from swarm.forecast.needs import Costs
 from swarm.forecast.round_time import round_time

@@ -1,6 +1,6 @@
 """Estimates a run's requirements: the number of machines, the fragments that each holds, and its total traffic.
 
-Memory comes from the peers' own planner (train/holding/planner.py), for the fewest peers that can hold the model.
+Memory comes from the peers' own planner (train/holding/plan/planner.py), for the fewest peers that can hold the model.
 Traffic follows from the codecs' encoded sizes. Nothing is trained, measured or sent. Not counted: heartbeats and DHT
 (about 2 kB/s), downloads by new peers, and TCP headers (3 %). For speed, duration and cost see outlook.py.
 """
@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from swarm.averaging.decisions.shares import uploaded_fragments
 from swarm.averaging.methods import method_of
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
-from swarm.averaging.state.shares import uploaded_fragments
 from swarm.averaging.traffic import USUAL_PEERS, USUAL_UPLOAD_BYTES_PER_S, daily_round_bytes
 from swarm.config import PeerConfig, RunConfig
 from swarm.host.hardware.device import GPU_RESERVE
@@ -24,9 +24,9 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton
 from swarm.pipeline import microbatch_codec
-from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
-from swarm.train.holding.microbatches import microbatch_sequences
-from swarm.train.holding.mode_selector import MemoryModeSelector
+from swarm.train.holding.plan.memory_planner import HoldingPlan, MemoryPlanner
+from swarm.train.holding.plan.microbatches import microbatch_sequences
+from swarm.train.holding.plan.mode_selector import MemoryModeSelector
 from swarm.train.optim.matrix_optimizer import matrix_optimizer
 
 PUBLISHED_DDP_BYTES, PUBLISHED_BYTES = 633e12, 12.7e12

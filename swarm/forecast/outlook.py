@@ -31,9 +31,9 @@ from swarm.forecast.round_time import TCP_OVER_PAYLOAD, RoundTime, round_time
 from swarm.forecast.topology import Line, LineTopology
 from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS, WriteBudget
 from swarm.pipeline.origin import IDLE
-from swarm.train.holding.memory_planner import HoldingPlan
-from swarm.train.holding.microbatches import own_in_flight
-from swarm.train.holding.speed_forecast import copy_s_per_token, repeated_passes
+from swarm.train.holding.plan.memory_planner import HoldingPlan
+from swarm.train.holding.plan.microbatches import own_in_flight
+from swarm.train.holding.plan.speed_forecast import copy_s_per_token, repeated_passes
 
 STREAM_SHARE = 0.75
 """Share of a line's rate that streaming microbatches reach: 0.70 and 0.79 were measured on home-100

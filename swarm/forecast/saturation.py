@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from swarm.averaging.state import trainer_count
+from swarm.averaging.decisions import trainer_count
 from swarm.averaging.state.control import Changes
 from swarm.config import RunConfig
 

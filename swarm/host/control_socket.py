@@ -26,8 +26,7 @@ from typing import Any, cast
 
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.host import operations, system
-from swarm.host.files import read_file, remove_file
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write, read_file, remove_file
 
 SOCKET_FILE = "control.sock"
 MAX_COMMAND_BYTES, COMMAND_S = 65_536, 30.0

@@ -16,10 +16,11 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Literal, TypeVar
 
+from swarm.errors import DiskFull, HomeError
 from swarm.host import system
 
 IN_USE_S = 10.0
@@ -31,6 +32,7 @@ TENSOR_BACKEND: Literal["pread", "mmap"] = "pread" if system.IS_WINDOWS else "mm
 """How safetensors reads files that are replaced or deleted while their tensors live, which a mapping would prevent"""
 _T = TypeVar("_T")
 _position_lock = threading.Lock()
+_FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 
 
 def when_not_in_use(operation: Callable[[], _T]) -> _T:
@@ -138,3 +140,39 @@ def create_temporary(folder: Path, *, prefix: str = ".", mode: int = 0o600) -> t
 def others_may_read(path: Path) -> bool:
     """Whether the mode of a file allows other users access. Modes say nothing about that on Windows."""
     return not system.IS_WINDOWS and bool(stat.S_IMODE(path.stat().st_mode) & 0o077)
+
+
+def atomic_write(path: Path, content: bytes | Iterable[bytes | memoryview], *, mode: int = 0o600) -> None:
+    """Write a file with this mode. A crash, a kill or a full disk leaves either the old file or the new one, whole.
+
+    Large `content` can come in parts. Raises HomeError; the old file is then unchanged, and no other one is left."""
+    temporary = None
+    try:
+        descriptor, temporary = create_temporary(path.parent, prefix=f".{path.name}.", mode=mode)
+        with os.fdopen(descriptor, "wb") as file:
+            file.writelines([content] if isinstance(content, bytes) else content)
+            file.flush()
+            os.fsync(file.fileno())
+        replace_path(temporary, path)
+        temporary = None
+        sync_folder(path.parent)
+    except OSError as error:
+        raise explain_os_error(error, f"cannot write {path}") from None
+    finally:
+        if temporary is not None:
+            with contextlib.suppress(PermissionError):  # the next start deletes it
+                remove_file(temporary)
+
+
+def explain_os_error(error: OSError, what: str) -> HomeError:
+    if error.errno in _FULL:
+        return DiskFull(f"{what}: the disk is full", why=str(error.strerror), do="free space, then start again")
+    if system.IS_WINDOWS and error.errno == errno.EACCES:
+        why = "another program has the file open, or its permissions forbid it"
+        return HomeError(what, why=why, do="close that program, or choose another folder: --home DIR")
+    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+        why, do = "permission denied", "change its permissions, or choose another folder: --home DIR"
+        return HomeError(what, why=f"{error.strerror}: {why}", do=do)
+    if error.errno in (errno.ENOTDIR, errno.EEXIST):
+        return HomeError(what, why=f"{error.filename} is not a folder", do="choose another folder: --home DIR")
+    return HomeError(what, why=str(error.strerror or error), do="choose another folder: --home DIR")

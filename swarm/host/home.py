@@ -12,7 +12,6 @@ next start needs --initial-peers; if the key is lost, the peer gets a new id. Ne
 from __future__ import annotations
 
 import contextlib
-import errno
 import json
 import os
 import re
@@ -20,26 +19,26 @@ import secrets
 import threading
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from filelock import BaseFileLock, FileLock, Timeout
 
 from swarm.errors import DiskFull, HomeError
 from swarm.host import system
-from swarm.host.files import create_temporary, others_may_read, remove_file, replace_path, sync_folder
+from swarm.host.files import (
+    atomic_write,
+    explain_os_error,
+    others_may_read,
+)
+from swarm.host.store.run_store import RUNS_FOLDER, RunStore
 from swarm.units import is_peer_name
 
-if TYPE_CHECKING:
-    from swarm.host.store.run_store import RunStore
-
 KEY_BYTES = 32
-RUNS_FOLDER = "runs"
 MAX_ADDRESSES = 200
 WINDOWS_PATH_CHARS = 259
 LONGEST_INNER_PATH = 180
 """characters that the path of a file adds to that of its home folder"""
 _RUN_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}")
-_FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 
 
 class HomeInUse(HomeError):
@@ -78,7 +77,7 @@ class Home:
             _check_path_length(folder)
             lock = _take_lock(folder)
         except OSError as error:
-            raise _explained(error, f"cannot use the home folder {folder}") from None
+            raise explain_os_error(error, f"cannot use the home folder {folder}") from None
         for leftover in folder.glob(".*.tmp"):  # left by a peer that was killed while it wrote
             with contextlib.suppress(PermissionError):
                 leftover.unlink(missing_ok=True)
@@ -109,7 +108,7 @@ class Home:
             if others_may_read(path):
                 self._restrict(path)
         except OSError as error:
-            raise _explained(error, f"cannot read the identity {path}") from None
+            raise explain_os_error(error, f"cannot read the identity {path}") from None
         if len(key) != KEY_BYTES:
             raise HomeError(
                 f"the identity {path} is damaged",
@@ -196,13 +195,11 @@ class Home:
             try:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             except OSError as error:
-                raise _explained(error, f"cannot create the folder {folder}") from None
+                raise explain_os_error(error, f"cannot create the folder {folder}") from None
         return folder
 
     def run_store(self, run_id: str, *, make: bool = True) -> RunStore:
         """The files in `run_folder`."""
-        from swarm.host.store.run_store import RunStore  # it writes them with this module's functions
-
         return RunStore(self.run_folder(run_id, make=make))
 
     def _read_state(self) -> dict[str, Any]:
@@ -240,28 +237,6 @@ class Home:
             self._unwritten = True  # if the disk is full, the next call tries again
             atomic_write(self.path / "state.json", json.dumps(self._state, indent=1).encode())
             self._unwritten = False
-
-
-def atomic_write(path: Path, content: bytes | Iterable[bytes | memoryview], *, mode: int = 0o600) -> None:
-    """Write a file with this mode. A crash, a kill or a full disk leaves either the old file or the new one, whole.
-
-    Large `content` can come in parts. Raises HomeError; the old file is then unchanged, and no other one is left."""
-    temporary = None
-    try:
-        descriptor, temporary = create_temporary(path.parent, prefix=f".{path.name}.", mode=mode)
-        with os.fdopen(descriptor, "wb") as file:
-            file.writelines([content] if isinstance(content, bytes) else content)
-            file.flush()
-            os.fsync(file.fileno())
-        replace_path(temporary, path)
-        temporary = None
-        sync_folder(path.parent)
-    except OSError as error:
-        raise _explained(error, f"cannot write {path}") from None
-    finally:
-        if temporary is not None:
-            with contextlib.suppress(PermissionError):  # the next start deletes it
-                remove_file(temporary)
 
 
 def _check_path_length(folder: Path) -> None:
@@ -309,17 +284,3 @@ def _take_lock(folder: Path) -> BaseFileLock:
     with contextlib.suppress(OSError):  # the pid is used only in the message above
         pid_file.write_text(str(os.getpid()))
     return lock
-
-
-def _explained(error: OSError, what: str) -> HomeError:
-    if error.errno in _FULL:
-        return DiskFull(f"{what}: the disk is full", why=str(error.strerror), do="free space, then start again")
-    if system.IS_WINDOWS and error.errno == errno.EACCES:
-        why = "another program has the file open, or its permissions forbid it"
-        return HomeError(what, why=why, do="close that program, or choose another folder: --home DIR")
-    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-        why, do = "permission denied", "change its permissions, or choose another folder: --home DIR"
-        return HomeError(what, why=f"{error.strerror}: {why}", do=do)
-    if error.errno in (errno.ENOTDIR, errno.EEXIST):
-        return HomeError(what, why=f"{error.filename} is not a folder", do="choose another folder: --home DIR")
-    return HomeError(what, why=str(error.strerror or error), do="choose another folder: --home DIR")

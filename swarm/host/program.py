@@ -1,5 +1,6 @@
 """Argument parsing, startup and exit of all commands: quiet libraries, readable errors, and no traceback after Ctrl+C.
-Nothing heavy is imported, so that --help does not wait for torch."""
+Nothing heavy is imported, so that --help does not wait for torch.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +25,6 @@ from typing import Any, NoReturn, TextIO
 
 from swarm.errors import SwarmError, did_you_mean
 from swarm.host import operations, system
-from swarm.host.hardware.huge_pages import use_huge_pages
 from swarm.host.pasted import plain_addresses, plain_arguments
 
 PRIVATE = {
@@ -43,6 +43,7 @@ _SUGGESTED_COMMAND = re.compile(
     r"|serve|service|start|status|stop)(?![./-]?\w)"
 )
 """a command in a message, unless it is only mentioned, as in: an option of swarm peer"""
+HUGE_PAGES_VARIABLE = "THP_MEM_ALLOC_ENABLE"
 
 
 class HelpFormatter(argparse.HelpFormatter):
@@ -246,3 +247,13 @@ def quiet_libraries(verbose: bool) -> None:
     logger.addHandler(handler)
     logger.propagate = False
     logger.setLevel(logging.INFO if verbose else logging.ERROR)
+
+
+def use_huge_pages() -> None:
+    """Makes torch ask Linux for transparent huge pages, for tensors of 2 MiB and more. Call it before torch allocates
+    its first tensor. A value that the user has set stays.
+
+    Rounds and inner steps allocate tensors that are too large for any heap, so each gets new memory from the kernel.
+    With pages of 4 KiB, the page faults of such a tensor take several times longer than filling it."""
+    if os.path.isdir("/sys/kernel/mm/transparent_hugepage"):  # otherwise torch warns
+        os.environ.setdefault(HUGE_PAGES_VARIABLE, "1")

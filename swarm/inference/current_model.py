@@ -20,8 +20,8 @@ from swarm.inference.global_weights import Which
 from swarm.inference.merged_weights import original_dtype
 from swarm.inference.model_placement import explained_memory_errors
 from swarm.inference.opened_model import load_export
-from swarm.model.pretrained import load_pretrained
 from swarm.model.support.extras import composite_prefixes
+from swarm.model.weights.pretrained import load_pretrained
 
 
 def load_current_model(

@@ -22,17 +22,16 @@ from swarm.host.control_socket import ask_peer, status_in_run
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.host.store.checkpoints import MANIFEST
-from swarm.host.store.progress import StoredProgress
-from swarm.host.store.run_store import RunStore
+from swarm.host.store.run_store import RunStore, StoredProgress
 from swarm.host.store.states import Schedule
 from swarm.inference.model_target import enclosing_run_folder, home_with_run
 from swarm.inference.swarm_download import fetch_model, fetch_weights
+from swarm.model.base.received_base import is_received
 from swarm.model.export.provenance import Provenance, stored_provenance
 from swarm.model.fragments import find_blocks, fragments_of
-from swarm.model.initial_weights import open_initial_weights
-from swarm.model.received_base import is_received
 from swarm.model.skeleton import build_skeleton, set_tensors
 from swarm.model.stage import Stage
+from swarm.model.weights.initial_weights import open_initial_weights
 from swarm.network.wire.maddr import peer_id_of
 from swarm.observer import Observer
 from swarm.participant.entry.run_folder import allow_local_copy, check_has_base, noted_files, resolve_base_folder

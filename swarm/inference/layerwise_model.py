@@ -26,7 +26,7 @@ from swarm.model.fragments import find_blocks
 from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.model.stage import Stage
 from swarm.model.structure import structure_of
-from swarm.model.weight_slices import ReadValues, read_into
+from swarm.model.weights.weight_slices import ReadValues, read_into
 
 EMBEDDING_GROUP_ROWS = 128
 """Needed rows within such a group are read together, since each read of a state in files has a fixed cost"""

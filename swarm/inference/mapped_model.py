@@ -17,8 +17,8 @@ from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedMode
 from transformers.utils.hub import cached_file
 
 from swarm.model.export.shard_writer import SAFETENSORS_DTYPES
-from swarm.model.safetensors_reader import INDEX, ONE, read_index
 from swarm.model.structure import structure_of
+from swarm.model.weights.safetensors_reader import INDEX, ONE, read_index
 
 _DTYPES = {name: dtype for dtype, name in SAFETENSORS_DTYPES.items()}
 

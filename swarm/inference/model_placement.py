@@ -35,9 +35,9 @@ from swarm.model.fragments import find_blocks, frozen_counts
 from swarm.model.lora import cast_frozen_parameters, merge_adapters, use_kernel_layout
 from swarm.model.stage import Stage
 from swarm.train.holding.base_placement import BaseSizes, stream_layers
+from swarm.train.holding.checks.precision_check import PrecisionCheck
 from swarm.train.holding.held_model import CPU, build_held_model
-from swarm.train.holding.memory_modes import MemoryMode
-from swarm.train.holding.precision_check import PrecisionCheck
+from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.units import format_bytes
 
 MAX_FP32_BYTES, FP32_MEMORY_SHARE = 1_000_000_000, 0.5

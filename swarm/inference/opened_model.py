@@ -42,10 +42,10 @@ from swarm.model.architecture import architecture, hub_error, max_positions
 from swarm.model.export.exported_run import run_of_export, run_of_model
 from swarm.model.export.peft_adapter import CONFIG_FILE
 from swarm.model.fragments import embedding_rows
-from swarm.model.pretrained import load_pretrained
-from swarm.model.safetensors_reader import download_weights
+from swarm.model.weights.pretrained import load_pretrained
+from swarm.model.weights.safetensors_reader import download_weights
 from swarm.observer import Observer
-from swarm.train.holding.device_check import choose_checked_device
+from swarm.train.holding.checks.device_check import choose_checked_device
 from swarm.train.storage.scorecard import Scorecard, read_scorecard
 
 SEQUENCE_LENGTH_DEFAULT = 1024

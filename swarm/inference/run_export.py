@@ -27,6 +27,7 @@ from swarm.inference.prompt_format import prompt_format_of_run, separators_of_ru
 from swarm.inference.system_prompt import system_prompt_of, with_default_system
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.architecture import checkpoint_config
+from swarm.model.base.received_base import is_received
 from swarm.model.export import export_settings, model_card
 from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.hf_folder import MAX_SHARD_BYTES, RUN_FILE, export, new_folder
@@ -35,9 +36,8 @@ from swarm.model.export.peft_adapter import adapter_files
 from swarm.model.export.replaced_exports import keep_replaced
 from swarm.model.fragments import embedding_rows
 from swarm.model.model_builder import CausalModel
-from swarm.model.new_rows import further_token_tables
-from swarm.model.received_base import is_received
 from swarm.model.support.extras import open_extras
+from swarm.model.weights.new_rows import further_token_tables
 from swarm.model.wrappers import is_multimodal, lacks_causal_class
 from swarm.train.storage.scorecard import Scorecard, exported_scores
 from swarm.ui.contributors import contributor_rows

@@ -21,7 +21,7 @@ from swarm.host.hardware.device import available_bytes
 from swarm.host.program import default_home
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
-from swarm.model.received_base import base_layouts, is_received, wire_bytes
+from swarm.model.base.received_base import base_layouts, is_received, wire_bytes
 from swarm.network.chunk_transfer import LARGE_BYTES, require_room
 from swarm.observer import Observer
 from swarm.participant.entry.run_folder import resolve_base_folder

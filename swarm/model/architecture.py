@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from huggingface_hub.errors import StrictDataclassError
 from transformers import AutoConfig, PreTrainedConfig
+from transformers.utils import import_utils
 
 from swarm.config import RunConfig
 from swarm.config.formats import rules_of_format
@@ -21,8 +22,7 @@ from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.hub.gated_models import local_copy_or
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 from swarm.host.hub.hub_client import install_hub_client
-from swarm.model.hub_kernels import forbid_kernel_probes
-from swarm.model.quantized_weights import DECODED_METHODS, quantization_method
+from swarm.model.weights.quantized_weights import DECODED_METHODS, quantization_method
 from swarm.model.wrappers import is_wrapper, lacks_causal_class, language_config
 from swarm.units import is_path
 
@@ -38,9 +38,6 @@ INVALID = (
 """The errors that transformers raises for invalid sizes."""
 VOCABULARY_KEYS = ("vocab_size", "vocab_size_per_layer_input", "unpadded_vocab_size")
 """Keys that give the rows of a table of tokens"""
-
-install_hub_client()
-forbid_kernel_probes()
 
 
 def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
@@ -218,3 +215,14 @@ def hub_error(source: str, error: Exception) -> SwarmError:
     do = "check the id and revision, and that huggingface.co can be reached; or set model.source to a local folder"
     answer = find_hub_answer(error) or HubAnswer(one_line(error, whole=True), do, may_pass=False)
     return answer.error(f"cannot load the model {source!r}")
+
+
+def forbid_kernel_probes() -> None:
+    """Keeps the import of a model's code from downloading native kernels, which no pinned version covers. With CUDA,
+    some families find out on import whether the hub has flash attention by loading it from there. transformers has no
+    setting against that. A script that asks for such a kernel still gets it."""
+    vars(import_utils)["is_flash_attn_kernel_fallback_available"] = lambda fa_version: False
+
+
+install_hub_client()
+forbid_kernel_probes()

@@ -15,13 +15,13 @@ from torch.utils.checkpoint import checkpoint
 
 from swarm.host.hardware.device import copies_async
 from swarm.model.adapters.token_rows import logit_shift
+from swarm.model.base.frozen_matrix import input_gradient, plain_matrix, product
 from swarm.model.compute import compiled
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.compact_rows import compact_hidden_states
 from swarm.model.compute.fp32_parts import precision_of
 from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inputs, targets_of
 from swarm.model.compute.sliced_head import has_sliced_lm_head, sliced_log_probs
-from swarm.model.frozen_matrix import input_gradient, plain_matrix, product
 from swarm.model.structure import LmHead, structure_of
 
 PADDED_SHARE = 0.9

@@ -33,11 +33,11 @@ from swarm.model.adapters import token_rows
 from swarm.model.adapters.experts import LoraStack, adapt_experts, fused_names, restore_experts
 from swarm.model.adapters.linear import FrozenLayer, is_linear
 from swarm.model.adapters.linear import LoraLinear as LoraLinear
+from swarm.model.base.frozen_matrix import kernel_problem
 from swarm.model.base.nf4_kernel import in_kernel_layout, in_stored_layout
 from swarm.model.base.tables import compact_weights, keep_large_tables_compact
 from swarm.model.fragments import find_blocks
-from swarm.model.frozen_matrix import kernel_problem
-from swarm.model.weight_init import module_seed
+from swarm.model.weights.weight_init import module_seed
 
 TRAINED_NAMES = ("lora_a", "lora_b", token_rows.PARAMETER)
 HASHED_VALUES = 2**20

@@ -35,9 +35,6 @@ from swarm.model.architecture import (
     read_config,
     weights_mismatch_error,
 )
-from swarm.model.new_rows import with_new_rows
-from swarm.model.quantized_weights import quantization_method
-from swarm.model.safetensors_reader import SafetensorsCheckpoint, download_weights, read_tensors
 from swarm.model.skeleton import (
     allocate,
     named_tensors,
@@ -47,7 +44,10 @@ from swarm.model.skeleton import (
     skeleton_from_config,
     untie,
 )
-from swarm.model.weight_init import init_weights
+from swarm.model.weights.new_rows import with_new_rows
+from swarm.model.weights.quantized_weights import quantization_method
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, download_weights, read_tensors
+from swarm.model.weights.weight_init import init_weights
 
 _auto: Any = AutoModelForCausalLM  # its methods have no types
 

@@ -22,7 +22,6 @@ from swarm.errors import ConfigError
 from swarm.model.architecture import architecture, is_folder, match_folder
 from swarm.model.lora import adapt, draw_adapters, frozen_tensors
 from swarm.model.model_builder import check_causal
-from swarm.model.safetensors_reader import SafetensorsCheckpoint, read_tensors
 from swarm.model.skeleton import (
     Skeleton,
     allocate,
@@ -35,7 +34,8 @@ from swarm.model.skeleton import (
 )
 from swarm.model.stage import Stage
 from swarm.model.support.extras import persistent_buffers
-from swarm.model.weight_init import init_weights
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_tensors
+from swarm.model.weights.weight_init import init_weights
 
 
 def build_stage(run: RunConfig, blocks: tuple[int, int], *, weights_from: str | None = None) -> Stage:

@@ -140,10 +140,14 @@ def run_from_model(
     """Return the new run that `config` describes, and the size of its text. `scratch`: where to write a new model
     instead of the home folder. Raises ConfigError."""
     from swarm.data.sources.text_size import TextSize
-    from swarm.new_run.fitting_base import with_exact_base, with_fitting_base  # not at the top, since they import torch
     from swarm.new_run.new_model.design import design_model
     from swarm.new_run.recipe import recipe_run
-    from swarm.new_run.settings import USUAL_SWARM, choose_settings
+    from swarm.new_run.settings import (  # not at the top, since they import torch
+        USUAL_SWARM,
+        choose_settings,
+        with_exact_base,
+        with_fitting_base,
+    )
     from swarm.new_run.shared_model import shared_model_folder
 
     text = choose_data(config)

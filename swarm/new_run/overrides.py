@@ -73,7 +73,7 @@ def given_settings(config: PeerConfig) -> dict[str, Any]:
 
 
 def config_settings(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The `given` values for the model's config.json, which `with_settings` leaves to from_scratch.py."""
+    """The `given` values for the model's config.json, which `with_settings` leaves to `with_random_weights`."""
     return {key.removeprefix(CONFIG_PREFIX): value for key, value in given.items() if key.startswith(CONFIG_PREFIX)}
 
 

@@ -15,10 +15,10 @@ from swarm.data.text.tokenizer import is_byte_tokenizer
 from swarm.errors import ConfigError, did_you_mean
 from swarm.model.architecture import from_values
 from swarm.model.model_builder import NOISE
-from swarm.model.new_rows import ROW_MULTIPLE
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.source_config import text_part
 from swarm.model.support.balancing import COEFFICIENT_KEYS, is_balanced
+from swarm.model.weights.new_rows import ROW_MULTIPLE
 
 BALANCING_COEFFICIENT = 0.01
 """That of the Switch Transformer (https://arxiv.org/abs/2101.03961)"""

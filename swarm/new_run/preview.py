@@ -4,11 +4,13 @@ started, and nothing is written outside the Hugging Face cache."""
 from __future__ import annotations
 
 import contextlib
+import gc
 import tempfile
 import textwrap
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -26,6 +28,7 @@ from swarm.data.sources.shards import find_eval_shards, find_shards
 from swarm.data.sources.text_size import TextSize
 from swarm.data.stream.prefetcher import reason
 from swarm.data.stream.readable_samples import format_files, format_samples
+from swarm.data.text.general_text import is_pretrained
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import trained_tokenizer
 from swarm.errors import NetworkError, SwarmError
@@ -33,12 +36,12 @@ from swarm.events import Check, Warning
 from swarm.forecast.friends import describe_gain, home_line
 from swarm.forecast.measured import SCORING_SHARE, measure_loading_s, measure_tokens_per_s
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines, usual_rounds_per_day
+from swarm.host.hardware.device import release_cached_memory
 from swarm.host.presets import run_file
 from swarm.host.program import runnable
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.post_training import format_groups, format_pairs
-from swarm.new_run.precision_preview import preview_precision
 from swarm.new_run.pretraining_advice import describe_model, passes_by_source, plan_warnings
 from swarm.new_run.recipe_notes import recipe_notes
 from swarm.new_run.settings import USUAL_SWARM
@@ -46,12 +49,13 @@ from swarm.new_run.source_samples import first_rows, sample_rows, source_sizes
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.training_text import vocabulary_of
-from swarm.train.holding.device_check import check_for_forecast
-from swarm.train.holding.disk_needs import disk_needs, disk_shortage, free_disk_bytes, without_cached
-from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, planner_of
+from swarm.train.holding.checks.device_check import check_for_forecast
+from swarm.train.holding.checks.precision_check import PrecisionCheck
 from swarm.train.holding.model_details import previewed_run
 from swarm.train.holding.model_growth import with_grown_model
-from swarm.train.holding.planner import plan_chain, plan_holding
+from swarm.train.holding.plan.disk_needs import disk_needs, disk_shortage, free_disk_bytes, without_cached
+from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan, planner_of
+from swarm.train.holding.plan.planner import plan_chain, plan_holding
 from swarm.train.holding.run_warnings import new_cut_warnings, wrong_model_warnings
 from swarm.train.step.grpo import NO_SIGNAL_WARNING
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
@@ -60,6 +64,9 @@ NUM_SAMPLES, MAX_FILES_NAMED = 3, 20
 PREVIEW_WIDTH, NAME_WIDTH = 80, 9
 LARGEST_CHECKED_STREAM_BYTES = 2**29
 FRIEND_GIGABYTES = (8, 16, 32, 64)
+LARGEST_LOADED_MODEL = 10**9
+"""Parameters outside the embedding. A preview should not take minutes to download and load weights"""
+DEFERRED = "16 bits are compared with fp32 at the start, once the weights are loaded; swarm doctor shows the result"
 
 
 def preview_run(config: PeerConfig) -> Iterator[str]:
@@ -352,3 +359,27 @@ def _item(name: str, text: str) -> list[str]:
     return textwrap.wrap(
         text, PREVIEW_WIDTH, initial_indent=f"{name:<{NAME_WIDTH}}", subsequent_indent=margin, break_on_hyphens=False
     )
+
+
+def preview_precision(plan: HoldingPlan, config: PeerConfig, device: torch.device) -> list[Check | Warning]:
+    """The verdict of the precision check, for `--check`. Empty in fp32, and for random weights. Stores nothing in the
+    home folder."""
+    run = plan.planner.run
+    mode = plan.planner.memory_mode
+    events: list[Any] = []
+    options: dict[str, Any] = {"may_widen": config.weights != "bf16", "emit": events.append}
+    check = PrecisionCheck(run, mode, device, **options)
+    if not (check.is_needed and is_pretrained(run)):
+        return []
+    first, end = (sum(size.num_blocks for size in plan.planner.sizes[:cut]) for cut in plan.fragment_span)
+    if verdict := check.stored_verdict(range(first, end)):
+        check.report(verdict, 0.0)
+    elif first == 0 and plan.planner.forward_flop <= 2 * LARGEST_LOADED_MODEL:
+        mode = replace(mode, home=None)
+        held = mode.build_model(run, device, part=plan.fragment_span, weights_from=config.base, with_states=False)
+        mode.prepare_model(held.model, device)
+        PrecisionCheck(run, mode, device, **options).check_first_stage(held.stage, config.base)
+        del held
+        gc.collect()  # a model has reference cycles
+        release_cached_memory()
+    return events or [Check("precision", DEFERRED, 0.0)]

@@ -26,7 +26,7 @@ from swarm.new_run.chosen_text import ChosenText, choose_eval_files, choose_task
 from swarm.new_run.new_model.pace import measure_pace
 from swarm.new_run.overrides import given_settings, with_settings
 from swarm.new_run.settings import choose_fragments, choose_rounds, choose_steps, rounded, with_changed_model
-from swarm.train.holding.device_check import check_for_forecast
+from swarm.train.holding.checks.device_check import check_for_forecast
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.units import parse_duration
 

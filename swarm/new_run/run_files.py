@@ -26,7 +26,7 @@ from swarm.config.reader import dataclass_from_dict
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.hub_commits import commits_of, current_commits
 from swarm.errors import ConfigError
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.host.saved_run import saved_runs
 from swarm.new_run.chosen_text import ChosenText, choose_tasks, choose_text, with_tilde
 from swarm.new_run.from_adapter import adapter_digest

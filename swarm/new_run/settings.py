@@ -9,10 +9,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import psutil
 import torch
+from huggingface_hub import hf_hub_download
 
 from swarm.averaging.methods.fine_tune import PEER_BETAS, choose_rate, choose_round_tokens
 from swarm.averaging.state.rules import rules_of
@@ -24,29 +26,34 @@ from swarm.config import (
     DataConfig,
     LoraConfig,
     ModelConfig,
+    PeerConfig,
     PhaseConfig,
     RunConfig,
     SourceConfig,
     TrainConfig,
 )
 from swarm.config.data import CHAT_FORMATS
+from swarm.config.formats import rules_of_format
 from swarm.config.reader import need
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.found_format import with_mixed_files
 from swarm.data.sources.text_size import TextSize, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
+from swarm.data.text.tokenizer_files import read_tokenizer_files
+from swarm.errors import ConfigError
 from swarm.forecast.friends import LEAST_GAIN, times_sooner
 from swarm.forecast.hardware import similar_gpu
-from swarm.forecast.needs import Costs, costs_of
-from swarm.host.hardware.device import total_gpu_bytes
-from swarm.model.architecture import architecture
+from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
+from swarm.host.hardware.device import choose_device, total_gpu_bytes
+from swarm.host.hardware.workload import FP32_BYTES
+from swarm.model.architecture import architecture, hub_error, is_folder, max_positions, read_config
 from swarm.model.export.exported_run import run_of_model
+from swarm.model.objectives.sampling import cache_values
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
 from swarm.model.source_config import source_values, with_merged_config
 from swarm.new_run.chosen_text import ChosenText, choose_eval_files
-from swarm.new_run.from_scratch import with_random_weights, with_trained_context
 from swarm.new_run.overrides import config_settings, with_settings
 from swarm.new_run.post_training import (
     PAIRS_PER_STEP,
@@ -55,10 +62,12 @@ from swarm.new_run.post_training import (
     with_objective,
     with_prompt_rows,
 )
-from swarm.new_run.pretraining_config import with_config_values
-from swarm.new_run.row_length import row_limit
+from swarm.new_run.pretraining_config import fit_for_pretraining, with_config_values, with_context
 from swarm.train.holding.model_growth import with_enough_rows
+from swarm.train.holding.plan.memory_planner import DoesNotFit, planner_of
+from swarm.train.holding.plan.planner import plan_chain, plan_holding
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
+from swarm.units import format_bytes
 
 HELD_OUT_PERCENT = 5.0
 ONE_EPOCH_TOKENS = 50_000_000
@@ -94,6 +103,10 @@ FEEDBACK_BITS = (1, 2, 3)
 """With more bits, rounding adds only about 1 % to the variance of a contribution"""
 UPLOAD_SHARE = 0.2
 """Maximum share of the time for which timer-triggered rounds may saturate a connection"""
+FRIEND_BASE_BYTES = 4_000_000_000
+"""The largest base that leaves room for training on an ordinary laptop or GPU with 8 GB"""
+USUAL_LIMIT, HIGHEST_LIMIT = 1024, 32_768
+"""Rows exceed the usual limit only for examples that need it, since attention gets slower with the length"""
 
 
 @dataclass(frozen=True)
@@ -362,3 +375,102 @@ def rounded(count: float) -> int:
     """Round to two significant digits, for readability and so that a slightly changed text gives the same run."""
     digits = max(0, len(str(int(count))) - 2)
     return max(1, int(round(count, -digits)))
+
+
+def with_fitting_base(run: RunConfig, config: PeerConfig, say: Callable[[str], object]) -> RunConfig:
+    """Quantizes the frozen base of a new run if fewer machines can then train it: the starter's, or those of friends.
+    All peers must use the same base, so a starter with a large machine does not choose for itself alone."""
+    lora = run.model.lora
+    if lora is None or lora.base == "nf4":
+        return run
+    quantized = replace(run, model=replace(run.model, lora=replace(lora, base="nf4")))
+    sizes = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0).sizes
+    if (base_bytes := sum(size.base_bytes - size.tied_bytes for size in sizes)) > FRIEND_BASE_BYTES:
+        why = f"its {format_bytes(base_bytes)} in {lora.base} are too much for a friend with 8 GB of memory"
+    elif config.fragment_span is None and config.role == "trainer" and _saves_machines(run, quantized, config):
+        why = f"the whole model does not fit into free memory in {lora.base}"
+    else:
+        return run
+    say(f"the frozen base is quantized to nf4, because {why}. To prevent that: --set model.lora.base={lora.base}")
+    return quantized
+
+
+def with_exact_base(run: RunConfig, config: PeerConfig, say: Callable[[str], object]) -> RunConfig:
+    """For a base with a merged adapter, whose changes are often below the resolution of bfloat16: fp32 if that fits."""
+    if (lora := run.model.lora) is None:
+        return run
+    exact = replace(run, model=replace(run.model, lora=replace(lora, base="fp32")))
+    if with_fitting_base(exact, config, lambda text: None) is exact:
+        return exact
+    say(f"a base in {lora.base} rounds away a part of the merged adapter. To keep all: --set model.lora.base=fp32")
+    return run
+
+
+def _saves_machines(run: RunConfig, quantized: RunConfig, config: PeerConfig) -> bool:
+    device, _ = choose_device("cuda" if config.device == "all" else config.device, config.threads)
+    needed = _machines_needed(run, config, device)
+    return needed > 1 and _machines_needed(quantized, config, device) < needed
+
+
+def _machines_needed(run: RunConfig, config: PeerConfig, device: torch.device) -> float:
+    try:
+        plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
+    except DoesNotFit:
+        return math.inf
+    return len(plan_chain(plan, config, device)) or math.inf
+
+
+def with_random_weights(run: RunConfig, given: Mapping[str, Any] | None = None) -> RunConfig:
+    """Replace `model.source` by its config, so that the weights are drawn from the run's seed. `given`: the user's
+    settings, by key. Raises SwarmError."""
+    source = str(run.model.source)
+    folder = Path(source).expanduser()
+    has_own_tokenizer = run.tokenizer == source
+    if not is_folder(source):
+        try:
+            folder = Path(hf_hub_download(source, "config.json", revision=run.model.revision)).parent
+        except (OSError, ValueError) as error:
+            raise hub_error(source, error) from None
+        if has_own_tokenizer and not run.tokenizer_revision:
+            run = replace(run, tokenizer_revision=folder.name)  # the cache names the folder after the commit
+    elif has_own_tokenizer and read_tokenizer_files(source).keys() <= {"config.json", "generation_config.json"}:
+        raise ConfigError(
+            f"there is no tokenizer in {source}",
+            why="--from-scratch takes the architecture and the tokenizer from that folder",
+            do="add --set tokenizer=bytes, or name a folder or a hub id in place of bytes. To have a tokenizer "
+            "trained: swarm start new DATA --duration 8h",
+        )
+    config = fit_for_pretraining(read_config(folder), load_tokenizer(run), config_settings(given or {}))
+    return replace(run, model=ModelConfig(config=config, from_scratch=rules_of_format(run.format).marks_new_models))
+
+
+def with_trained_context(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
+    """The run with a model that declares only the positions that its rows train."""
+    assert run.model.config is not None
+    config = with_context(run.model.config, run.train.sequence_length, config_settings(given))
+    return replace(run, model=replace(run.model, config=config))
+
+
+def row_limit(run: RunConfig, config: Any, needed: float, *, memory_bytes: int, sampled_at_once: int = 0) -> int:
+    """The usual limit, doubled until a row has `needed` tokens, as far as the model allows and one peer can train all
+    of it in `memory_bytes`. `sampled_at_once`: answers whose key-value cache takes memory as well."""
+    highest = min(max_positions(config) or HIGHEST_LIMIT, HIGHEST_LIMIT)
+    limit = min(USUAL_LIMIT, highest)
+    while limit < min(needed, highest):
+        longer = min(2 * limit, highest)
+        if not _fits(run, longer, memory_bytes - sampled_at_once * longer * cache_values(config) * FP32_BYTES):
+            break
+        limit = longer
+    return limit
+
+
+def _fits(run: RunConfig, length: int, memory_bytes: int) -> bool:
+    if memory_bytes <= 0:
+        return False
+    run = replace(run, train=replace(run.train, sequence_length=length, batch_sequences=1))
+    on_gpu = total_gpu_bytes() > 0
+    main_bytes = 2**60 if run.model.lora is None else psutil.virtual_memory().total  # a frozen base may be streamed
+    machine = MachineMemory("", main_bytes, memory_bytes) if on_gpu else MachineMemory("", memory_bytes)
+    planner = planner_of(run, on_gpu=on_gpu, main_bytes=machine.main_bytes, gpu_bytes=machine.gpu_bytes)
+    needed = fewest_machines(planner, machine)
+    return len(needed.holding_plans) == 1 and not needed.too_large

@@ -20,8 +20,8 @@ from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.model.architecture import hub_error, is_folder
 from swarm.model.export.hf_folder import MARKER, RUN_FILE, new_folder
 from swarm.model.export.provenance import CARD_FILE
-from swarm.model.safetensors_reader import INDEX, ONE, SafetensorsCheckpoint, download_weights
 from swarm.model.support.extras import PROCESSOR_FILES
+from swarm.model.weights.safetensors_reader import INDEX, ONE, SafetensorsCheckpoint, download_weights
 from swarm.new_run.chosen_text import with_tilde
 from swarm.new_run.from_adapter import MERGED_MODELS
 

@@ -18,8 +18,8 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import HomeError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
+from swarm.model.base.received_base import is_received
 from swarm.model.fragments import fragments_of
-from swarm.model.received_base import is_received
 from swarm.model.skeleton import build_skeleton
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
@@ -37,8 +37,8 @@ from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel, slow_base_note
-from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.model_sharing import ModelReceiver
+from swarm.train.holding.plan.memory_planner import HoldingPlan
 from swarm.train.holding.run_warnings import new_cut_warnings, wrong_model_warnings
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.checkpoint import Checkpoint, load_newest

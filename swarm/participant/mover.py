@@ -32,10 +32,10 @@ from swarm.participant.reports.stage_map import Blocks, format_stage
 from swarm.placement.placement import PlacementAction, PlacementState, decide
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, PlacedPeer, PlacementSnapshot, StageSpan
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
-from swarm.train.holding import peer_snapshot
 from swarm.train.holding.base_placement import stream_layers
 from swarm.train.holding.fragment_tensors import FragmentTensors, build_fragment, join_fragments
-from swarm.train.holding.memory_planner import MemoryPlanner
+from swarm.train.holding.plan import peer_snapshot
+from swarm.train.holding.plan.memory_planner import MemoryPlanner
 from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.trainer import Trainer
 

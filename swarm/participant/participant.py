@@ -64,11 +64,11 @@ from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_balance import TextBalance
 from swarm.participant.text.text_origin import sharing_checks
 from swarm.participant.text.training_text import LazyText
-from swarm.train.holding.device_check import choose_checked_device
+from swarm.train.holding.checks.device_check import choose_checked_device
+from swarm.train.holding.checks.precision_check import PrecisionCheck
 from swarm.train.holding.held_model import CPU, HeldModel, matches_start, start_from_hub
-from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_sharing import ModelSender, tensors_of
-from swarm.train.holding.precision_check import PrecisionCheck
+from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.loop.trainer import Trainer
 
 

@@ -23,8 +23,8 @@ from swarm.participant.peer_text import PeerText
 from swarm.participant.text.text_balance import TextBalance
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.held_model import HeldModel
-from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.model_sharing import HeldTensors
+from swarm.train.holding.plan.memory_planner import HoldingPlan
 
 
 class Role:

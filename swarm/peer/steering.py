@@ -19,8 +19,8 @@ from typing import Any
 from swarm.config import PeerConfig
 from swarm.config.hours import format_clock_time, format_minute, minute_of_day, parse_hours
 from swarm.errors import ConfigError, HomeError
+from swarm.host.files import atomic_write
 from swarm.host.hardware import sensors
-from swarm.host.home import atomic_write
 from swarm.peer.options.peer_options import LIMITS_HELP, parse_peer_config
 
 STEERING_FILE = "steering.json"

@@ -17,8 +17,7 @@ from typing import Any
 
 from swarm.errors import HomeError
 from swarm.events import Complete, Event, Progress
-from swarm.host.files import open_private, read_at
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write, open_private, read_at
 from swarm.host.store.run_store import RunStore
 
 JOURNAL_TAIL_BYTES = 65_536

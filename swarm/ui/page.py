@@ -31,7 +31,7 @@ from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from swarm.errors import ConfigError, HomeError, SwarmError
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.network.wire.interfaces import usable_addresses
 from swarm.ui.dashboard import Dashboard
 

@@ -22,7 +22,7 @@ from pydantic import TypeAdapter
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Strict
 from swarm.participant.reports.model_size import describe_model

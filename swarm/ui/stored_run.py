@@ -11,8 +11,7 @@ from swarm.events import Activity, Complete
 from swarm.host.home import Home
 from swarm.host.program import start_words
 from swarm.host.saved_run import saved_run
-from swarm.host.store.progress import StoredProgress
-from swarm.host.store.run_store import RunStore
+from swarm.host.store.run_store import RunStore, StoredProgress
 from swarm.ui.blocks import ending_block
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import last_ending

@@ -7,7 +7,7 @@ import pytest
 from swarm.cli import export, runs
 from swarm.cli.run import main as swarm_run
 from swarm.host.saved_run import saved_runs
-from swarm.host.store.adoption import Parcel, pack
+from swarm.host.store.adoption import Parcel, adopt, pack
 from swarm.host.store.run_store import RunStore
 from swarm.session.local_swarm import LocalSwarm
 from tests.compat import test_python
@@ -41,7 +41,7 @@ def test_a_home_folder_is_read_adopted_and_continued_and_the_release_still_expor
 
     pack(store, run, store.newest_checkpoint(run), Parcel(tmp_path / "parcel"), with_scores=True)
     shutil.rmtree(store.checkpoints)
-    store.adopt(tmp_path / "parcel", run)
+    adopt(store, tmp_path / "parcel", run)
     assert swarm_run(["set", "--total-tokens", "24000", "--home", str(home)]) == 0
     assert store.progress(run).tokens >= 8000 and runs.list_runs(home)[0]["state"] == "stopped"
 

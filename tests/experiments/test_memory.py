@@ -14,7 +14,7 @@ from experiments.stages import memory
 from swarm.averaging.state import outer_step
 from swarm.config import PeerConfig, run_from_dict
 from swarm.errors import ConfigError, SwarmError
-from swarm.train.holding.planner import plan_holding
+from swarm.train.holding.plan.planner import plan_holding
 from swarm.units import parse_bytes
 
 

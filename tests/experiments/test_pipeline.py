@@ -18,7 +18,7 @@ from wanlab.topology import load
 from swarm.config import load_run
 from swarm.errors import ConfigError
 from swarm.host.presets import preset_path
-from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.plan.microbatches import microbatch_sequences
 
 LINE_BYTES_PER_S = 12.5e6
 TOKENS, HIDDEN = 1024, 1024

@@ -14,14 +14,14 @@ from swarm.host.store.run_store import RunStore
 from swarm.inference import run_export
 from swarm.inference.local_model import LocalModel
 from swarm.inference.opened_model import open_model
-from swarm.model import frozen_matrix
-from swarm.model.base import nf4_kernel, tables
+from swarm.model.base import frozen_matrix, nf4_kernel, tables
+from swarm.model.base.frozen_matrix import Matrix, freeze_matrix
 from swarm.model.compute.autocast import set_fast_half_dtype
-from swarm.model.frozen_matrix import Matrix, freeze_matrix
 from swarm.model.lora import frozen_tensors, is_adapted
 from swarm.participant.entry.run_folder import resolve_base_folder
-from swarm.train.holding import base_cache, base_loader, device_check
+from swarm.train.holding import base_cache, base_loader
 from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.checks import device_check
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.model_sharing import BaseReader
 from tests.gpu.support import error

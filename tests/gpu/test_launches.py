@@ -6,18 +6,18 @@ from dataclasses import replace
 import pytest
 import torch
 
-from swarm.averaging.state import buckets
+from swarm.averaging.state import layout as buckets
 from swarm.averaging.state.drift import Drift
 from swarm.config import LoraConfig, PeerConfig
-from swarm.forecast import block_time, measured
+from swarm.forecast import measured
 from swarm.forecast.friends import home_line
 from swarm.forecast.needs import costs_of
 from swarm.model.compute.split_bf16 import split_parameters
 from swarm.model.lora import base_digest, frozen_tensors, merged_tensor
-from swarm.train.holding.device_check import fastest_mode
+from swarm.train.holding.checks.device_check import fastest_mode
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.model_sharing import BaseReader
-from swarm.train.holding.planner import plan_holding
+from swarm.train.holding.plan.planner import plan_holding
 from tests.gpu.support import BATCH, LLAMA, prepared, tiny_run
 
 GPU = torch.device("cuda")
@@ -90,11 +90,11 @@ def test_nf4_in_the_layout_of_the_kernel_is_sent_hashed_and_merged_as_stored(str
 
 @pytest.mark.parametrize("family, layers, lora", [("llama", 3, True), ("gpt_neox", 1, False), ("gpt2", 2, True)])
 def test_one_block_is_timed_in_both_passes(meter, monkeypatch, family, layers, lora):
-    monkeypatch.setattr(block_time, "TRIALS", 1)
+    monkeypatch.setattr(measured, "TRIALS", 1)
     run = tiny_run(lora=lora, config={**LLAMA, "model_type": family, "num_hidden_layers": layers})
     with meter.measure() as used:
-        assert block_time.block_seconds(run, fastest_mode(run, GPU), GPU, tokens=50) > 0
-    assert used.launches["_scaled_dot_product_flash_attention_for_cpu_backward"] == block_time.PASSES_PER_TRIAL
+        assert measured.block_seconds(run, fastest_mode(run, GPU), GPU, tokens=50) > 0
+    assert used.launches["_scaled_dot_product_flash_attention_for_cpu_backward"] == measured.PASSES_PER_TRIAL
 
 
 def test_the_forecast_for_this_gpu_follows_the_time_of_a_block(monkeypatch):

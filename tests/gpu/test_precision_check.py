@@ -18,10 +18,10 @@ from swarm.model.compute import split_bf16
 from swarm.model.compute.fp32_parts import is_fp32_part
 from swarm.pipeline.span import Microbatch
 from swarm.testing.gpu import kernels
-from swarm.train.holding import device_check, precision_check
-from swarm.train.holding.feature_checks import check_features
-from swarm.train.holding.memory_modes import MemoryMode, memory_modes
-from swarm.train.holding.precision_check import PrecisionCheck
+from swarm.train.holding.checks import device_check, precision_check
+from swarm.train.holding.checks.feature_checks import check_features
+from swarm.train.holding.checks.precision_check import PrecisionCheck
+from swarm.train.holding.plan.memory_modes import MemoryMode, memory_modes
 from swarm.train.loop.serving import stage_compute
 from swarm.train.step.training_step import TrainingStep
 from tests.gpu.support import LLAMA, check_activation_codec, error, events_of, tiny_run, train_in_stages

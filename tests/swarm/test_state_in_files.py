@@ -23,7 +23,7 @@ WAIT_S = 180
 
 def peer_in_files(arguments):
     """It is killed in the middle of a checkpoint once its home has the file `kill`."""
-    from swarm.train.holding import memory_modes
+    from swarm.train.holding.plan import memory_modes
     from swarm.train.storage import autosave, state_file
 
     trigger = Path(arguments[arguments.index("--home") + 1], "kill")

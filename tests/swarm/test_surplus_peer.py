@@ -4,8 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from swarm.averaging.seats import first_stage
-from swarm.averaging.state import trainer_count
+from swarm.averaging.decisions import trainer_count
+from swarm.averaging.seats import surplus
 from swarm.cli import invite
 from swarm.cli.run import main as swarm_run
 from swarm.participant.reports.report import standby_activity
@@ -24,7 +24,7 @@ def start(tmp_path, monkeypatch, capsys):
     """Starts the owner first, and then invited friends. A second whole peer or a dependent stage never helps."""
     monkeypatch.setattr(trainer_count, "FEWEST_ROUND_BYTES", 0)
     monkeypatch.setattr(trainer_count, "useful_trainers", lambda *_: 1)
-    monkeypatch.setattr(first_stage, "SERVING_COST", 100)
+    monkeypatch.setattr(surplus, "SERVING_COST", 100)
     averaging = {"adaptive": True, "tokens_per_round": 1000, "max_round_s": 1.0}
     model = {"config": GPTJ | {"n_layer": 3}}
     file = write_run(
@@ -71,7 +71,7 @@ def test_the_friend_continues_from_the_weights_of_an_owner_who_leaves(start):
 
 def test_a_first_stage_says_why_it_stands_by_and_returns_for_a_last_stage(start):
     _, first = owner_and_surplus_friend(start, "0:2")
-    assert first_stage.TOO_FEW_LAYERS in standby_activity(first.participant.averager).text
+    assert surplus.TOO_FEW_LAYERS in standby_activity(first.participant.averager).text
     trained = first.participant.trainer.tokens
     start("last", "2:3")
     wait_for_duty(first, "training")

@@ -20,7 +20,7 @@ from typing import Any
 from benches import table as tables
 from benches.gpu.cases import MEMORY_CASES, STEP_CASES, Case
 from swarm.errors import SwarmError
-from swarm.host.hardware.huge_pages import use_huge_pages
+from swarm.host.program import use_huge_pages
 from swarm.testing.gpu.launch import StandIn, why_unavailable
 from swarm.units import format_bytes
 

@@ -32,8 +32,8 @@ from swarm.model.skeleton import build_skeleton, named_tensors, skeleton_from_co
 from swarm.participant.entry.run_choice import complete_run, draft_run
 from swarm.participant.participant import Participant
 from swarm.testing.gpu.meter import meter
-from swarm.train.holding import mode_selector, planner
 from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.plan import mode_selector, planner
 
 BATCH_SEQUENCES, ANSWER_TOKENS = 8, 4
 COMMON = {

@@ -30,7 +30,7 @@ from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConf
 from swarm.host.hardware import retention
 from swarm.host.hardware.averaging_memory import averaging_rows
 from swarm.host.hardware.malloc import return_freed_memory
-from swarm.host.hardware.memory import StageSize, Workload
+from swarm.host.hardware.workload import StageSize, Workload
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.spool import DiskSpool
 from swarm.model.specs import FragmentSpec, TensorSpec
@@ -38,8 +38,8 @@ from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.loop import StepLoop, play
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import STEP, Disk, Environment, Peer
+from swarm.train.holding.plan.disk_needs import plan_disk
 from swarm.train.storage.autosave import Autosave
-from swarm.train.storage.disk_plan import plan_disk
 
 WIDTH = 4096
 ROUND_TOKENS = 1000

@@ -99,7 +99,7 @@ def main() -> None:
     load_libraries()
     from swarm.evaluation.dataset import Subset
     from swarm.evaluation.validation_set import ValidationSet
-    from swarm.train.holding.mode_selector import MemoryModeSelector
+    from swarm.train.holding.plan.mode_selector import MemoryModeSelector
     from swarm.train.loop import trainer
     from swarm.train.loop.updates import Updates
 

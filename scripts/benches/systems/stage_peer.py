@@ -29,7 +29,7 @@ from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, Ve
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import StagePeer
-from swarm.train.holding.memory_planner import MemoryPlanner
+from swarm.train.holding.plan.memory_planner import MemoryPlanner
 from swarm.train.loop import serving
 
 

@@ -31,7 +31,7 @@ from benches.public_tasks import bash_pairs, nl2bash, task_folder
 from benches.throughput.trl_steps import FASTEST, SETTINGS
 from benches.tuning.first_tune import MODEL, chat_of
 from swarm.errors import ConfigError, SwarmError
-from swarm.host.hardware.huge_pages import HUGE_PAGES_VARIABLE
+from swarm.host.program import HUGE_PAGES_VARIABLE
 from swarm.units import format_bytes, parse_bytes
 
 NAME = "throughput"

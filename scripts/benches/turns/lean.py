@@ -23,7 +23,7 @@ from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.new_run.from_model import run_from_model
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model
-from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.train.optim.fragment_optimizer import NO_MOMENTS
 from swarm.train.step.training_step import TrainingStep
 

@@ -27,8 +27,8 @@ from swarm.events import Bus, Event, Warning
 from swarm.forecast.needs import MachineMemory, fewest_machines
 from swarm.host.home import Home
 from swarm.participant.participant import Participant
-from swarm.train.holding.memory_planner import HoldingPlan, planner_of
-from swarm.train.holding.mode_selector import MemoryModeSelector
+from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
+from swarm.train.holding.plan.mode_selector import MemoryModeSelector
 
 GB = 10**9
 LLAMA = {"model_type": "llama", "num_attention_heads": 32, "num_key_value_heads": 8}

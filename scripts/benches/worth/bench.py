@@ -27,8 +27,8 @@ from benches.kept import Kept
 from benches.simulation import Line, PeerPlan, Simulation
 from benches.worth import real
 from benches.worth.corpus import VOCABULARY, Corpus, write_architecture
+from swarm.averaging.decisions.trainer_count import upload_share
 from swarm.averaging.methods.long_run import LongRun
-from swarm.averaging.state.trainer_count import upload_share
 from swarm.cli.start import start_config
 from swarm.config import AveragingConfig, RunConfig
 from swarm.config.averaging import AVERAGING_METHODS

@@ -29,7 +29,7 @@ from swarm.model.architecture import architecture
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.memory_modes import memory_modes
+from swarm.train.holding.plan.memory_modes import memory_modes
 
 WAYS = ("peer", "peer-compiled", "plain", "plain-compiled")
 RATE = 1e-4

@@ -27,7 +27,7 @@ from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.compute import StageCompute
 from swarm.train.holding.held_model import HeldModel, build_held_model
-from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.plan.microbatches import microbatch_sequences
 from swarm.train.loop.stage_steps import StageSteps
 from swarm.train.loop.updates import Updates
 from swarm.train.optim.step_size import OwnStep

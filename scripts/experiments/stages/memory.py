@@ -31,7 +31,7 @@ from swarm.forecast.needs import costs_of
 from swarm.host.hardware.device import choose_device
 from swarm.host.hardware.device_timing import TIMED_TOKENS, TIMED_WIDTH, product_seconds
 from swarm.peer.local_swarm import LocalPeer, LocalSwarm
-from swarm.train.holding.planner import plan_holding
+from swarm.train.holding.plan.planner import plan_holding
 from swarm.units import format_bytes, parse_bytes
 
 PEERS = 4

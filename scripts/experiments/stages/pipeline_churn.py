@@ -33,7 +33,7 @@ from experiments.links.churn import are_back, endure
 from experiments.stages.pipeline_speed import more_hosts
 from swarm.config import RunConfig, canonical_json, run_from_dict
 from swarm.peer.supervision.restart import PAUSE_S
-from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.plan.microbatches import microbatch_sequences
 
 PARTS = ((0, 2), (2, 4), (4, 6))
 NUM_HOLDERS = 2

@@ -27,7 +27,7 @@ from swarm.forecast.needs import Costs, costs_of, fewest_machines
 from swarm.forecast.outlook import forecast_run
 from swarm.forecast.topology import LineTopology, parse_line
 from swarm.host.presets import run_file
-from swarm.train.holding.memory_planner import HoldingPlan, planner_of
+from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
 
 GPU = KNOWN_GPUS["rtx-3090"]
 HIDDEN = 256

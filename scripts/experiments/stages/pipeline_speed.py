@@ -23,7 +23,7 @@ from wanlab.topology import Topology, load
 
 from experiments.stages.pipeline_bound import best_in_flight, bound, rate_of
 from swarm.config import RunConfig, canonical_json, run_from_dict
-from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.plan.microbatches import microbatch_sequences
 
 HIDDEN = 1024
 NUM_STAGES = 4

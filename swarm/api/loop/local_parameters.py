@@ -16,8 +16,7 @@ from torch import nn
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.errors import ConfigError, HomeError, NetworkError, StateError
 from swarm.events import Bus, Warning
-from swarm.host.files import TENSOR_BACKEND
-from swarm.host.home import atomic_write
+from swarm.host.files import TENSOR_BACKEND, atomic_write
 from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer

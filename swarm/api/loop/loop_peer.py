@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -20,12 +21,12 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from swarm.api.keywords import in_python_terms, keyword_arguments
-from swarm.api.loop.loop_ending import LoopEnding
 from swarm.api.loop.loop_participant import POLL_S, LoopParticipant
 from swarm.api.loop.loop_run import DRAWN_SEED, RUN_KEY, STEP_KEY
 from swarm.api.loop.messages import Messages, complete_error, replaced_error
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
+from swarm.averaging.state.credit import OTHERS
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
@@ -34,10 +35,14 @@ from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import shortened
 from swarm.participant.contacts.invitation import invite_line
-from swarm.participant.result.ending import Action, EndingDriver
+from swarm.participant.result.agreement import Agreement
+from swarm.participant.result.ending import Action, EndingDriver, EndingView
+from swarm.participant.result.handover import resumable_result
+from swarm.peer.ending.ending_effects import PeerEffects
 from swarm.peer.options.mdns_choice import with_mdns_choice
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments
+from swarm.peer.participant_views import ResultHolder
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.taking_turns import deposit_work
 from swarm.ui.dashboard import Dashboard
@@ -59,6 +64,50 @@ _OPEN: dict[tuple[int, Path], LoopPeer] = {}
 """By process id and home folder. The workers of a DataLoader are forks, and must not close their parent's peer"""
 _COMPLETED: set[str] = set()
 """The runs that this process has seen complete. If it trains one again, it means another experiment"""
+
+
+class LoopEnding(PeerEffects):
+    """The end of a complete run in a training script, which agrees with the live peers but waits for no absent one."""
+
+    def __init__(self, peer: ResultHolder, messages: Messages) -> None:
+        super().__init__(peer)
+        self._messages = messages
+        self._stored = resumable_result(peer.run, peer.entry.store)
+        self._is_saved = False
+
+    def view(self) -> EndingView:
+        # A script that only loads the signed result should not wait for callers.
+        return replace(super().view(), has_returned=self._stored is not None and not self._stored.signature)
+
+    def perform(self, action: Action, view: EndingView) -> None:
+        match action:
+            case Action.SAVE:
+                problem = self._peer.write_checkpoint()
+                self._is_saved = problem is None
+                self._messages.saved(problem)
+            case Action.PROPOSE if not self._is_saved:
+                pass  # results are served from disk, and the script gets its weights from memory
+            case Action.SUMMARIZE:
+                self._summarize(view)
+            case _:
+                super().perform(action, view)
+
+    def _summarize(self, view: EndingView) -> None:
+        agreement = view.agreement
+        if agreement is None or agreement.is_behind_stop:
+            self._messages.complete_but_unconfirmed()
+        elif agreement.owner_lacks_result:
+            self._messages.complete_without(self._name(agreement.owner), is_deposited=view.is_deposited)
+        else:
+            self._messages.complete(absent=self._absent(agreement) if self._stored is None else [])
+
+    def _absent(self, agreement: Agreement) -> list[str]:
+        """The names of the contributors that were not seen with the final weights."""
+        directory = self._peer.network.directory
+        statuses = directory.silent() | directory.alive()
+        served = {peer_id for peer_id, status in statuses.items() if agreement.has_final_states(status)}
+        credit, _ = self._peer.contributors()
+        return sorted({self._name(one) for one in credit.keys() - {*served, agreement.me, agreement.owner, OTHERS}})
 
 
 class LoopPeer:

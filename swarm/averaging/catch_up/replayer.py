@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 import statistics
 from collections.abc import Sequence
 
 from swarm.averaging.catch_up.backlog import Backlog
-from swarm.averaging.catch_up.divergence import is_outvoted
 from swarm.averaging.catch_up.partial_state import StateShape
-from swarm.averaging.catch_up.replay import ReplayStep, fetch_steps, version_of
+from swarm.averaging.catch_up.replay import ReplayStep, fetch_commits_leading_to, fetch_steps, version_of
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
+from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState, in_chunks
-from swarm.errors import BadMessage
+from swarm.errors import BadMessage, NetworkError
+from swarm.network.wire.records import Tip
 
 SMALL_STATE_CHUNKS = 64
 """Up to this size, bytes matter only if the line turns out to be slow"""
@@ -96,3 +98,28 @@ def _was_missed(applier: Applier, step: ReplayStep, gap: int) -> bool:
     if gap == 1 and (proposal.crowded or applier.context.keypair.peer_id in step.commit.signers):
         return False
     return proposal.base == applier.ledger.state.digest and applier.has_majority(step.commit, step.backers)
+
+
+async def is_outvoted(applier: Applier, commit: Commit, digest: str) -> bool:
+    """Whether most of the commit's live signers have made the state with `digest` from it, unlike this peer. Among
+    invited peers the lower digest wins a tie, so that two of them agree again."""
+    context = applier.context
+    state = applier.ledger.state
+    tip = Tip(version=commit.proposal.version, digest=digest, tokens=0)
+
+    async def has_made_it(peer_id: str) -> bool:
+        try:
+            commits = await fetch_commits_leading_to(applier, tip, peer_id)
+        except NetworkError:
+            return False
+        return bool(commits) and commits[-1].hash == commit.hash
+
+    asked = [peer_id for peer_id in context.directory.alive() if peer_id in commit.signers and peer_id in applier.known]
+    answers = await asyncio.gather(*map(has_made_it, asked))
+    witnesses = [peer_id for peer_id, agrees in zip(asked, answers, strict=True) if agrees]
+    if applier.ledger.state is not state:
+        return False
+    margin = 2 * len(witnesses) - (len(asked) + 1)
+    if context.run.is_private:
+        return margin > 0 or (margin == 0 and state.version == tip.version and digest < state.digest)
+    return margin > 0 and applier.voters.accept(state, witnesses)

@@ -12,6 +12,7 @@ import statistics
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 
 from swarm.averaging.catch_up.backlog import Backlog, Lag
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
@@ -20,7 +21,6 @@ from swarm.averaging.catch_up.partial_state import StateOnDisk, StateShape
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
 from swarm.averaging.catch_up.replay import furthest_holder, replay_stored_commits
 from swarm.averaging.catch_up.replayer import Replayer, is_large
-from swarm.averaging.catch_up.rewind import replay_from_common_state
 from swarm.averaging.catch_up.sources import Sources
 from swarm.averaging.catch_up.tips import AttestedTip
 from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer, repair_file
@@ -367,3 +367,40 @@ class Synchroniser:
 
 def _outranks(manifest: Manifest, other: Ranked | None) -> bool:
     return other is None or outranks(manifest.tokens, manifest.digest, other)
+
+
+async def replay_from_common_state(
+    applier: Applier, lag: Lag, found: Reconciliation, digest: str, source: str
+) -> GlobalState | None:
+    """Computes the state with this digest, to which `found` leads, from a saved state that both histories share. None
+    if a download is cheaper, or results are gone."""
+    if found.common is None or found.common == applier.ledger.state.version or applier.is_damaged:
+        return None
+    context = applier.context
+    previous = applier.ledger.previous
+    saved = await context.spool.run(partial(context.saved.tips, applier.fragment))
+    digests = {tip.version: tip.digest for tip in saved if applier.history.includes(tip.version, tip.digest)}
+    if previous is not None:
+        digests[previous.version] = previous.digest
+    version = max((version for version in digests if version <= found.common), default=None)
+    if version is None:
+        return None
+    shared = applier.history.since(version, limit=found.common - version)
+    commits = [*shared, *found.commits]
+    results = applier.results
+    sizes = [0 if one.results[0].hash in results.log else results.usual_bytes(one.proposal.bits) for one in commits]
+    if len(shared) < found.common - version or sum(sizes) > lag.shape.download_bytes(context.run):
+        return None
+    state = previous
+    if state is None or state.version != version:
+        state = await context.states.open(applier.ledger.state, digests[version])
+    try:
+        for number, commit in enumerate(commits):
+            if state is None or commit.proposal.base != state.digest:
+                return None
+            lag.state_bytes = sum(sizes[number:])
+            state = await applier.recompute(state, commit, source)
+    except NetworkError as error:
+        log.info("fragment %d cannot be replayed from version %d: %s", applier.fragment, version, error)
+        return None
+    return state if state is not None and state.digest == digest else None

@@ -27,7 +27,8 @@ from swarm.averaging.commits.result_fetcher import OversizedResult, ResultFetche
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.commits.stale_work import DriftAge
 from swarm.averaging.commits.voters import Candidate, make_voters
-from swarm.averaging.state import agreement, finality, outer_step, result_size, vectors
+from swarm.averaging.decisions import finality
+from swarm.averaging.state import agreement, outer_step, result_size, vectors
 from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState, Manifest, outranks

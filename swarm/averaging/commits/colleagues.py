@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from swarm.averaging.state import standing
+from swarm.averaging.decisions import standing
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 

@@ -23,12 +23,12 @@ from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.commits.upload_meter import UploadMeter
 from swarm.averaging.commits.work_report import WorkReport
-from swarm.averaging.state.opening import RoundQueue
+from swarm.averaging.decisions.opening import RoundQueue
+from swarm.averaging.decisions.unlinked import UnlinkedReducers
 from swarm.averaging.state.roster import Roster, is_owner
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.turns import SlowUploads
-from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.events import Event, Warning

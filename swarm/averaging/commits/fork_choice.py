@@ -80,9 +80,9 @@ class ForkView:
     has_older_peers: bool = False
     """a live peer knows only the rules from F5 on, and ranks histories by their tokens"""
     closing_tokens: float | None = None
-    """None unless `own` is final; then the tokens that may still follow it (state/finality.py)"""
+    """None unless `own` is final; then the tokens that may still follow it (decisions/finality.py)"""
     fresh_tokens: float = math.inf
-    """a larger difference in tokens makes a fork among invited peers long (state/staleness.py)"""
+    """a larger difference in tokens makes a fork among invited peers long (decisions/staleness.py)"""
     is_outvoted: bool = False
     """see `Voters.is_outvoted_at`"""
     is_confirmed: bool = False

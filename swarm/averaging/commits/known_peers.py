@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.voters import Voters
-from swarm.averaging.state import standing
+from swarm.averaging.decisions import standing
 from swarm.averaging.state.ledger import Ledger
 
 

@@ -21,7 +21,8 @@ from dataclasses import dataclass, replace
 
 from swarm.averaging.commits import history
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.state import contributor_history, standing
+from swarm.averaging.decisions import standing
+from swarm.averaging.state import contributor_history
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig

@@ -19,7 +19,7 @@ from typing import Annotated, ClassVar, Literal, NamedTuple
 
 from pydantic import Field
 
-from swarm.averaging.state import standing
+from swarm.averaging.decisions import standing
 from swarm.averaging.state.agreement import Cosine
 from swarm.averaging.state.contribution import KeptShare, KeptShares
 from swarm.averaging.state.control import Amendment
@@ -231,7 +231,7 @@ class PartResult(Hashed):
     """percent of each contribution that is in the result, ordered by member; the rest stays in that peer's drift. Empty
     if all count in full, and before format 3"""
     supported: Annotated[list[Tokens], Field(max_length=MAX_MEMBERS)] = []
-    """tokens that the size of each contribution supports (reduce/support.py). Empty if it supports all claims"""
+    """tokens that the size of each contribution supports (reduce/trust.py). Empty if it supports all claims"""
     cosines: Annotated[list[Cosine | None], Field(max_length=MAX_MEMBERS)] = []
     """of each contribution with the others (state/agreement.py). Empty if they cannot be compared"""
 

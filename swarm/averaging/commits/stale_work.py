@@ -1,4 +1,4 @@
-"""Tracks how old a peer's uncommitted work is, and discards it once it is stale (state/staleness.py)."""
+"""Tracks how old a peer's uncommitted work is, and discards it once it is stale (decisions/staleness.py)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from collections.abc import Callable, Iterable
 
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.state import outer_step, staleness
+from swarm.averaging.decisions import staleness
+from swarm.averaging.decisions.staleness import Position
+from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.state.staleness import Position
 from swarm.config import RunConfig
 from swarm.events import Event, Warning
 

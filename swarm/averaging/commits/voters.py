@@ -31,7 +31,8 @@ from swarm.averaging.commits import history, long_forks
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.fork_choice import Branch, ForkView, votes_of, weigh
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
-from swarm.averaging.state import finality, policy, scaling, staleness, standing
+from swarm.averaging.decisions import finality, staleness, standing
+from swarm.averaging.state import policy, scaling
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState, Manifest

@@ -1,5 +1,5 @@
 """Tells the owner of a run, and the peer concerned, whose work looks faulty: its updates do not agree with the others'
-(state/agreement.py), or do not support the tokens that it counts (reduce/support.py)."""
+(state/agreement.py), or do not support the tokens that it counts (reduce/trust.py)."""
 
 from __future__ import annotations
 

@@ -1,2 +1,2 @@
 """How the reducer of a part averages contributions of which some may be wrong. Read `reduce.py`, then `robust.py` and
-the median that it uses (`median.py`), and `trust.py`."""
+`trust.py`."""

@@ -4,15 +4,17 @@
 from __future__ import annotations
 
 import logging
+import math
 import statistics
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.reduce import robust, support
-from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, RobustWeighting
-from swarm.averaging.state import policy, result_size, scaling, standing
+from swarm.averaging.decisions import standing
+from swarm.averaging.reduce import robust
+from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, MIN_FOR_NORM, Products, RobustWeighting, usual_cosine
+from swarm.averaging.state import agreement, policy, result_size, scaling
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import Vector
 from swarm.config import AveragingConfig, RunConfig
@@ -35,6 +37,10 @@ MINOR_NORM_LIMIT = 3.0
 """a negligible contribution may have this many times the usual norm per token"""
 
 log = logging.getLogger(__name__)
+CLAIM_TOLERANCE = 2.5
+"""a claim counts in full up to this multiple of what the size of its contribution suggests"""
+HARMLESS_RATIO = 1.5
+"""up to this multiple of the median, a claim hardly changes the progress or the others' weights"""
 
 
 @dataclass
@@ -246,7 +252,7 @@ class Trust:
         supported = claimed
         if self._measures_work and len(contributions) >= MIN_CONTRIBUTORS and not has_subgroups:
             products = robust.inner_products(contributions)
-            supported = support.supported_tokens(products, claimed, warmth, has_roster=has_roster)
+            supported = supported_tokens(products, claimed, warmth, has_roster=has_roster)
         weights = {p: 1 if is_sum else min(count, supported[p]) for p, count in believed.items()}
         shares = policy.contribution_shares(weights, warmth, trusted)
         tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._is_exact)
@@ -259,7 +265,7 @@ class Trust:
         if large and all(result_size.size_of(contributions[peer_id]) < plausible_below for peer_id in large):
             weighting = robust.plain(shares)
         if products is not None:
-            weighting = replace(weighting, supported=supported, cosines=support.cosines(products, supported))
+            weighting = replace(weighting, supported=supported, cosines=cosines(products, supported))
         if not is_sum:
             return weighting
         included = [supported[peer_id] for peer_id, kept in weighting.kept.items() if kept]
@@ -317,3 +323,36 @@ class Trust:
             return False
         self._reported.add(words)
         return True
+
+
+def supported_tokens(
+    products: Products, claimed: Mapping[str, int], warmth: Mapping[str, float], *, has_roster: bool = False
+) -> dict[str, int]:
+    """Peer id -> its claim, or the tokens that its norm suggests if the claim is far higher.
+
+    A drift grows with the root of its tokens if it is all noise, and with the tokens if it is all signal. Each peer
+    gets the more favorable of the two estimates, and a new one is allowed the short steps of its `warmth`. An
+    optimizer also takes short steps after each start, so a harmless claim is doubted only if it could win a seat."""
+    norms = _usable_norms(products)
+    supported = dict(claimed)
+    if len(norms) < MIN_FOR_NORM:
+        return supported
+    harmless = 0 if has_roster else HARMLESS_RATIO * statistics.median_low(claimed.values())
+    for peer_id, norm in norms.items():
+        ratios = {other: norm / warmth.get(peer_id, 1.0) / norms[other] for other in norms if other != peer_id}
+        estimate = statistics.median_high(claimed[other] * max(ratio, ratio**2) for other, ratio in ratios.items())
+        if claimed[peer_id] > max(harmless, CLAIM_TOLERANCE * estimate):
+            supported[peer_id] = max(1, round(estimate))
+    return supported
+
+
+def cosines(products: Products, tokens: Mapping[str, int]) -> dict[str, float]:
+    """Peer id -> the median cosine of its contribution with those of the faster peers. Empty if there are too few."""
+    compared = {peer_id: tokens[peer_id] for peer_id in _usable_norms(products)}
+    witnesses = agreement.witnesses(compared)
+    found = {peer_id: usual_cosine(peer_id, witnesses, products) for peer_id in compared if witnesses}
+    return {peer_id: cosine for peer_id, cosine in found.items() if math.isfinite(cosine)}
+
+
+def _usable_norms(products: Products) -> dict[str, float]:
+    return {peer_id: math.sqrt(row[peer_id]) for peer_id, row in products.items() if 0 < row[peer_id] < math.inf}

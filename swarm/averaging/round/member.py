@@ -27,6 +27,8 @@ from swarm.averaging.commits.messages import (
     member_message,
     push_message,
 )
+from swarm.averaging.decisions import finality
+from swarm.averaging.decisions.shares import MAX_SHARE
 from swarm.averaging.round import admission
 from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.in_parts import ContributionEncoder
@@ -34,10 +36,9 @@ from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contri
 from swarm.averaging.round.stragglers import Stragglers
 from swarm.averaging.round.subgroup import SubgroupLeader
 from swarm.averaging.round.uplinks import RoundUplinks
-from swarm.averaging.state import finality, policy
+from swarm.averaging.state import policy
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.state.shares import MAX_SHARE
 from swarm.codec.quantise import NotFinite
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.events import Warning

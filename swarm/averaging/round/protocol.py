@@ -21,11 +21,12 @@ from __future__ import annotations
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, PartResult, RoundProposal
+from swarm.averaging.decisions import standing
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.round.part_checks import PartChecker
 from swarm.averaging.round.reducer import ContributorTokens
-from swarm.averaging.state import policy, standing
+from swarm.averaging.state import policy
 from swarm.averaging.state.contributor_history import PRESENT_VERSIONS
 
 SLOW_ROUND_S = 1.5

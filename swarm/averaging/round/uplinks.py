@@ -13,7 +13,8 @@ from collections.abc import Collection, Sequence
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.messages import RoundProposal
-from swarm.averaging.state import policy, shares, staleness
+from swarm.averaging.decisions import shares, staleness
+from swarm.averaging.state import policy
 from swarm.averaging.state.turns import MAX_PASSES
 
 NOTICEABLE_S = 0.5

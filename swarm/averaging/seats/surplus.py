@@ -1,25 +1,27 @@
-"""Takes a peer out of the rounds while the run ends sooner without it (state/trainer_count.py).
+"""Takes a peer out of the rounds while the run ends sooner without it (decisions/trainer_count.py).
 
 All members judge by the same commits: the contributions give their speeds, and the largest one gives the duration of
 the previous round. The owner and the fastest peers continue. A surplus peer receives no results, since those would
 load the lines just as much. It catches up when a trainer leaves, and otherwise downloads the finished model.
 
-A stage beside whole peers stands by in the same way, by the rule of first_stage.py.
+A stage beside whole peers stands by in the same way, by the rule of `reason_to_stand_by`.
 """
 
 from __future__ import annotations
 
 import statistics
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.seats import first_stage
-from swarm.averaging.state import trainer_count
+from swarm.averaging.decisions import trainer_count
+from swarm.averaging.decisions.trainer_count import run_duration, upload_share
 from swarm.averaging.state.roster import is_owner
+from swarm.averaging.state.rules import rules_of
+from swarm.config import RunConfig
 from swarm.events import Warning
 from swarm.network.wire.records import Duty, Status
 
@@ -27,6 +29,74 @@ FEWEST_MEASURED_ROUNDS = 2
 MEASURED_ROUNDS = 16
 """Their median counts, so that a line that is busy for a while sends nobody away"""
 TOO_MANY_TRAINERS = "on these connections, one more trainer would slow this short run"
+SERVING_COST = 1.2
+"""The assumed cost of another peer's token relative to an own one, for the codec, small pieces and the LM head"""
+TOO_FEW_LAYERS = (
+    "the other peers would spend more time on the remaining layers than it saves them. More memory may help, or a"
+    " friend whose machine holds those layers"
+)
+SLOW_UPLINK = "its uplink would lengthen the rounds by more than it saves the other peers"
+
+
+class Dependence(NamedTuple):
+    """How the stages rely on whole peers. A stage that stands by decides again when this changes."""
+
+    whole_peers: frozenset[str]
+    covered: int
+    """The number of leading fragments that stages hold"""
+    total_tokens: int
+
+
+def dependence_of(
+    run: RunConfig, held: Collection[int], statuses: Mapping[str, Status], *, total_tokens: int
+) -> Dependence | None:
+    """None unless the holder of these fragments needs whole peers, and these could complete the run without it."""
+    may_stand_by = rules_of(run).limits_trainers and run.averaging.pace.follows_peers and run.has_common_text
+    if not held or not may_stand_by:
+        return None
+    whole_peers = set()
+    uncovered = set(range(run.fragments)).difference(held)
+    for peer_id, status in statuses.items():
+        if status.leaving:
+            continue
+        if len(status.held()) < run.fragments:
+            uncovered.difference_update(status.held())
+        elif status.duty == "training":
+            whole_peers.add(peer_id)
+    # A stranger could claim to hold the whole model, and train nothing.
+    if not uncovered or not any(map(run.trusts, whole_peers)):
+        return None
+    return Dependence(frozenset(whole_peers), min(uncovered), total_tokens)
+
+
+def reason_to_stand_by(
+    run: RunConfig, whole_peers: Sequence[Status], *, covered: int, model_bytes: float, upload_s: float
+) -> str:
+    """Why the run would end later with a first stage whose later layers whole peers compute, or an empty string.
+
+    `model_bytes` is the size of a contribution to all fragments, and `upload_s` the stage's time for its own ones.
+
+    The stage adds a contribution to its own fragments, but the whole peers train less of their own text. Where a
+    further contribution counts little (state/scaling.py), these fragments would advance more slowly than without the
+    stage.
+
+    Later stages have no work without a first one, so all stages decide by this rule until they cover the model
+    together."""
+    usual = max(status.tokens_per_s for status in whole_peers)
+    if not usual:
+        return ""
+    speeds = [status.tokens_per_s or usual for status in whole_peers]  # a newcomer has not been timed yet
+    # A whole peer serves between its own steps, so the stage takes at most about as many steps as the fastest one.
+    slowdown = 1 + SERVING_COST * (1 - covered / run.fragments) * max(speeds) / sum(speeds)
+    with_stage = [speed / slowdown for speed in (*speeds, max(speeds))]
+    uploads_s = [model_bytes / status.upload_rate for status in whole_peers if status.upload_rate]
+    round_s = upload_share(len(speeds)) * max(uploads_s, default=0.0)
+    without_s = run_duration(run, speeds, round_s)
+    if run_duration(run, with_stage, round_s) > without_s:
+        return TOO_FEW_LAYERS
+    if run_duration(run, with_stage, max(round_s, upload_s)) > without_s:
+        return SLOW_UPLINK
+    return ""
 
 
 class _Choice(NamedTuple):
@@ -44,7 +114,7 @@ class SurplusWatch:
         self._last_tokens: Counter[str] = Counter()
         self._upload_tokens: deque[float] = deque(maxlen=MEASURED_ROUNDS)
         """What the fastest peer trained while each member uploaded the fragments once"""
-        self._choice: _Choice | first_stage.Dependence | None = None
+        self._choice: _Choice | Dependence | None = None
         self.reason = ""
         """Why this peer last stood by"""
         self._reached_tokens = 0
@@ -75,7 +145,7 @@ class SurplusWatch:
         if self.stands_by:
             self._reached_tokens = max(self._reached_tokens, self.swarm_tokens(statuses))
         held = [applier.fragment for applier in appliers]
-        dependence = first_stage.dependence(self._context.run, held, statuses, total_tokens=total_tokens)
+        dependence = dependence_of(self._context.run, held, statuses, total_tokens=total_tokens)
         if dependence is not None and dependence != self._choice and not self.is_returning:
             self._judge_stage(dependence, appliers, statuses)
         if self._choice is not None and self._is_needed(dependence, statuses, total_tokens):
@@ -122,14 +192,12 @@ class SurplusWatch:
             self._choice = _Choice(trainers, run.train.total_tokens)
             self.reason = TOO_MANY_TRAINERS
 
-    def _judge_stage(
-        self, dependence: first_stage.Dependence, appliers: Sequence[Applier], statuses: Mapping[str, Status]
-    ) -> None:
+    def _judge_stage(self, dependence: Dependence, appliers: Sequence[Applier], statuses: Mapping[str, Status]) -> None:
         run = self._context.amendments.newest_changes([]).applied_to(self._context.run)
         own_bytes = _round_bytes(appliers)
         upload_rate = self._context.upload_meter.bytes_per_s
         is_line_known = upload_rate > 0 and own_bytes >= trainer_count.FEWEST_ROUND_BYTES
-        reason = first_stage.reason_to_stand_by(
+        reason = reason_to_stand_by(
             run,
             [statuses[peer_id] for peer_id in dependence.whole_peers],
             covered=dependence.covered,
@@ -140,9 +208,7 @@ class SurplusWatch:
             self._choice = dependence
             self.reason = f"this peer holds a part of the model, and {reason}"
 
-    def _is_needed(
-        self, dependence: first_stage.Dependence | None, statuses: Mapping[str, Status], total_tokens: int
-    ) -> bool:
+    def _is_needed(self, dependence: Dependence | None, statuses: Mapping[str, Status], total_tokens: int) -> bool:
         """Free places go to the surplus peers in the order of their ids."""
         if self.swarm_tokens(statuses) >= total_tokens or self._context.amendments.newest_changes([]).is_stopped:
             return False

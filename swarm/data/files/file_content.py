@@ -8,9 +8,8 @@ import io
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
-from swarm.data.files.compressed_streams import decompress_streams
 from swarm.errors import ConfigError, one_line
 from swarm.host.libraries.installation import require
 
@@ -32,6 +31,12 @@ MAX_WHOLE_BYTES = 2**28
 """Limit on a file that can only be parsed as a whole: a notebook, a PDF, a task file or compressed parquet."""
 MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO = 2**30, 200
 """A compressed file may expand to this size, or to this multiple of its own size if that is larger."""
+INPUT_BYTES = 2**10
+"""zstd cannot limit its output, and makes at most 32 MiB of this much. The offsets of samples depend on this size"""
+OUTPUT_BYTES = 2**16
+LARGEST_WINDOW_BYTES = 2**31
+"""That of `zstd --long=31`"""
+PADDING = b"\0\r\n"
 
 
 class Format7Path:
@@ -261,3 +266,53 @@ def _looks_like_utf16(start: bytes) -> bool:
 
 def too_large(what: str, limit: int, *, do: str) -> ConfigError:
     return ConfigError(f"{what} is larger than the limit of {limit // 2**20:,} MiB", do=do)
+
+
+def decompress_streams(file: IO[bytes], codec: str) -> Iterator[bytes]:
+    """Non-empty blocks of the content of an xz, bz2 or zstd file, which can consist of several streams. Raises
+    ImportError at once if Python was built without the codec. The iterator raises OSError for damage.
+
+    Python's `LZMAFile` and `BZ2File` end silently at padding or at a damaged stream, and pyarrow refuses large
+    windows."""
+    if codec == "xz":
+        import lzma
+
+        return _blocks(file, lzma.LZMADecompressor, lzma.LZMAError)
+    if codec == "bz2":
+        import bz2
+
+        return _blocks(file, bz2.BZ2Decompressor, EOFError)
+    import zstandard
+
+    context = zstandard.ZstdDecompressor(max_window_size=LARGEST_WINDOW_BYTES)
+    return _blocks(file, context.decompressobj, zstandard.ZstdError)
+
+
+def _blocks(file: IO[bytes], new_stream: Callable[[], Any], damage: type[Exception]) -> Iterator[bytes]:
+    stream = None
+    unused = b""
+    while data := unused or file.read(INPUT_BYTES):
+        unused = b""
+        if stream is None:
+            if not (data := data.lstrip(PADDING)):
+                continue
+            stream = new_stream()
+        try:
+            yield from filter(None, _decompress(stream, data))
+        except damage as error:
+            raise OSError(one_line(error)) from None
+        if stream.eof:
+            unused = stream.unused_data
+            stream = None
+    if stream is not None:
+        raise OSError("the compressed data is truncated")
+
+
+def _decompress(stream: Any, data: bytes) -> Iterator[bytes]:
+    if hasattr(stream, "needs_input"):
+        yield stream.decompress(data, OUTPUT_BYTES)
+        while not (stream.eof or stream.needs_input):
+            yield stream.decompress(b"", OUTPUT_BYTES)
+    else:
+        content = stream.decompress(data)
+        yield from (content[start : start + OUTPUT_BYTES] for start in range(0, len(content), OUTPUT_BYTES))

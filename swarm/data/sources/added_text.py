@@ -19,8 +19,8 @@ from swarm.data.base.sample import Sample
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import MAX_FILE_DIGESTS, SharedSource, TextChunk
 from swarm.data.sources.chunk_writer import SampleSpool, file_digest, sample_content, shared_pieces
+from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import content_key, split_document
-from swarm.data.sources.shards import Shard
 from swarm.errors import ConfigError
 
 MIN_LINE_CHARS = 30

@@ -13,15 +13,17 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.thread_map import thread_map
-from swarm.data.sources.file_sections import Divisible, Section, release_memory
-
-if TYPE_CHECKING:
-    from swarm.data.sources.shards import Shard
+from swarm.data.sources.file_sections import (
+    Divisible,
+    Section,
+    Shard,
+    release_memory,
+)
 
 BLOCK_BYTES = 3 * 2**18
 """About 200,000 tokens, and less than a second of tokenizing"""

@@ -38,8 +38,9 @@ from swarm.data.shared.manifest import (
     TextManifest,
     file_sources,
 )
+from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import HeldOutRule, content_key, split_samples
-from swarm.data.sources.shards import Shard, find_shards
+from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
 from swarm.host.files import read_at
 from swarm.units import format_bytes, printable

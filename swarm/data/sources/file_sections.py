@@ -18,6 +18,7 @@ from itertools import accumulate, chain, groupby, takewhile
 from typing import Any, NamedTuple, Protocol
 
 from swarm.config import SourceConfig
+from swarm.config.formats import FormatRules
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import PACKED, ending, explain, has_later_suffix, read_prefix
 from swarm.data.files.file_rows import (
@@ -31,9 +32,16 @@ from swarm.data.files.file_rows import (
 from swarm.data.files.json_rows import first_line_bytes, read_line_range
 from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.text_documents import split_text
-from swarm.data.sources.file_samples import BINARY, JSON, JSON_LINES, ROW_READERS, encoding_of, read_samples
+from swarm.data.sources.file_samples import (
+    BINARY,
+    JSON,
+    JSON_LINES,
+    ROW_READERS,
+    encoding_of,
+    read_samples,
+)
 from swarm.data.sources.row_reader import RowReader
-from swarm.data.text.cell_values import Note
+from swarm.data.text.cell_values import Finding, Note
 from swarm.errors import ConfigError
 from swarm.host.hardware.malloc import trim_heaps
 
@@ -55,6 +63,9 @@ LARGEST_SKIPPED_BYTES = 2**23
 ReadAll = Callable[[Note], Iterable[Sample | ConfigError]]
 KeepGood = Callable[[ReadAll], Iterator[Sample]]
 """Skips and reports bad rows, as `LeftOut.keep_good` does."""
+FIRST_ROWS, FIRST_PARTS = 4_096, 16
+"""A streamed shard is read from a random row below the first limit, so that peers that start with the same shard read
+different parts. The second limit is for one long document, whose rows have megabytes."""
 
 
 class Section(NamedTuple):
@@ -290,3 +301,33 @@ def release_memory(num_files: int) -> None:
 @functools.lru_cache(CACHED_FOOTERS)
 def _footer(file: RangedFile) -> Any:
     return read_parquet_metadata(file)
+
+
+class Shard(NamedTuple):
+    name: str
+    samples: Callable[[], Iterator[Sample]]
+    """Each call reads from the first sample and skips bad ones. Raises ConfigError if the whole source has no good
+    sample, and NetworkError if content is unreachable."""
+    stamp: str = ""
+    """Changes with the content; empty if unknown."""
+    samples_near: Callable[[int], tuple[int, Iterator[Sample]]] | None = None
+    """`samples_near(n)` returns (k, the samples after the first k), with the largest k <= n at which reading can start.
+    None if reading can only start at the first sample."""
+    first_rows: int = FIRST_ROWS
+    file: Divisible | None = None
+    read_section: Callable[[Section], Iterator[tuple[int, Sample]]] | None = None
+    """`file.read` without the bad rows. Both are only for streamed sources that peers divide."""
+    rules: FormatRules = SourceConfig.rules
+    size: int = 0
+    """See `Divisible.size`; 0 if unknown."""
+    sample: Callable[[Sequence[float], int], tuple[list[Sample], float]] | None = None
+    """`file.sample` without the bad rows."""
+    read_unfiltered: ReadAll = lambda note: ()
+    """Also yields the errors of bad rows, and counts nothing."""
+
+    def findings(self) -> list[str]:
+        """What the reader detects at the start of the file."""
+        remarks: list[str] = []
+        with contextlib.suppress(ConfigError):  # reading the samples reports it
+            next(iter(self.read_unfiltered(remarks.append)), None)
+        return [remark for remark in remarks if isinstance(remark, Finding)]

@@ -2,25 +2,26 @@
 
 The side of a sample depends only on the SHA-256 of its prompt, or of its text if it has none. So all peers agree on it
 without communication, whichever files they have and in whatever order, and all copies of a prompt are on one side.
-A long document is split by position instead, and a small text is corrected as a whole (held_out_balance.py)."""
+A long document is split by position instead, and a small text is corrected as a whole (`held_out_percents`)."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.sources.copied_passages import CopiedPassages
-from swarm.data.sources.held_out_balance import hash_rank, held_out_percents
-from swarm.data.sources.shards import Shard, find_eval_shards
+from swarm.data.sources.file_sections import Shard
+from swarm.data.sources.shards import find_eval_shards
 
 HELD_OUT_PIECES, SHORTEST_PIECE_CHARS = 32, 500
 """The most pieces that are held out of a split document, and their minimum length."""
@@ -40,6 +41,69 @@ UNEVEN_ROWS, UNEVEN_FACTOR = 20, 2
 UNEVEN_CHARS = 2**15
 
 ReadSamples = Callable[[], Iterable[Sample]]
+TOLERANCE = 1.4
+"""A held-out share that is within this factor of the intended one needs no correction."""
+FEWEST_DOCUMENTS = 10
+"""Fewer documents do not represent a text, which may have several languages."""
+SHORT_DOCUMENT_BYTES = 256
+"""A piece of a shorter document measures little, so it stays whole if the share allows it."""
+SHORTEST_SENTENCE_CHARS = 30
+SHORTEST_PASSAGE_CHARS = 200
+"""Unrelated texts share shorter ones, such as the opening of a fairy tale."""
+LONGEST_SENTENCE_CHARS = 1_000
+_SENTENCE = re.compile(r"[^\r\n.!?\u3002]+[\r\n.!?\u3002]*|[\r\n.!?\u3002]+")
+_BETWEEN_EQUAL_LETTERS = re.compile(r"(\w) (?=\1)")
+"""Cuts text without punctuation at the same places, wherever a copy of it begins."""
+
+
+class CopiedPassages:
+    """Finds passages of the validation text inside training documents, as when valid.txt was cut from train.txt."""
+
+    def __init__(self, validation: Iterable[str], warn: Callable[[str], None]) -> None:
+        sentences = (sentence.strip() for text in validation for sentence in _sentences(text))
+        self._known = {hash(sentence) for sentence in sentences if len(sentence) >= SHORTEST_SENTENCE_CHARS}
+        self._trained: set[int] = set()
+        self._warn = warn
+        self._warned: set[str] = set()
+
+    def split(self, text: str) -> list[tuple[str, bool]]:
+        """The pieces of a training document, each with whether the validation text has it."""
+        if not self._known:
+            return [(text, False)]
+        sentences = list(_sentences(text))
+        if self._known.isdisjoint(map(hash, map(str.strip, sentences))):
+            return [(text, False)]
+        runs = [self._judge(list(run)) for _, run in groupby(sentences, key=self._is_new)]
+        if 2 * len(self._trained) > len(self._known):
+            self._warn_once("most sentences of the validation data are also in training text, so it scores too well")
+        return [("".join(part for part, _ in run), is_copy) for is_copy, run in groupby(runs, key=lambda run: run[1])]
+
+    def _is_new(self, sentence: str) -> bool:
+        return len(sentence.strip()) >= SHORTEST_SENTENCE_CHARS and hash(sentence.strip()) not in self._known
+
+    def _judge(self, run: list[str]) -> tuple[str, bool]:
+        known = [sentence for sentence in map(str.strip, run) if hash(sentence) in self._known]
+        is_copy = sum(map(len, known)) >= SHORTEST_PASSAGE_CHARS
+        if is_copy:
+            self._warn_once("left out passages of the training text that are also in the validation data")
+        else:
+            self._trained.update(map(hash, known))
+        return "".join(run), is_copy
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            self._warn(text)
+
+
+def _sentences(text: str) -> Iterator[str]:
+    for sentence in _SENTENCE.findall(text):
+        start = 0
+        if len(sentence) > LONGEST_SENTENCE_CHARS:
+            for cut in _BETWEEN_EQUAL_LETTERS.finditer(sentence):
+                yield sentence[start : cut.end()]
+                start = cut.end()
+        yield sentence[start:]
 
 
 class SplitSample(NamedTuple):
@@ -346,3 +410,38 @@ def _document_chars(shards: Sequence[ReadSamples], rule: HeldOutRule) -> Counter
                 del chars[number, sample.name]
                 return chars
     return chars
+
+
+def hash_rank(key: bytes) -> int:
+    """From 0 to 9,999. Documents with the lowest ranks are held out."""
+    return int.from_bytes(key, "big") % 10_000
+
+
+def held_out_percents(sizes: Mapping[bytes, int], *, largest_whole: int, percent: float) -> dict[bytes, float]:
+    """How much of each document is held out, by the hash of its text. `sizes`: the bytes of each distinct document.
+
+    Large documents give their share. Of the others, only those with the lowest hashes give anything, so that most are
+    trained on up to their end, and peers with similar files hold out similar documents."""
+    share = percent / 100
+    portion = max(share * sum(sizes.values()) / FEWEST_DOCUMENTS, SHORT_DOCUMENT_BYTES)
+    small = [key for key, size in sizes.items() if size <= min(largest_whole, portion / share)]
+    percents = dict.fromkeys(sizes, percent) | dict.fromkeys(small, 0.0)
+    wanted = share * sum(sizes[key] for key in small)
+    by_hash = {key: sizes[key] for key in small if hash_rank(key) < 100 * percent}
+    if (
+        wanted / TOLERANCE <= sum(by_hash.values()) <= wanted * TOLERANCE
+        and max(by_hash.values(), default=0) <= portion
+    ):
+        return percents | dict.fromkeys(by_hash, 100.0)
+    held = 0.0
+    for key in sorted(small, key=lambda key: (hash_rank(key), key)):
+        taken = min(sizes[key], portion)
+        if held + taken > wanted * TOLERANCE:
+            if held < wanted / TOLERANCE:
+                percents[key] = 100 * (wanted - held) / sizes[key]
+            break
+        percents[key] = 100 * taken / sizes[key]
+        held += taken
+        if held >= wanted:
+            break
+    return percents

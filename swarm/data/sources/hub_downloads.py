@@ -30,9 +30,8 @@ from swarm.data.sources.file_sections import ReadAll
 from swarm.data.sources.hub_files import HubFile, HubPart
 from swarm.data.text.cell_values import Note, ignore_note
 from swarm.errors import ConfigError, NetworkError, one_line
-from swarm.host.files import replace_path
-from swarm.host.home import atomic_write
-from swarm.model.hub_download import Download, download_all
+from swarm.host.files import atomic_write, replace_path
+from swarm.model.weights.hub_download import Download, download_all
 
 
 class StoredSplit(NamedTuple):

@@ -41,7 +41,7 @@ from swarm.data.text.cell_values import Note
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError, NetworkError, SwarmError, one_line
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
-from swarm.model.hub_download import stream_range
+from swarm.model.weights.hub_download import stream_range
 from swarm.units import printable
 
 HIGHEST_COMPRESSION_RATIO = 8

@@ -11,8 +11,8 @@ from itertools import islice
 
 from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import ReadSamples
-from swarm.data.sources.shards import Shard
 
 LARGE_BYTES = 2**24
 OPEN_SHARDS = 16

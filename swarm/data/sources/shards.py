@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 from swarm.config import SourceConfig
 from swarm.config.data import FORMAT_4_KEYS, LAYOUT_KEYS, ConcatenatedSource
-from swarm.config.formats import FormatRules
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending, has_later_suffix
 from swarm.data.files.file_offsets import FilePosition, KnownOffsets
@@ -40,16 +39,21 @@ from swarm.data.files.text_cache import TextCache, stamp_of
 from swarm.data.files.text_documents import is_long_document
 from swarm.data.sources.block_layout import sample_blocks
 from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples
-from swarm.data.sources.file_sections import Divisible, FileSections, ReadAll, Section, content_size
+from swarm.data.sources.file_sections import (
+    FIRST_PARTS,
+    FIRST_ROWS,
+    Divisible,
+    FileSections,
+    Section,
+    Shard,
+    content_size,
+)
 from swarm.data.sources.left_out import MAX_SHOWN, LeftOut, Weight
-from swarm.data.text.cell_values import Finding, Note
+from swarm.data.text.cell_values import Note
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError
 from swarm.host.libraries.installation import require
 
-FIRST_ROWS, FIRST_PARTS = 4_096, 16
-"""A streamed shard is read from a random row below the first limit, so that peers that start with the same shard read
-different parts. The second limit is for one long document, whose rows have megabytes."""
 SEARCHED_FILES, STREAMED_EVAL_ROWS = 8, 2_500
 """Limits on the tables that are searched for validation rows, and on the files and rows of a streamed validation
 split, which is read before training begins."""
@@ -58,36 +62,6 @@ STREAMED_EVAL_BLOCKS = 8
 PROBED_ROWS = 20
 _ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".lz4")
 _TEST_SPLIT = re.compile(r"(^|[/_.-])(test|valid|validation|dev|eval)[/_.-]")
-
-
-class Shard(NamedTuple):
-    name: str
-    samples: Callable[[], Iterator[Sample]]
-    """Each call reads from the first sample and skips bad ones. Raises ConfigError if the whole source has no good
-    sample, and NetworkError if content is unreachable."""
-    stamp: str = ""
-    """Changes with the content; empty if unknown."""
-    samples_near: Callable[[int], tuple[int, Iterator[Sample]]] | None = None
-    """`samples_near(n)` returns (k, the samples after the first k), with the largest k <= n at which reading can start.
-    None if reading can only start at the first sample."""
-    first_rows: int = FIRST_ROWS
-    file: Divisible | None = None
-    read_section: Callable[[Section], Iterator[tuple[int, Sample]]] | None = None
-    """`file.read` without the bad rows. Both are only for streamed sources that peers divide."""
-    rules: FormatRules = SourceConfig.rules
-    size: int = 0
-    """See `Divisible.size`; 0 if unknown."""
-    sample: Callable[[Sequence[float], int], tuple[list[Sample], float]] | None = None
-    """`file.sample` without the bad rows."""
-    read_unfiltered: ReadAll = lambda note: ()
-    """Also yields the errors of bad rows, and counts nothing."""
-
-    def findings(self) -> list[str]:
-        """What the reader detects at the start of the file."""
-        remarks: list[str] = []
-        with contextlib.suppress(ConfigError):  # reading the samples reports it
-            next(iter(self.read_unfiltered(remarks.append)), None)
-        return [remark for remark in remarks if isinstance(remark, Finding)]
 
 
 class ShardFile(NamedTuple):

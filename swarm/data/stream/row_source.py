@@ -25,9 +25,10 @@ from swarm.data.examples.row_packing import PackedRow, Packer, to_segments
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_cache import TextCache
 from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import HeldOutRule, SplitSample, split_samples
 from swarm.data.sources.interleaved import interleave_if_large
-from swarm.data.sources.shards import Shard, cache_settings, find_shards
+from swarm.data.sources.shards import cache_settings, find_shards
 from swarm.data.stream.sample_blocks import BLOCK_TASKS, SampleBlocks, ShuffledBlocks, StreamedBlocks, TaskBlocks
 from swarm.data.stream.sample_reader import (
     ChunkCursor,

@@ -13,8 +13,8 @@ from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.thread_map import thread_map
 from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.sources.block_layout import BLOCK_BYTES, BlockLayout, BlockReader
+from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import HeldOutRule
-from swarm.data.sources.shards import Shard
 from swarm.data.stream.sample_reader import ReadSettings, SampleFile, ShuffledReader, TextCopy
 
 COMPARED_SAMPLES = 256

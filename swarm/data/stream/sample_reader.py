@@ -27,8 +27,8 @@ from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
 from swarm.data.examples.few_shot import SampleGroup, group_samples
 from swarm.data.examples.task_rows import draw_task_groups
 from swarm.data.files.text_cache import CachedFile
+from swarm.data.sources.file_sections import FIRST_ROWS, Shard
 from swarm.data.sources.held_out_split import HeldOutRule
-from swarm.data.sources.shards import FIRST_ROWS, Shard
 
 _CHAT_MARK = b"\xff"
 """Begins the record of a chat. No UTF-8 text has this byte."""

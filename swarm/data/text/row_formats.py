@@ -16,7 +16,9 @@ from swarm.config.data import CHAT_FORMATS, FORMATS, TASK_COLUMNS, TASK_FORMATS,
 from swarm.data.base.sample import CHAT, Sample
 from swarm.data.text.cell_values import Note, cell_text, ignore_note, normalise_key, parse_verdict
 from swarm.data.text.chat_columns import (
+    ANSWERS,
     CHATS,
+    CHOSEN,
     GEMINI_MESSAGES,
     LABELS,
     QUESTIONS,
@@ -27,7 +29,7 @@ from swarm.data.text.chat_columns import (
     find_field,
 )
 from swarm.data.text.chat_rows import to_chat
-from swarm.data.text.layouts import TREE_COLUMNS, Derived, derive_layout, derive_nested
+from swarm.data.text.layouts import TREE_COLUMNS, Derived, derive_layout, derive_nested, same_column
 from swarm.data.text.legacy_columns import find_legacy_columns
 from swarm.data.text.messages import REASONING
 from swarm.data.text.post_training_rows import (
@@ -35,7 +37,6 @@ from swarm.data.text.post_training_rows import (
     to_pair,
     to_prompt,
 )
-from swarm.data.text.spellings import derive_spellings
 from swarm.errors import ConfigError
 
 TASK_NAME_COLUMNS = ("task_name", "_task_name", "task", "dataset")
@@ -60,6 +61,19 @@ LABEL_HINT = re.compile(r"to learn '(?P<answer>[^']+)' as the answer to '(?P<pro
 """Finds the columns that `Columns.remark` suggests."""
 SCORED = "_score_eval"
 _REQUIRED_PARTS = ("answer", "prompt", "messages", "rejected")
+_OPPOSITES = (
+    ("chosen", "rejected"), ("accepted", "rejected"), ("preferred", "rejected"), ("preferred", "dispreferred"),
+    ("winner", "loser"), ("good", "bad"),
+)  # fmt: skip
+_NOUNS = ("response", "answer", "completion", "output", "text", "summary", "messages", "conversation")
+_PAIR_FORMS = ("{}", *(form for noun in _NOUNS for form in (f"{noun}_{{}}", f"{{}}_{noun}")))
+_CHOICE = re.compile(r"((?:option|choice|answer|ending|sol|ans|op)_?|(?=\D))([a-j\d])")
+_SYNONYMS = {
+    ("passage", "context"): ("article", "paragraph", "story", "document", "support", "body", "passages", "contexts"),
+    ("choices", "options"): ("endings", "candidates", "answer_choices", "multiple_choice_targets"),
+    ("answer", *ANSWERS): ("answer_key", "correct_option", "gold_answer", "reference_answer", "expected_answer"),
+}
+"""Maps the usual names of a part to those that mean the same beside a question."""
 
 
 def is_scored_task(path: str) -> bool:
@@ -414,3 +428,38 @@ def clean_text(value: object, where: str, column: str) -> str:
         why=f"it is a {type(value).__name__}",
         do="name a column of strings with --text-field (text_field)",
     )
+
+
+def derive_spellings(fields: Sequence[str]) -> dict[str, Derived]:
+    """The usual columns that some of these `fields` stand for, by name.
+
+    Runs use these from format 5 on, and only for a part that no column of chat_columns.py holds."""
+    free = FreeColumns(fields, {})
+    derived = _pair(fields)
+    if free.take(*QUESTIONS):
+        for usual, others in _SYNONYMS.items():
+            if not any(map(free.has, usual)):
+                column = free.take(*others)
+                found = same_column(column) if column else _choices(fields) if "choices" in usual else None
+                derived |= {usual[0]: found} if found else {}
+    return derived
+
+
+def _pair(fields: Sequence[str]) -> dict[str, Derived]:
+    """Two columns whose names differ only in a word such as chosen and rejected."""
+    columns = {normalise_key(name): name for name in fields}
+    for words in () if columns.keys() & CHOSEN and columns.keys() & REJECTED else _OPPOSITES:
+        for better, worse in (map(form.format, words) for form in _PAIR_FORMS):
+            if better in columns and worse in columns:
+                return {"chosen": same_column(columns[better]), "rejected": same_column(columns[worse])}
+    return {}
+
+
+def _choices(fields: Sequence[str]) -> Derived | None:
+    """Columns that count up, such as A to D or option1 and option2. Each choice keeps the label of its column."""
+    matches = {name: match for name in fields if (match := _CHOICE.fullmatch(normalise_key(name)))}
+    labels = sorted((match[2].upper(), name) for name, match in matches.items())
+    counted = "".join(label for label, _ in labels)
+    if len(counted) < 2 or not any(order.startswith(counted) for order in ("ABCDEFGHIJ", "0123456789", "123456789")):
+        return None
+    return Derived((*matches,), lambda row, note: {key: row[name] for key, name in labels if cell_text(row.get(name))})

@@ -45,7 +45,7 @@ from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.participant.phase import PeerPhase
 from swarm.participant.text.own_text import own_validation_files
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.train.holding.state_weights import state_reader
 from swarm.train.storage.scorecard import Scorecard
 

@@ -17,7 +17,7 @@ from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.participant.entry.arrive import SwarmEntry
 from swarm.participant.phase import PeerPhase
-from swarm.train.holding.memory_planner import HoldingPlan
+from swarm.train.holding.plan.memory_planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.trainer import Trainer
 

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 from swarm.host.hardware.retention import MAX_OWN_CONTRIBUTIONS, ROUND_BUFFER_BYTES
+from swarm.host.hardware.workload import FP32_BYTES, StageSize, Workload
 
-if TYPE_CHECKING:
-    from swarm.host.hardware.memory import StageSize, Workload
-
-FP32_BYTES = 4
 SMALL_VALUES = 2**23
 """A fragment of up to this size is copied for its round (averaging/state/vectors.py)"""
 SMALL_ROUND_BYTES = 26

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from swarm.host.hardware.memory import StageSize, Workload
+from swarm.host.hardware.workload import StageSize, Workload
 
 LOADER_BYTES = 100_000_000
 """For the slices of weights that are being read and converted"""

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from swarm.host.hardware.memory import StageSize, Workload
+from swarm.host.hardware.workload import FP32_BYTES, StageSize, Workload
 
 Row = tuple[str, int, bool]
 """The fields of a `MemoryItem`"""
 
-FP32_BYTES = 4
 HALF_BYTES = 2
 PINNED_BYTES = 64 * 2**20
 """The buffers of codec/transfer.py for the threads that copy fragments, inputs and rounds"""

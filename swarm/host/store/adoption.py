@@ -13,17 +13,15 @@ import shutil
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swarm.config import RunConfig
 from swarm.errors import StateError, one_line
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.host.store.checkpoints import MANIFEST, StoredCheckpoint, intact_checkpoints, link_checkpoint
 from swarm.host.store.entries import UNREADABLE, Recovery, StoredFile
+from swarm.host.store.run_store import RunStore
 from swarm.host.store.transaction import Transaction, next_numbered, numbered_folders
-
-if TYPE_CHECKING:
-    from swarm.host.store.run_store import RunStore
 
 PARCEL_GROUPS = ("checkpoint", "best", "notes")
 MAX_KEPT_NAMES = 2000
@@ -76,8 +74,16 @@ def pack(
     return {f"{path.parent.name}/{path.name}": path for path in parcel.folder.glob("*/[a-z]*")}
 
 
-def adopt(store: RunStore, run: RunConfig, parcel: Parcel, *, with_scores: bool, result: bytes | None) -> Adopted:
-    """See `RunStore.adopt`."""
+def adopt(
+    store: RunStore, folder: Path, run: RunConfig, *, with_scores: bool = True, result: bytes | None = None
+) -> Adopted:
+    """Verify another peer's model in the parcel at `folder`, and make it the newest one together with its scores.
+    After a crash, the store has all of it or none. The previous checkpoint is kept.
+
+    `with_scores` is False if this peer validates on other rows than the sender. If the weights are those of a
+    `result`, that is stored with them, and the parcel needs only what this peer lacks or holds.
+    Raises DamagedCheckpoint, HomeError and OSError."""
+    parcel = Parcel(folder)
     own = store.newest_checkpoint(run)
     theirs = _verified(parcel.checkpoint, run, own)
     best = _verified(parcel.best, run, own)

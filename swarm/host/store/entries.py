@@ -8,15 +8,11 @@ import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from swarm.errors import BadMessage, HomeError
-from swarm.host.files import read_file, remove_file
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write, read_file, remove_file
 from swarm.host.store.transaction import finish_pending
-
-if TYPE_CHECKING:
-    from swarm.host.store.run_store import RunStore
 
 T = TypeVar("T")
 UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError, BadMessage)
@@ -85,6 +81,11 @@ class StoredFile:
         remove_file(self.path)
 
 
+class HasFolder(Protocol):
+    @property
+    def folder(self) -> Path: ...
+
+
 @dataclass(frozen=True)
 class Entry:
     """The declaration of a name in a run's folder."""
@@ -94,19 +95,19 @@ class Entry:
     """For the table of stored files"""
     if_damaged: Recovery | Refuse
 
-    def _path_in(self, store: RunStore) -> Path:
+    def _path_in(self, store: HasFolder) -> Path:
         finish_pending(store.folder)  # so that nobody sees the half of an adoption whose process was killed
         return store.folder / self.name
 
 
 class File(Entry):
-    def __get__(self, store: RunStore | None, owner: object = None) -> StoredFile:
+    def __get__(self, store: HasFolder | None, owner: object = None) -> StoredFile:
         """On the class, the path is the bare name."""
         return StoredFile(self._path_in(store) if store else Path(self.name), self.if_damaged)
 
 
 class Folder(Entry):
-    def __get__(self, store: RunStore | None, owner: object = None) -> Path:
+    def __get__(self, store: HasFolder | None, owner: object = None) -> Path:
         """On the class, the path is the bare name."""
         return self._path_in(store) if store else Path(self.name)
 

@@ -4,26 +4,109 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.errors import HomeError
 from swarm.host.files import remove_folder
-from swarm.host.home import RUNS_FOLDER
-from swarm.host.store import adoption
-from swarm.host.store.adoption import Adopted, Parcel
-from swarm.host.store.checkpoints import StoredCheckpoint, intact_checkpoints, link_checkpoint
-from swarm.host.store.entries import Entry, File, Folder, Recovery, Refuse
-from swarm.host.store.progress import StoredProgress, read_progress
-from swarm.host.store.states import Schedule
+from swarm.host.store.checkpoints import StoredCheckpoint, intact_checkpoints, is_slow_to_hash, link_checkpoint
+from swarm.host.store.entries import UNREADABLE, Entry, File, Folder, Recovery, Refuse
+from swarm.host.store.states import Schedule, StoredState, state_name
 from swarm.host.store.transaction import LOCK_FILE, PENDING_FOLDER, append_numbered, numbered_folders
 
+RUNS_FOLDER = "runs"
 IGNORE = Recovery.IGNORE
 SKIP = Recovery.SKIP
 REBUILD = Recovery.REBUILD
 NOT_READ = Recovery.NOT_READ
+
+
+@dataclass(frozen=True)
+class StoredProgress:
+    """How far a stored run is. The answer is about the weights that an export would load, and never comes from a
+    log."""
+
+    tokens: int
+    """Of the fragment that has the fewest"""
+    total_tokens: int
+    """The length of the run, after the owner's changes"""
+    is_stopped: bool
+    """Whether the owner has ended the run"""
+    awaits_rollback: bool
+    """Whether the weights have training that the owner has discarded"""
+    has_weights: bool
+    is_whole: bool
+    """Whether there are weights for every fragment"""
+    stopped_at: int
+    """The tokens that other peers had when the owner stopped the run; 0 if unknown"""
+    has_signed_result: bool = False
+
+    @classmethod
+    def of(cls, run: RunConfig, fragments: Sequence[tuple[int, Schedule]], store: RunStore | None) -> StoredProgress:
+        """`fragments` has the tokens of each available state, and the schedule that it has applied.
+        `store` is None for the states of a live swarm."""
+        amended = store.schedule() if store else Schedule()
+        applied = [schedule for _, schedule in fragments]
+        newest = max([amended, *applied], key=lambda schedule: schedule.number)
+        return cls(
+            tokens=min((tokens for tokens, _ in fragments), default=0),
+            total_tokens=newest.total_tokens or run.train.total_tokens,
+            is_stopped=newest.is_stopped,
+            awaits_rollback=any(one.rollback_number < newest.rollback_number for one in applied),
+            has_weights=bool(fragments),
+            is_whole=len(fragments) == run.fragments,
+            stopped_at=store.stopped_tokens() if store else 0,
+        )
+
+    @property
+    def missing_tokens(self) -> int:
+        end = self.stopped_at if self.is_stopped else self.total_tokens
+        return max(0, end - self.tokens)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the stored weights have reached the end of the run, or the owner's stop."""
+        return self.has_weights and not self.missing_tokens and not self.awaits_rollback
+
+    @property
+    def is_final(self) -> bool:
+        """Whether no other peer's checkpoint may replace these weights (I2). After an early stop, a further one may."""
+        is_decided = self.is_whole or self.has_signed_result
+        return is_decided and self.is_complete and self.tokens >= self.total_tokens
+
+    @property
+    def percent(self) -> int:
+        if self.is_complete:
+            return 100
+        return min(99, 100 * self.tokens // max(1, self.tokens + self.missing_tokens))
+
+
+def newer_spares(store: RunStore, held: Mapping[int, tuple[int, int]], fragments: Iterable[int]) -> list[StoredState]:
+    """The spare copies of `fragments` that complete or update the held states, and are not older than a rollback. Only
+    their headers are checked. `held` has the rollback number and the tokens of each state."""
+    rollback = min((number for number, _ in held.values()), default=0)
+    newer = []
+    for index in fragments:
+        with contextlib.suppress(*UNREADABLE):
+            spare = StoredState.read(store.spares / state_name(index))
+            rank = spare.schedule.rollback_number, spare.tokens
+            if spare.fragment == index and rank > held.get(index, (rollback, -1)):
+                newer.append(spare)
+    return newer
+
+
+def _with_spares(store: RunStore, held: list[StoredState], num_fragments: int, *, is_quick: bool) -> list[StoredState]:
+    ranks = {state.fragment: (state.schedule.rollback_number, state.tokens) for state in held}
+    newer = newer_spares(store, ranks, range(num_fragments))
+    found = {state.fragment: state for state in held}
+    for spare in newer:
+        with contextlib.suppress(*UNREADABLE):
+            if not (is_quick and is_slow_to_hash(newer)):
+                spare.check_digest()
+            found[spare.fragment] = spare
+    return list(found.values())
 
 
 @dataclass(frozen=True)
@@ -149,7 +232,15 @@ class RunStore:
     def progress(self, run: RunConfig, *, is_quick: bool = False) -> StoredProgress:
         """How far the stored run is. Damaged weights do not count, so it reads them, and should not be called on an
         event loop. `is_quick` is for listings (see `QUICK_HASH_BYTES`)."""
-        return read_progress(self, run, is_quick=is_quick)
+        signature = self.result_signature()
+        newest = next(intact_checkpoints(self.checkpoints, run.fragments, is_quick=is_quick), None)
+        states = newest.states if newest else []
+        if newest is not None and (not newest.is_whole or signature is None):
+            model = _with_spares(self, states, run.fragments, is_quick=is_quick)
+            if len(model) == run.fragments:  # otherwise a stale copy says nothing about this stage
+                states = model
+        progress = StoredProgress.of(run, [(state.tokens, state.schedule) for state in states], self)
+        return replace(progress, has_signed_result=bool(signature))
 
     def schedule(self) -> Schedule:
         """According to the stored amendment. A damaged one is left for the peer to report when it starts."""
@@ -186,15 +277,6 @@ class RunStore:
         with scratch_folder(self.folder / ".left.tmp") as scratch:
             link_checkpoint(path, scratch / path.name)
             return append_numbered(self.left_histories, scratch / path.name)
-
-    def adopt(self, parcel: Path, run: RunConfig, *, with_scores: bool = True, result: bytes | None = None) -> Adopted:
-        """Verify another peer's model in the folder `parcel` (adoption.py), and make it the newest one together with
-        its scores. After a crash, the store has all of it or none. The previous checkpoint is kept.
-
-        `with_scores` is False if this peer validates on other rows than the sender. If the weights are those of a
-        `result`, that is stored with them, and the parcel needs only what this peer lacks or holds.
-        Raises DamagedCheckpoint, HomeError and OSError."""
-        return adoption.adopt(self, run, Parcel(parcel), with_scores=with_scores, result=result)
 
 
 @contextlib.contextmanager

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
+import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 
@@ -16,23 +19,58 @@ from swarm.data.text.template_fitting import END_THINK
 from swarm.data.text.template_traits import TemplateTraits
 from swarm.data.text.tokenizer import BYTES
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
+from swarm.host.files import replace_path
 from swarm.inference.exported_tokenizer import exported_tokenizer, is_gguf_byte_model
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.inference.run_export import export_run
 from swarm.inference.runtimes.ollama_model import OllamaModel
 from swarm.inference.runtimes.ollama_template import go_template
-from swarm.inference.runtimes.quantization import choose_quantization, quantize_gguf
 from swarm.inference.system_prompt import chat_rows
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.architecture import architecture, checkpoint_config
 from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.gguf_file import find_converter, why_converter_is_needed, write_gguf
+from swarm.model.export.gguf_quantizer import write_quantized
 from swarm.model.export.hf_folder import scratch_folder
 from swarm.model.export.other_programs import CAUSAL_ONLY, may_ignore_lm_head
 from swarm.model.export.replaced_exports import keep_replaced
 from swarm.model.skeleton import skeleton_from_config
 from swarm.train.storage.scorecard import prefers_greedy
+
+QUANTIZER_PROGRAM = "llama-quantize"
+
+
+class Quantization(NamedTuple):
+    name: str
+    """in llama.cpp and Ollama"""
+    bytes_per_weight: float
+    """an upper estimate, since some tensors keep more bits"""
+    uses_llama_cpp: bool
+
+
+def choose_quantization(bits: int) -> Quantization:
+    """llama.cpp is used if it is installed, since only it can write the more accurate Q4_K_M."""
+    has_llama_cpp = shutil.which(QUANTIZER_PROGRAM) is not None
+    if bits == 8:
+        return Quantization("Q8_0", 1.1, has_llama_cpp)
+    return Quantization("Q4_K_M" if has_llama_cpp else "Q4_0", 0.8, has_llama_cpp)
+
+
+def quantize_gguf(file: Path, quantization: Quantization) -> None:
+    """Replace `file` with its quantized version. Raises SwarmError and OSError."""
+    quantized = file.with_stem(quantization.name)
+    quantize = _run_llama_quantize if quantization.uses_llama_cpp else write_quantized
+    quantize(file, quantized, quantization.name)
+    replace_path(quantized, file)
+
+
+def _run_llama_quantize(source: Path, target: Path, type_name: str) -> None:
+    command = [QUANTIZER_PROGRAM, str(source), str(target), type_name]
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace")
+    if done.returncode:
+        why = " ".join(done.stderr.strip().splitlines()[-2:])[:500] or f"its exit code is {done.returncode}"
+        raise SwarmError("llama.cpp cannot quantize the model", why=why, do="update it, or leave out --quantize")
 
 
 def check_gguf_replaceable(file: Path) -> None:

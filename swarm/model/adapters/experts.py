@@ -15,9 +15,9 @@ import torch
 from torch import nn
 
 from swarm.config import LoraConfig
-from swarm.model import frozen_matrix
 from swarm.model.adapters.linear import FrozenLayer, adapted_linear
-from swarm.model.frozen_matrix import Matrix
+from swarm.model.base import frozen_matrix
+from swarm.model.base.frozen_matrix import Matrix
 
 Factors = Sequence[tuple[torch.Tensor | None, torch.Tensor | None]]
 """(A, B) of each expert"""

@@ -27,9 +27,9 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.adapters.folder_kind import MODEL_WEIGHTS, is_whole_model
 from swarm.model.architecture import architecture, hub_error
 from swarm.model.export.peft_adapter import CONFIG_FILE, WEIGHTS_FILE
-from swarm.model.pretrained import load_pretrained
-from swarm.model.safetensors_reader import download_weights
 from swarm.model.support.extras import composite_prefixes
+from swarm.model.weights.pretrained import load_pretrained
+from swarm.model.weights.safetensors_reader import download_weights
 from swarm.units import is_path
 
 _HUB_FILES = [

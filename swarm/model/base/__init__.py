@@ -1,1 +1,1 @@
-"""The frozen base model of a LoRA run: its large embedding tables, and fast kernels for its matrices."""
+"""The frozen base model of a LoRA run: its compact matrices and tables, their kernels, and their streaming."""

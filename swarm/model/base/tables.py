@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from swarm.model import frozen_matrix
+from swarm.model.base import frozen_matrix
 from swarm.model.base.streaming import StreamableModule
 from swarm.model.compute.split_bf16 import value_ranges
 from swarm.model.fragments import find_blocks

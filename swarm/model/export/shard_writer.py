@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 
 from swarm.host import operations
-from swarm.model.safetensors_reader import INDEX, ONE
+from swarm.model.weights.safetensors_reader import INDEX, ONE
 
 SAFETENSORS_DTYPES = {
     torch.int64: "I64",

@@ -28,8 +28,8 @@ from transformers.core_model_loading import revert_weight_conversion
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, StateError, one_line
 from swarm.model.architecture import architecture, checkpoint_config, hub_error, is_folder
-from swarm.model.safetensors_reader import SafetensorsCheckpoint, read_stored, read_tensors, stored_names
 from swarm.model.skeleton import skeleton_from_config
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_stored, read_tensors, stored_names
 from swarm.model.wrappers import is_multimodal as is_multimodal
 from swarm.model.wrappers import is_wrapper, module_prefixes, wrapper_skeleton
 from swarm.model.wrappers import renamed as renamed

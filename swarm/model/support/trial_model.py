@@ -15,7 +15,7 @@ from torch import nn
 from transformers import AutoModelForCausalLM, PreTrainedConfig
 
 from swarm.model.skeleton import allocate, named_tensors, set_tensors, untie
-from swarm.model.weight_init import init_weights
+from swarm.model.weights.weight_init import init_weights
 
 RANK = 32
 SHARED_VALUES = 2**16

@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from swarm.model.safetensors_reader import SafetensorsCheckpoint, read_stored, stored_names
 from swarm.model.skeleton import Skeleton
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_stored, stored_names
 
 WINDOW_ROWS = 64
 """rows that are read at a time. Unused tokens are neighbours of each other, or at the end of the vocabulary"""

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from swarm.errors import BadMessage, PeerRefused
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.network.access.membership import MAX_NOTICE_BYTES
 from swarm.units import format_bytes
 

@@ -1,6 +1,6 @@
 """This peer's links to all others, dialled when they are needed, and the methods that others may call.
 
-Every link starts with `hello` in both directions (greeting.py). Two processes with one identity would each get half of
+Every link starts with `hello` in both directions. Two processes with one identity would each get half of
 the streams, so the second one is refused here while the first is alive. Clocks are compared here because the DHT
 records of a peer whose clock is seconds off expire at the wrong time for all others.
 """
@@ -12,9 +12,11 @@ import contextlib
 import math
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
+from swarm.config import SPOKEN_FORMATS
 from swarm.errors import NetworkError, PeerGone, PeerRefused
 from swarm.network.access.membership import NOT_ADMITTED, Membership
 from swarm.network.transport.bandwidth import BandwidthEstimator
@@ -22,7 +24,6 @@ from swarm.network.transport.body_budget import BodyBudget
 from swarm.network.transport.connection_limits import has_capacity
 from swarm.network.transport.daemon import Daemon
 from swarm.network.transport.direct_streams import failure_reason, open_stream
-from swarm.network.transport.greeting import read_greeting, write_greeting
 from swarm.network.transport.incoming_requests import Answer, Method
 from swarm.network.transport.link import ByteWriter, Link
 from swarm.network.transport.throttle import Throttle
@@ -48,6 +49,58 @@ TWIN_ALIVE_S = 5.0
 
 Dial = Callable[[str, list[str]], Coroutine[Any, Any, Link]]
 """Opens a link, given a peer id and addresses"""
+MAX_CLOCK_S = 1e12
+HINT_LIMITS = {"forwards": 1, "depth": 16, "mailbox": 1}
+"""Hint -> its highest value. `forwards`: the peer forwards links (nat/forwarder.py); `depth`: where its record is on
+the tree of the run's peers (discovery/record_tree.py); `mailbox`: it has one (mailbox/server.py). A wrong hint costs a
+few calls and nothing else"""
+
+
+@dataclass(frozen=True)
+class Greeting:
+    """The `hello` with which both sides begin a link: protocol version, session, clock, formats, ticket and hints."""
+
+    session: str
+    time: float
+    format: int
+    """the newest format that both sides speak"""
+    ticket: object
+    hints: dict[str, int]
+
+
+def write_greeting(*, session: str, now: float, ticket: str, hints: Mapping[str, int]) -> dict[str, Any]:
+    """`v` is the version of the links' own protocol."""
+    optional = {key: value for key, value in {"ticket": ticket, **hints}.items() if value}
+    return {"v": 1, "session": session, "time": now, "formats": list(SPOKEN_FORMATS), **optional}
+
+
+def read_greeting(header: dict[str, Any]) -> Greeting:
+    """Raises PeerRefused if this version cannot talk to the sender."""
+    session, time = header.get("session"), header.get("time")
+    if not (
+        header.get("v") == 1
+        and isinstance(session, str)
+        and len(session) <= 64
+        and isinstance(time, (int, float))
+        and abs(time) < MAX_CLOCK_S
+    ):
+        raise PeerRefused("we speak version 1 of the protocol", do="use the same version of this program")
+    hints = {key: int(header[key]) for key, most in HINT_LIMITS.items() if header.get(key) in range(1, most + 1)}
+    return Greeting(session, float(time), common_format(header.get("formats")), header.get("ticket", ""), hints)
+
+
+def common_format(theirs: object) -> int:
+    """The newest format that this version and another peer speak. `theirs`: [oldest, newest]; release 0.1 says
+    nothing. Raises PeerRefused if there is none."""
+    if not (isinstance(theirs, list) and len(theirs) == 2 and all(type(number) is int for number in theirs)):
+        return 1
+    (oldest, newest), ours = theirs, SPOKEN_FORMATS
+    if oldest > ours[1] or newest < ours[0]:
+        raise PeerRefused(
+            f"that peer speaks formats {oldest} to {newest}, this one {ours[0]} to {ours[1]}",
+            do="update the older of the two",
+        )
+    return int(min(newest, ours[1]))
 
 
 class Endpoint:
@@ -77,7 +130,7 @@ class Endpoint:
         self.membership = membership
         self.p2p, self._clock, self.protocol = daemon.p2p, clock, protocol
         self.hints: dict[str, int] = {}
-        """sent with each hello (greeting.py)"""
+        """sent with each hello"""
         self.dial: Dial = self.dial_directly
         """how `link_to` gets a new link; nat/dial_chain.py adds forwarders and the relay"""
         self._links: defaultdict[str, list[Link]] = defaultdict(list)

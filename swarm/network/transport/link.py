@@ -79,7 +79,7 @@ class Link:
         self.observed_maddr = observed_maddr
         self.is_forwarded = is_forwarded(observed_maddr)
         self.hints: dict[str, int] = {}
-        """the hints in the other side's hello (greeting.py)"""
+        """the hints in the other side's hello (endpoint.py)"""
         self.bytes_sent = self.bytes_received = 0
         self.greeted = False
         """whether both sides have sent hello; until then no other request is accepted"""

@@ -11,7 +11,7 @@ import functools
 import json
 import math
 from collections.abc import Callable, Iterable, Sized
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -32,13 +32,12 @@ from swarm.new_run.chosen_text import with_tilde
 from swarm.new_run.from_adapter import MERGED_MODELS
 from swarm.new_run.new_model.pace import Pace, measure_pace
 from swarm.new_run.new_model.request import FINE_TUNE, check_enough_text
-from swarm.new_run.new_model.shapes import Shape, all_shapes, shape_of_size
 from swarm.new_run.new_model.tokenizer_training import FEWEST_TOKENS, CorpusSample, sample_corpus, train_tokenizer
 from swarm.new_run.overrides import config_settings, given_settings, with_settings
 from swarm.new_run.pretraining_advice import USUAL_PASSES, USUAL_TOKENS_PER_PARAMETER
 from swarm.new_run.pretraining_config import with_config_values
 from swarm.new_run.settings import USUAL_SWARM, choose_fragments, rounded
-from swarm.train.holding.device_check import check_for_forecast
+from swarm.train.holding.checks.device_check import check_for_forecast
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.train.optim.step_size import SMALL_TOKENS_PER_WIDTH
 from swarm.units import format_count, format_ratio, format_time_left, parse_duration
@@ -50,6 +49,75 @@ SMALLEST_STEP_TOKENS = 1024
 """In a smaller step, a narrow model spends most of its time in Python"""
 USUAL_TOKEN_BYTES = 3.5
 """For a first guess of the size, which the tokenizer depends on"""
+WIDTHS = (32, 64, 96, 128, 160, 192, 256, 320, 384, 512, 640, 768, 1024, 1280, 1536, 2048, 2560, 3072, 4096, 5120)
+LAYERS_AT_WIDTH_1 = 0.37
+"""The depth grows with the square root of the width, to 10 layers at GPT-2's width of 768"""
+MLP_RATIO = 3
+TOKENS_PER_WIDTH = 32
+"""A larger vocabulary would spend most of a small model's time in its LM head"""
+SMALLEST_VOCABULARY = 2048
+LARGEST_VOCABULARY = 65_536
+SHORTEST_CONTEXT = 256
+LONGEST_CONTEXT = 2048
+
+
+@dataclass(frozen=True)
+class Shape:
+    """The size of a new model, which is a Llama. All other dimensions follow from the width."""
+
+    width: int
+    layers: int
+    vocabulary: int
+
+    @property
+    def block_parameters(self) -> int:
+        return self.layers * ((4 + 3 * MLP_RATIO) * self.width**2 + 2 * self.width)
+
+    @property
+    def parameters(self) -> int:
+        return self.block_parameters + (2 * self.vocabulary + 1) * self.width
+
+    @property
+    def context(self) -> int:
+        """A power of two of up to twice the width, at which attention is still a small part of the work."""
+        return min(max(1 << self.width.bit_length(), SHORTEST_CONTEXT), LONGEST_CONTEXT)
+
+    def config(self) -> dict[str, Any]:
+        """The content of config.json."""
+        head_width = math.gcd(self.width, 32 if self.width < 256 else 64)
+        return {
+            "model_type": "llama",
+            "vocab_size": self.vocabulary,
+            "hidden_size": self.width,
+            "intermediate_size": MLP_RATIO * self.width,
+            "num_hidden_layers": self.layers,
+            "num_attention_heads": self.width // head_width,
+            "max_position_embeddings": self.context,
+            "rope_theta": 10_000.0,
+            "tie_word_embeddings": False,
+        }
+
+
+def all_shapes(vocabulary: int | None = None) -> list[Shape]:
+    """In ascending size. `vocabulary`: its size, if the user has chosen it or a tokenizer."""
+    return [
+        Shape(
+            width,
+            int(LAYERS_AT_WIDTH_1 * math.sqrt(width)),
+            vocabulary or min(max(TOKENS_PER_WIDTH * width, SMALLEST_VOCABULARY), LARGEST_VOCABULARY),
+        )
+        for width in WIDTHS
+    ]
+
+
+def shape_of_size(parameters: int, vocabulary: int | None = None) -> Shape:
+    """The nearest width, with the number of layers that comes closest to this size."""
+
+    def distance(shape: Shape) -> float:
+        return abs(math.log(shape.parameters / parameters))
+
+    nearest = min(all_shapes(vocabulary), key=distance)
+    return min((replace(nearest, layers=layers) for layers in range(2, 2 * nearest.layers)), key=distance)
 
 
 def design_model(

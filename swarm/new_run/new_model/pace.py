@@ -13,8 +13,8 @@ from swarm.forecast.friends import home_line, times_sooner
 from swarm.forecast.measured import SCORING_SHARE, measure_tokens_per_s
 from swarm.forecast.needs import Costs, costs_of
 from swarm.model.architecture import architecture
-from swarm.train.holding.memory_planner import DoesNotFit
-from swarm.train.holding.planner import plan_chain, plan_holding
+from swarm.train.holding.plan.memory_planner import DoesNotFit
+from swarm.train.holding.plan.planner import plan_chain, plan_holding
 
 START_AND_END_S = 30.0
 REFINEMENTS = 3

@@ -11,7 +11,7 @@ import torch
 from swarm.averaging.averager import Averager
 from swarm.events import Warning
 from swarm.host.hardware.device import device_name
-from swarm.train.holding.device_check import measure_flops, repeat_check
+from swarm.train.holding.checks.device_check import measure_flops, repeat_check
 
 
 class DeviceWatch:

@@ -10,8 +10,8 @@ from swarm.events import Event, Warning
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.program import can_ask
 from swarm.host.store.run_store import RunStore
-from swarm.train.holding.disk_needs import disk_needs, disk_shortage, without_cached
-from swarm.train.holding.memory_planner import HoldingPlan
+from swarm.train.holding.plan.disk_needs import disk_needs, disk_shortage, without_cached
+from swarm.train.holding.plan.memory_planner import HoldingPlan
 
 
 def check_disk(

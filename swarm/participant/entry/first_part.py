@@ -16,9 +16,9 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Status
 from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer, StageSpan
 from swarm.placement.stage_transition import next_fragment
-from swarm.train.holding import peer_snapshot
-from swarm.train.holding.memory_planner import HoldingPlan
-from swarm.train.holding.planner import plan_holding
+from swarm.train.holding.plan import peer_snapshot
+from swarm.train.holding.plan.memory_planner import HoldingPlan
+from swarm.train.holding.plan.planner import plan_holding
 from swarm.train.storage.checkpoint import newest_span
 
 PLAN_ATTEMPTS, MAX_BACKOFF_S = 8, 1.0

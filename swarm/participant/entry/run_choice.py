@@ -33,13 +33,13 @@ from swarm.host.presets import is_preset, run_file
 from swarm.host.saved_run import saved_run, saved_runs
 from swarm.host.store.run_store import RunStore
 from swarm.model.architecture import architecture, check_positions, checkpoint_config, is_folder, trains_towers
+from swarm.model.base.received_base import is_received
 from swarm.model.export.provenance import store_provenance
 from swarm.model.fragments import fragments_of
-from swarm.model.initial_weights import is_sliceable
 from swarm.model.model_builder import embed_local_config
-from swarm.model.received_base import is_received
-from swarm.model.safetensors_reader import check_has_safetensors
 from swarm.model.skeleton import build_skeleton
+from swarm.model.weights.initial_weights import is_sliceable
+from swarm.model.weights.safetensors_reader import check_has_safetensors
 from swarm.participant.collector import is_needed_owner
 from swarm.participant.entry.disk_check import check_disk
 from swarm.participant.entry.first_part import plan_part
@@ -58,11 +58,11 @@ from swarm.participant.text.text_origin import prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model, open_initial_state
 from swarm.train.holding.kept_model import keep_model
-from swarm.train.holding.memory_modes import MemoryMode
-from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_growth import with_grown_model
 from swarm.train.holding.model_sharing import store_extras
+from swarm.train.holding.plan.memory_modes import MemoryMode
+from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, write_checkpoint
 from swarm.units import is_path
 

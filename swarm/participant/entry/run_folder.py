@@ -28,7 +28,7 @@ from swarm.units import is_path
 
 if TYPE_CHECKING:  # these import transformers, which a user's own loop does not need
     from swarm.train.holding.held_model import HeldModel
-    from swarm.train.holding.memory_planner import HoldingPlan
+    from swarm.train.holding.plan.memory_planner import HoldingPlan
 
 STARTED_HERE = "started here"
 """Stored in place of `--data` by the peer that has started the run, which may read all files that it names"""

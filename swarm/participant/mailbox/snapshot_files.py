@@ -17,7 +17,7 @@ from pathlib import Path
 from swarm.config import RunConfig
 from swarm.host import operations
 from swarm.host.files import remove_folder
-from swarm.host.store.adoption import Adopted, DamagedCheckpoint, Parcel, pack
+from swarm.host.store.adoption import Adopted, DamagedCheckpoint, Parcel, adopt, pack
 from swarm.host.store.checkpoints import StoredCheckpoint
 from swarm.host.store.run_store import RunStore
 from swarm.participant.mailbox.snapshot import SNAPSHOT_FILE_NAME, StateProgress
@@ -52,7 +52,7 @@ def install_download(store: RunStore, run: RunConfig, stage: Path, chunks: Path)
     succeed with them. Raises DamagedCheckpoint."""
     try:
         with operations.track("verifying the model", unit=operations.READ):
-            adopted = store.adopt(stage, run, with_scores=not has_private_scores(run, store))
+            adopted = adopt(store, stage, run, with_scores=not has_private_scores(run, store))
     except DamagedCheckpoint:
         remove_folder(chunks)
         raise

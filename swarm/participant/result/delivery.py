@@ -28,8 +28,8 @@ from swarm.config import RunConfig
 from swarm.errors import BadMessage, HomeError, NetworkError, PeerRefused, SwarmError, one_line
 from swarm.events import Check, Event, Warning
 from swarm.host import operations
-from swarm.host.files import remove_folder
-from swarm.host.home import Home, atomic_write
+from swarm.host.files import atomic_write, remove_folder
+from swarm.host.home import Home
 from swarm.host.partial_file import PartialFile, even_chunks, remove_other_files
 from swarm.host.saved_run import saved_run, saved_runs
 from swarm.host.store.adoption import Adopted, DamagedCheckpoint

@@ -20,7 +20,7 @@ from swarm.errors import HomeError, StateError
 from swarm.host import operations
 from swarm.host.files import replace_path
 from swarm.host.spool import DiskSpool, Spool
-from swarm.host.store.adoption import Parcel
+from swarm.host.store.adoption import Parcel, adopt
 from swarm.host.store.checkpoints import intact_checkpoints
 from swarm.host.store.run_store import RunStore, scratch_folder
 from swarm.host.store.states import state_name
@@ -139,7 +139,7 @@ class StoredWeights:
                     )
                     replace_path(written, place)
             self._add_scores(parcel, result)
-            store.adopt(folder, self._run, result=result.model_dump_json().encode())
+            adopt(store, folder, self._run, result=result.model_dump_json().encode())
         shutil.rmtree(store.downloads, ignore_errors=True)
 
     def _add_scores(self, parcel: Parcel, result: RunResult) -> None:

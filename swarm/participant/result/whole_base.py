@@ -8,7 +8,7 @@ from pathlib import Path
 from swarm.events import Check, Event
 from swarm.host.home import Home
 from swarm.host.saved_run import base_file
-from swarm.model.received_base import base_layouts, is_received, wire_bytes
+from swarm.model.base.received_base import base_layouts, is_received, wire_bytes
 from swarm.network.network import Network
 from swarm.participant.entry.arrive import SwarmEntry
 from swarm.train.holding.model_sharing import ModelReceiver

@@ -21,7 +21,7 @@ from swarm.errors import ConfigError
 from swarm.model.architecture import architecture, max_positions
 from swarm.participant.text.own_text import has_own_text
 from swarm.participant.text.training_text import vocabulary_of
-from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
+from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 
 LENGTH_MARGIN = 1.3
 """Only the examples with the most bytes are tokenized. A limit that is too high only reserves memory"""

@@ -14,7 +14,7 @@ from itertools import islice
 
 from swarm.data.base.sample import Sample
 from swarm.errors import HomeError
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import DeclaredText
 

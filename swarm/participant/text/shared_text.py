@@ -20,11 +20,11 @@ from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.division import Division
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.chunk_writer import file_digest, write_own_text
-from swarm.data.sources.shards import Shard
+from swarm.data.sources.file_sections import Shard
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream
 from swarm.errors import DiskFull, JoinError, SwarmError
 from swarm.events import Check, Event, Warning
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.records import MAX_TOKENS, DeclaredText

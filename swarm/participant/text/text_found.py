@@ -8,7 +8,8 @@ from swarm.config import RunConfig, SourceConfig
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
-from swarm.data.sources.shards import Shard, find_shards
+from swarm.data.sources.file_sections import Shard
+from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
 from swarm.units import printable
 

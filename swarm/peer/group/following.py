@@ -10,8 +10,8 @@ from typing import Any
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
+from swarm.host.files import atomic_write
 from swarm.host.hardware.disk_use import folder_bytes
-from swarm.host.home import atomic_write
 from swarm.host.store.run_store import RunStore
 from swarm.network.group.letters import Letter
 from swarm.network.wire.records import Maddr, Strict

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from swarm.config import PeerConfig
 from swarm.errors import BadMessage, HomeError, one_line
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.tickets import Ticket, decode, encode
 from swarm.network.group.letters import GROUP_ID, MAX_MEMBERS, Card, Serial

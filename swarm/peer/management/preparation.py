@@ -39,7 +39,7 @@ def download_model(model: str) -> None:
     quiet_libraries(False)
     from swarm.data.text.tokenizer import load_tokenizer  # not at the top, since they import torch
     from swarm.model.architecture import architecture
-    from swarm.model.safetensors_reader import SafetensorsCheckpoint, download_weights
+    from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, download_weights
 
     run = RunConfig("prepare", ModelConfig(source=model), DataConfig(stdlib=True), tokenizer=model)
     architecture(run)

@@ -6,7 +6,7 @@ import contextlib
 import shlex
 import textwrap
 
-from swarm.averaging.state.finality import total_tokens
+from swarm.averaging.decisions.finality import total_tokens
 from swarm.config import RunConfig
 from swarm.errors import SwarmError, one_line
 from swarm.host.control_socket import ask_peer, status_in_run

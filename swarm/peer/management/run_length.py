@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
+from swarm.averaging.decisions.finality import total_tokens
 from swarm.averaging.state.control import Changes
-from swarm.averaging.state.finality import total_tokens
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.errors import ConfigError

@@ -9,7 +9,8 @@ import re
 
 from swarm.config import PeerConfig
 from swarm.errors import HomeError, SwarmError
-from swarm.host.home import Home, atomic_write
+from swarm.host.files import atomic_write
+from swarm.host.home import Home
 from swarm.units import maddr_problem
 
 INVITATION_FILE = "invitation.json"

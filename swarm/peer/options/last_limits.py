@@ -13,7 +13,7 @@ from typing import Any
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.host.program import print_stderr, start_words
 from swarm.peer.options.peer_options import LIMITS_HELP, parse_peer_config
 from swarm.units import format_bytes

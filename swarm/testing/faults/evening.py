@@ -17,7 +17,8 @@ import math
 import random
 import re
 import tempfile
-from collections.abc import Callable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
@@ -42,7 +43,6 @@ from swarm.testing.faults.loop import START_S, StepLoop, play
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import Disk, Environment
 from swarm.testing.faults.shortcuts import shortcuts
-from swarm.testing.faults.text_tally import TextTally
 from swarm.train.storage import amendment_file
 
 EPOCHS = 3
@@ -60,6 +60,50 @@ OWNER_RETURN = 0.8
 """The owner is back by this share, since a run that ends without the owner cannot grow for a changed text"""
 OWNER_EVENTS = ("pause", "crash", "append", "replace", "delay", "stage")
 EVENTS = (*OWNER_EVENTS, "move", "second computer", "copy", "quit")
+
+
+@dataclass(frozen=True)
+class Counts:
+    """Up to one state."""
+
+    tokens: int = 0
+    credit: Mapping[str, int] = field(default_factory=dict)
+    committed: Counter[Friend] = field(default_factory=Counter)
+    """By process, since a restart can change a peer's rows"""
+    planned: Counter[str] = field(default_factory=Counter)
+    """By topic"""
+
+    def trained(self) -> dict[str, float]:
+        """Tokens by topic. The work of a process is divided as its steps were."""
+        trained = defaultdict[str, float](float)
+        for peer, tokens in self.committed.items():
+            for topic, steps in peer.topic_steps.items():
+                trained[topic] += tokens * steps / peer.topic_steps.total()
+        return trained
+
+
+class TextTally:
+    """Counts how much of each text is in a simulated model, and how much the owner's lists had planned. The run returns
+    to an earlier state if all holders of the newest one leave, so each state has its own counts."""
+
+    def __init__(self) -> None:
+        self.counts = Counts()
+        self._by_digest = {"": self.counts}
+
+    def follow(self, state: GlobalState, processes: Mapping[str, Friend], shares: Mapping[str, float]) -> None:
+        """`processes` is by peer id, and `shares` by topic."""
+        if state.digest not in self._by_digest:
+            before = next(
+                counts
+                for counts in [self.counts, *reversed(self._by_digest.values())]
+                if all(tokens <= state.credit.get(peer_id, 0) for peer_id, tokens in counts.credit.items())
+            )
+            added = Counter(state.credit) - Counter(before.credit)
+            committed = Counter({processes[peer_id]: tokens for peer_id, tokens in added.items()})
+            planned = Counter({topic: round(share * added.total()) for topic, share in shares.items()})
+            counts = Counts(state.tokens, state.credit, before.committed + committed, before.planned + planned)
+            self._by_digest[state.digest] = counts
+        self.counts = self._by_digest[state.digest]
 
 
 @dataclass

@@ -12,10 +12,10 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from swarm.averaging.state import staleness
+from swarm.averaging.decisions import staleness
+from swarm.averaging.decisions.staleness import Position
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.staleness import Position
 from swarm.config import RunConfig
 
 SLACK = 2

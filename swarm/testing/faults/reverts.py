@@ -14,8 +14,9 @@ from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.commits.fork_choice import Branch, ForkView
 from swarm.averaging.commits.voters import Voters
+from swarm.averaging.decisions import finality, staleness, standing
 from swarm.averaging.round.member import Member
-from swarm.averaging.state import finality, policy, rules, staleness, standing
+from swarm.averaging.state import policy, rules
 from swarm.averaging.state.ledger import Ledger
 
 _adopt, _distrusts, _view_of, _branch = Ledger.adopt, Member._distrusts, Voters.view_of, Voters._branch

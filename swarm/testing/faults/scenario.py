@@ -14,7 +14,7 @@ import logging
 import math
 import random
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from unittest import mock
 
@@ -39,9 +39,8 @@ from swarm.testing.faults.insiders import Insider, check_guards, wrong_reducers
 from swarm.testing.faults.invariants import InvariantChecker
 from swarm.testing.faults.liar import Liar
 from swarm.testing.faults.long_schedule import MAX_PEERS
-from swarm.testing.faults.loop import START_S, StepLoop, play
+from swarm.testing.faults.loop import START_S, StepLoop, play, running
 from swarm.testing.faults.network import Network
-from swarm.testing.faults.outcome import Notes, Outcome
 from swarm.testing.faults.owner import Owner
 from swarm.testing.faults.peer import Disk, Environment, Peer
 from swarm.testing.faults.schedule import Amend, BusyLine, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
@@ -59,6 +58,43 @@ LAYOUTS = layouts_with(Schedule.rows)
 STARTS = starts_of(LAYOUTS)
 SCALE = 1000
 KEYS = [Keypair(bytes([number]) * 32) for number in range(1, MAX_PEERS + 1)]
+
+
+@dataclass
+class Outcome:
+    """What is recorded of a scenario: its figures and its log."""
+
+    schedule: Schedule
+    problem: str = ""
+    """which invariant does not hold; empty: all do"""
+    commits: int = 0
+    versions: int = 0
+    """of the fragment that has most"""
+    tokens_trained: int = 0
+    tokens_lost: int = 0
+    """died with killed processes, or were discarded"""
+    tokens_stale: int = 0
+    """were discarded because they were stale, or trained on a final version"""
+    left_histories: int = 0
+    """times that a peer kept a history on its disk and moved to another"""
+    simulated_s: float = 0.0
+    going_on_s: float = 0.0
+    """until the last process had a new commit, after the last fault"""
+    settling_s: float = 0.0
+    warnings: list[str] = field(default_factory=list)
+    """that honest peers have shown to their users"""
+    log: list[str] = field(default_factory=list)
+
+
+class Notes(logging.Handler):
+    """Copies the product's log messages to the scenario's log."""
+
+    def __init__(self, checker: InvariantChecker) -> None:
+        super().__init__()
+        self._checker = checker
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._checker.note(running(), f"  ({record.getMessage()})")
 
 
 class Scenario:

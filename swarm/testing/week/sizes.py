@@ -19,8 +19,9 @@ import numpy as np
 import torch
 
 from swarm.averaging.commits import result_fetcher, result_log
+from swarm.averaging.decisions import trainer_count
 from swarm.averaging.round import part_checks
-from swarm.averaging.state import global_state, policy, state_store, trainer_count, vectors
+from swarm.averaging.state import global_state, policy, state_store, vectors
 from swarm.averaging.state.control import ControlState
 from swarm.cli.start import start_config
 from swarm.codec import compress
@@ -31,7 +32,7 @@ from swarm.forecast.needs import MachineMemory, costs_of, fewest_machines
 from swarm.host.blobs import Blob
 from swarm.host.hardware.retention import Retention
 from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.memory_planner import planner_of
+from swarm.train.holding.plan.memory_planner import planner_of
 
 GPU_BYTES = 24 * 10**9
 RUN_GPU_S = 2_400_000

@@ -18,8 +18,8 @@ import torch
 from swarm.averaging import scheduler
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.decisions.common_versions import MOST_INTERVALS
 from swarm.averaging.state import outer_step
-from swarm.averaging.state.common_versions import MOST_INTERVALS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.codec.quantise import BLOCK_VALUES

@@ -19,15 +19,15 @@ from swarm.errors import ConfigError, StateError, one_line
 from swarm.host import operations
 from swarm.host.hardware.device import is_single_threaded
 from swarm.host.saved_run import base_file
+from swarm.model.base.received_base import is_received, wire_dtype
 from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
 from swarm.model.lora import base_digest, frozen_tensors, use_kernel_layout
 from swarm.model.model_builder import CausalModel
-from swarm.model.received_base import is_received, wire_dtype
-from swarm.model.safetensors_reader import SafetensorsCheckpoint
 from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import build_stage, build_stage_on_base, join_stages, read_buffers
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint
 from swarm.train.holding.base_cache import BaseCache, source_key
 from swarm.train.holding.base_placement import stream_layers, streamed_names
 

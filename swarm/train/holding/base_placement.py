@@ -10,14 +10,14 @@ from typing import Any
 
 import torch
 
-from swarm.host.hardware.memory import StreamedBytes
+from swarm.host.hardware.workload import StreamedBytes
 from swarm.model.adapters.linear import FrozenLayer, LoraLinear
 from swarm.model.base import cpu_panels, streaming
+from swarm.model.base.frozen_matrix import Matrix, plain_matrix, values_of
 from swarm.model.base.tables import compact_weights
 from swarm.model.chunked_loss import has_chunked_loss, is_capped
 from swarm.model.compute.sliced_head import SLICE_ROWS, is_frozen_head
 from swarm.model.fragments import find_blocks
-from swarm.model.frozen_matrix import Matrix, plain_matrix, values_of
 from swarm.model.lora import frozen_tensors, is_adapted
 from swarm.model.model_builder import CausalModel
 

@@ -22,7 +22,7 @@ from swarm.model.stage import Stage
 from swarm.model.stage_builder import join_stages
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, matches_start
-from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.train.step.held_fragment import trained_parameters
 
 

@@ -15,17 +15,17 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host import operations
 from swarm.model.architecture import architecture, is_folder
+from swarm.model.base.frozen_matrix import kernel_problem
+from swarm.model.base.received_base import is_received
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec, fragments_of
-from swarm.model.frozen_matrix import kernel_problem
-from swarm.model.initial_weights import InitialWeights, open_initial_weights
 from swarm.model.model_builder import CausalModel
-from swarm.model.received_base import is_received
 from swarm.model.segment_support import check_objectives
 from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.model.stage import Stage
 from swarm.model.support.extras import restore_buffers
-from swarm.model.weight_slices import read_into
+from swarm.model.weights.initial_weights import InitialWeights, open_initial_weights
+from swarm.model.weights.weight_slices import read_into
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.base_loader import BaseLoader
 from swarm.train.holding.state_weights import flat_parts, state_reader, unstored_state

@@ -16,12 +16,12 @@ from safetensors.torch import load_file
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import read_tokenizer_files, tokenizer_folder
 from swarm.errors import DiskFull
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write
 from swarm.host.saved_run import base_file, saved_runs
 from swarm.host.store.run_store import RunStore
 from swarm.model.base.nf4_kernel import in_stored_layout
+from swarm.model.base.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.lora import base_digest, frozen_tensors
-from swarm.model.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.train.holding.base_cache import DISK_RESERVE_BYTES, BaseCache
 from swarm.train.holding.held_model import HeldModel, build_held_model
 from swarm.train.storage.state_file import free_bytes, write_tensors

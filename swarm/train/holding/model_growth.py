@@ -21,8 +21,8 @@ from swarm.events import Check, Warning
 from swarm.host.presets import is_preset
 from swarm.host.saved_run import saved_runs
 from swarm.model.architecture import architecture, checkpoint_config, is_folder, max_positions, trains_towers
-from swarm.model.new_rows import GROWTH_FORMAT, ROW_MULTIPLE
 from swarm.model.source_config import changed_keys, source_values, text_part, with_file_config
+from swarm.model.weights.new_rows import GROWTH_FORMAT, ROW_MULTIPLE
 from swarm.train.holding.trained_tokens import used_added_tokens
 
 NEW_SENTINELS = 100

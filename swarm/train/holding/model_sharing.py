@@ -27,15 +27,14 @@ from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
 from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerGone, PeerRefused
 from swarm.host import operations
-from swarm.host.files import replace_path, sync_folder
+from swarm.host.files import atomic_write, replace_path, sync_folder
 from swarm.host.hardware.device import is_single_threaded
-from swarm.host.home import atomic_write
 from swarm.host.partial_file import PartialFile, even_chunks
 from swarm.host.saved_run import base_file
 from swarm.host.store.run_store import RunStore
 from swarm.model.base.nf4_kernel import in_stored_layout
+from swarm.model.base.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.lora import base_digest
-from swarm.model.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.support.extras import EXTRAS_FILE, extras_digest, pack_extras
 from swarm.network.chunk_transfer import LARGE_BYTES, FileDownload, Patience, require_room
 from swarm.network.network import Network

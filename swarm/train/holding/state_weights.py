@@ -9,7 +9,7 @@ import torch
 from swarm.averaging.state import vectors
 from swarm.averaging.state.global_state import GlobalState, stored_state
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.model.weight_slices import ReadValues, read_slices, write_slice
+from swarm.model.weights.weight_slices import ReadValues, read_slices, write_slice
 
 
 def state_reader(layouts: Mapping[int, FragmentLayout], states: Iterable[GlobalState]) -> ReadValues:

@@ -19,10 +19,10 @@ from swarm.data.text.tokenizer import load_tokenizer, untrained_template
 from swarm.errors import ConfigError
 from swarm.model.architecture import architecture, match_folder
 from swarm.model.fragments import embedding_rows
-from swarm.model.new_rows import GROWTH_FORMAT
-from swarm.model.safetensors_reader import SafetensorsCheckpoint
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.untrained_rows import untrained_tail, untrained_tokens
+from swarm.model.weights.new_rows import GROWTH_FORMAT
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint
 from swarm.units import printable
 
 SAMPLES_SEARCHED = 5_000

@@ -34,9 +34,9 @@ from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import Router
 from swarm.pipeline.time_account import TimeAccount
 from swarm.pipeline.work_queue import WorkQueue
-from swarm.train.holding.memory_modes import NextMode
-from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
-from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.plan.memory_modes import NextMode
+from swarm.train.holding.plan.memory_planner import HoldingPlan, MemoryPlanner
+from swarm.train.holding.plan.microbatches import microbatch_sequences
 from swarm.train.holding.run_warnings import WRONG_STAGES
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps, steps_class

@@ -18,7 +18,7 @@ from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.origin import Origin
-from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.plan.microbatches import microbatch_sequences
 from swarm.train.loop.updates import Updates
 from swarm.train.optim.step_size import OwnStep
 from swarm.train.step.stage_in_turns import StageInTurns

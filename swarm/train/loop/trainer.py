@@ -6,6 +6,7 @@ write to the weights in between. It waits for a round only if several are overdu
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import os
@@ -23,21 +24,22 @@ from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.errors import PeerRefused, one_line
+from swarm.events import Warning
 from swarm.host import operations
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.stay_awake import stay_awake
+from swarm.model.compute.compile_trials import CompileTrials
 from swarm.network.network import Network
 from swarm.network.wire.records import PieceLimits, TimeShares
 from swarm.train.holding.held_model import HeldModel
-from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
+from swarm.train.holding.plan.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import SPEED_WINDOW_S, TrainingMeter
-from swarm.train.loop.own_microbatches import OwnMicrobatches
-from swarm.train.loop.peer_step import build_step
 from swarm.train.loop.serving import PipelineService, start_pipeline_service
 from swarm.train.loop.stage_steps import STANDBY_POLL_S, TURN_POLL_S, OnStep
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.step.grpo import GrpoStep
+from swarm.train.step.training_step import TrainingStep
 
 WAIT_S = 0.01
 """how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
@@ -49,6 +51,44 @@ still need this one for their microbatches in flight"""
 SYNC_POLL_S = 0.05
 NICENESS = 10
 SWITCH_S = 0.001
+FEWEST_COMPILED_PARAMETERS = 500_000
+"""A smaller model is a first try, which should not pause for a compiler"""
+COMPILER_BYTES = 600 * 2**20
+
+
+class OwnMicrobatches:
+    """Sends a peer's own text down the pipeline while it holds the first stage. It runs on the network's event loop,
+    from its creation until `stop`."""
+
+    def __init__(
+        self,
+        serving: PipelineService,
+        stream: TextStream,
+        *,
+        on_step: OnStep,
+        on_skipped: Callable[[], None],
+        on_error: Callable[[Exception], None],
+    ) -> None:
+        self.origin = serving.new_origin(stream, on_step)
+        self.origin.on_skipped = on_skipped
+        self._is_ending = False
+
+        async def send() -> None:
+            try:
+                with contextlib.suppress(TextClosed):  # the peer leaves, and finishes what is in flight
+                    await serving.steps.originate(self.origin, stream, on_step=on_step, until=lambda: self._is_ending)
+                await self.origin.finish()
+            except Exception as error:
+                on_error(error)
+
+        self._task = asyncio.create_task(send())
+
+    async def stop(self, *, deadline_s: float) -> None:
+        """Send no new microbatches. Those that are not done by the deadline are dropped and not counted."""
+        self._is_ending = True
+        await asyncio.wait([self._task], timeout=deadline_s)
+        await self.origin.stop()
+        self._task.cancel()
 
 
 class Trainer(TrainingMeter):
@@ -294,3 +334,43 @@ def lower_thread_priority() -> None:
     if sys.platform == "linux":
         with contextlib.suppress(OSError):
             os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)
+
+
+def build_step(
+    held: HeldModel,
+    plan: HoldingPlan,
+    averager: Averager,
+    *,
+    device: torch.device,
+    sampler: RolloutSampler | None,
+    cache_home: Path | None,
+    remaining_tokens: Callable[[], int],
+    between: Callable[[], None],
+) -> TrainingStep:
+    """A run with rewards has a `sampler`. Without a `cache_home`, nothing is compiled."""
+    run = averager.context.run
+    emit = averager.context.emit
+    mode = plan.planner.memory_mode
+    if not mode.always_compiles and (sampler is not None or not may_gain_from_compiling(plan, held)):
+        cache_home = None
+    trials = CompileTrials(
+        device, cache_home, remaining_tokens=remaining_tokens, emit=emit, is_forced=mode.always_compiles
+    )
+    options = mode.step_options(device)
+    options.update(trials=trials, warn=lambda text: emit(Warning(text)))
+    if sampler is not None:
+        return GrpoStep(held.stage, held.fragments, run, sampler, prompts_at_once=plan.prompts_at_once, **options)
+    return TrainingStep(held.stage, held.fragments, run, between=between, **options)
+
+
+def may_gain_from_compiling(plan: HoldingPlan, held: HeldModel) -> bool:
+    """Experts and convolutional layers get shapes that depend on the data. The compiler for Metal is a prototype."""
+    run = plan.planner.run
+    return (
+        run.averaging.method.is_long
+        and run.model.lora is None
+        and plan.planner.device_type != "mps"
+        and all(weight.ndim <= 2 for weight in held.model.parameters())
+        and sum(size.num_parameters for size in plan.planner.sizes) >= FEWEST_COMPILED_PARAMETERS
+        and plan.needed.free_bytes(on_gpu=False) >= COMPILER_BYTES
+    )

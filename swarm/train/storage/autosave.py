@@ -21,7 +21,7 @@ from typing import Any
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import DAMAGE_ADVICE
-from swarm.averaging.state.common_versions import MOST_INTERVALS
+from swarm.averaging.decisions.common_versions import MOST_INTERVALS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
 from swarm.errors import DiskFull, HomeError

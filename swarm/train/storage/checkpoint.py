@@ -34,8 +34,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
 from swarm.errors import BadMessage, DiskFull, HomeError, StateError
 from swarm.host import operations
-from swarm.host.files import remove_folder, replace_path, sync_folder
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write, remove_folder, replace_path, sync_folder
 from swarm.host.store.checkpoints import MANIFEST, fits_run, read_manifest
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.states import state_name

@@ -29,8 +29,7 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import HomeError
 from swarm.host import operations
-from swarm.host.files import sync_folder, when_not_in_use
-from swarm.host.home import atomic_write
+from swarm.host.files import atomic_write, sync_folder, when_not_in_use
 from swarm.host.store.checkpoints import MANIFEST
 from swarm.host.store.run_store import RunStore
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer

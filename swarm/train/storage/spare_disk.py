@@ -18,8 +18,7 @@ from pathlib import Path
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
 from swarm.errors import HomeError, StateError
-from swarm.host.store.progress import newer_spares
-from swarm.host.store.run_store import RunStore
+from swarm.host.store.run_store import RunStore, newer_spares
 from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
 from swarm.units import format_bytes

@@ -30,9 +30,8 @@ from swarm.averaging.state.vectors import LazyVector, Vector, bytes_of
 from swarm.errors import BadMessage, StateError
 from swarm.host import operations
 from swarm.host.blobs import LazyBytes, open_blob
-from swarm.host.files import TENSOR_BACKEND, replace_path
+from swarm.host.files import TENSOR_BACKEND, atomic_write, replace_path
 from swarm.host.hardware.write_budget import ALL_WRITES
-from swarm.host.home import atomic_write
 from swarm.host.store.states import MAX_HEADER_BYTES, StoredState, read_header
 from swarm.host.store.states import sha256 as sha256
 from swarm.network.wire import records

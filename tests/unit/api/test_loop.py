@@ -13,10 +13,10 @@ from torch.optim import lr_scheduler
 
 import swarm
 from swarm.api.loop.frozen_sample import FrozenSample
+from swarm.api.loop.loop_participant import WeightCopies
 from swarm.api.loop.loop_run import check_same_model, draft_run, peak_rate
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
-from swarm.api.loop.weight_copies import WeightCopies
 from swarm.averaging.state import outer_step, policy, result_size
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import AccessConfig, canonical_json, load_run, run_from_json

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.averaging.seats.first_stage import SLOW_UPLINK, TOO_FEW_LAYERS, dependence, reason_to_stand_by
+from swarm.averaging.seats.surplus import SLOW_UPLINK, TOO_FEW_LAYERS, dependence_of, reason_to_stand_by
 from swarm.config import load_run
 from swarm.network.wire.records import Status, Tip
 from tests.swarm.support import write_run
@@ -47,7 +47,7 @@ def test_a_stage_trains_until_a_whole_peer_has_been_timed(run):
 
 def test_only_layers_that_no_stage_holds_depend_on_whole_peers(run):
     def covered(*others, held=(0,)):
-        found = dependence(run, held, dict(enumerate(others)), total_tokens=1)
+        found = dependence_of(run, held, dict(enumerate(others)), total_tokens=1)
         return found and found.covered
 
     assert covered(status()) == 1
@@ -61,7 +61,7 @@ def test_only_layers_that_no_stage_holds_depend_on_whole_peers(run):
 
 def test_later_stages_decide_like_the_first_one(run):
     def found(held, *stages):
-        return dependence(run, held, dict(enumerate([status(), *stages])), total_tokens=1)
+        return dependence_of(run, held, dict(enumerate([status(), *stages])), total_tokens=1)
 
     assert found([1], status(0, 1, duty="surplus")) == found([0], status(1, 2, duty="surplus")) is not None
     assert found([2, 3], status(0, 2, duty="surplus")) is None
@@ -77,4 +77,4 @@ def test_a_later_stage_without_a_first_one_stands_by_in_the_longest_run(run, who
 def test_strangers_and_peers_without_its_text_do_not_displace_a_stage(run):
     is_open = replace(run, access=replace(run.access, join="open"))
     for other in (is_open, replace(run, share_text=False), replace(run, format=5)):
-        assert dependence(other, [0], {"whole": status()}, total_tokens=1) is None
+        assert dependence_of(other, [0], {"whole": status()}, total_tokens=1) is None

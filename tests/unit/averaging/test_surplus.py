@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.averaging.state import trainer_count
+from swarm.averaging.decisions import trainer_count
 from swarm.averaging.state.control import Changes, RunText, sign_amendment
 from swarm.participant.leave import surplus_needs_us
 from swarm.participant.reports.report import outdated_model_warning, standby_activity

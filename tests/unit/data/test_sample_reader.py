@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import HeldOutRule, is_held_out
-from swarm.data.sources.shards import Shard
 from swarm.data.stream import sample_reader
 from swarm.data.stream.sample_reader import (
     ChunkCursor,

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, ddp_bytes, fewest_machines, traffic_of
 from swarm.host.hardware.memory import PROGRAM_BYTES
-from swarm.train.holding.memory_planner import MemoryPlanner, planner_of
+from swarm.train.holding.plan.memory_planner import MemoryPlanner, planner_of
 
 MB = 1_000_000
 GPTJ: dict[str, Any] = {

@@ -32,7 +32,7 @@ from swarm.host.hardware.retention import (
     FILE_RETENTION,
     MINIMAL_RETENTION,
 )
-from swarm.train.holding.memory_planner import HoldingPlan, planner_of
+from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
 
 GPTJ: dict[str, Any] = {
     "model_type": "gptj",

@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.host.store.adoption import DamagedCheckpoint, Parcel, pack
+from swarm.host.store.adoption import DamagedCheckpoint, Parcel, adopt, pack
 from swarm.host.store.run_store import RunStore
 from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.mailbox.snapshot import RunSnapshot, SnapshotFile, StateProgress
@@ -66,7 +66,7 @@ def test_the_store_imports_neither_torch_nor_pydantic():
 @pytest.mark.parametrize("with_scores", [True, False])
 def test_weights_and_scores_are_replaced_and_the_old_model_is_kept(store, parcel, with_scores):
     old = (store.newest_checkpoint(RUN).path / FIRST).read_bytes()
-    adopted = store.adopt(parcel, RUN, with_scores=with_scores)
+    adopted = adopt(store, parcel, RUN, with_scores=with_scores)
     assert store.progress(RUN).is_final and not store.result.exists()
     assert adopted.lost_tokens == 400 and (adopted.kept / FIRST).read_bytes() == old
     assert store.names.read_dict() == {"A": "400", "B": "1000"}
@@ -88,7 +88,7 @@ def is_killed(operation, store, parcel, result):
 
     try:
         sys.addaudithook(kill)
-        store.adopt(parcel, RUN, result=result)
+        adopt(store, parcel, RUN, result=result)
         os._exit(0)
     finally:
         os._exit(1)
@@ -140,7 +140,7 @@ def test_a_damaged_checkpoint_changes_nothing(store, parcel, group, damage):
     before = content_of(store)
     damage(parcel / group)
     with pytest.raises(DamagedCheckpoint):
-        store.adopt(parcel, RUN)
+        adopt(store, parcel, RUN)
     assert content_of(store) == before
 
 

@@ -13,7 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from swarm.errors import HomeError
-from swarm.host.home import MAX_ADDRESSES, Home, atomic_write
+from swarm.host.files import atomic_write
+from swarm.host.home import MAX_ADDRESSES, Home
 from swarm.host.system import IS_WINDOWS
 from tests.systems import is_private, posix_only
 

@@ -13,7 +13,7 @@ from transformers import AutoConfig, AutoTokenizer
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.host.hub import hub_client
 from swarm.host.hub.hub_answer import find_hub_answer
-from swarm.model.safetensors_reader import SafetensorsCheckpoint, download_weights
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, download_weights
 from tests import hub_support
 from tests.unit.model.parts_support import trained
 

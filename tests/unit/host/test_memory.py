@@ -13,17 +13,15 @@ from swarm.host.hardware.memory import (
     CUDA_BYTES,
     EIGHT_BIT_BYTES,
     PROGRAM_BYTES,
-    BlockBytes,
     MemoryItem,
     MemoryPlan,
-    StageSize,
-    Workload,
     activations,
     check_fits,
     plan_memory,
     temporaries,
 )
 from swarm.host.hardware.retention import FULL_RETENTION, MINIMAL_RETENTION
+from swarm.host.hardware.workload import BlockBytes, StageSize, Workload
 from swarm.model.compute import split_bf16
 from swarm.model.compute.segment_attention import model_inputs
 

@@ -25,7 +25,7 @@ from swarm.model.export.plain_weights import PlainWeights
 from swarm.model.skeleton import named_tensors
 from swarm.peer.local_swarm import environment
 from swarm.train.holding.held_model import CPU, build_held_model
-from swarm.train.holding.memory_planner import planner_of
+from swarm.train.holding.plan.memory_planner import planner_of
 from swarm.train.holding.state_weights import state_reader
 
 

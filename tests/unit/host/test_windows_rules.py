@@ -20,7 +20,8 @@ from swarm.errors import ConfigError, HomeError
 from swarm.events import Warning
 from swarm.host import control_socket, files, processes, program, system
 from swarm.host.control_socket import SOCKET_FILE, ControlSocket, NotRunning, ask_peer
-from swarm.host.home import LONGEST_INNER_PATH, WINDOWS_PATH_CHARS, Home, HomeInUse, atomic_write
+from swarm.host.files import atomic_write
+from swarm.host.home import LONGEST_INNER_PATH, WINDOWS_PATH_CHARS, Home, HomeInUse
 from swarm.host.store.adoption import Parcel, pack
 from swarm.host.store.run_store import RunStore
 from swarm.model.export.hf_folder import new_folder

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.evaluation.offline.answer_metrics import macro_f1, mean, normal_form, quasi_exact_match
+from swarm.evaluation.offline.task_accuracy import macro_f1, mean, normal_form, quasi_exact_match
 
 LABELS = st.sampled_from(["yes", "no", "it depends"])
 

@@ -24,8 +24,8 @@ from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Tip
 from swarm.participant.post_training import find_reward
-from swarm.train.holding.memory_planner import planner_of
 from swarm.train.holding.model_sharing import tensors_of
+from swarm.train.holding.plan.memory_planner import planner_of
 from swarm.train.storage.scorecard import read_scorecard
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.ending import ending_of

@@ -23,8 +23,8 @@ from swarm.events import Bus, Check, Round, Validation, Warning
 from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
 from swarm.inference.local_model import LocalModel
-from swarm.train.holding.memory_planner import planner_of
 from swarm.train.holding.model_sharing import tensors_of
+from swarm.train.holding.plan.memory_planner import planner_of
 from swarm.train.storage.validation_record import (
     MAX_CURVE_POINTS,
     extend_curve,

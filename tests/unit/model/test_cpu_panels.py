@@ -7,12 +7,11 @@ import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
-from swarm.model import frozen_matrix
-from swarm.model.base import cpu_panels
+from swarm.model.base import cpu_panels, frozen_matrix
 from swarm.model.lora import frozen_tensors
 from swarm.model.objectives.training_loss import predictions_of
 from swarm.train.holding.held_model import CPU, build_held_model
-from swarm.train.holding.planner import plan_holding
+from swarm.train.holding.plan.planner import plan_holding
 
 pytestmark = pytest.mark.skipif(not cpu_panels.has_panel_kernel(), reason="FBGEMM needs an x86 CPU with AVX2")
 CONFIG = {

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.nn import functional
 
-from swarm.model import frozen_matrix
-from swarm.model.frozen_matrix import NF4, WEIGHTS_PER_SCALE, Matrix, freeze_matrix, linear, values_of
+from swarm.model.base import frozen_matrix
+from swarm.model.base.frozen_matrix import NF4, WEIGHTS_PER_SCALE, Matrix, freeze_matrix, linear, values_of
 
 KINDS = ("nf4", "bf16", "fp32")
 

@@ -19,17 +19,17 @@ import torch
 from swarm.config import LoraConfig
 from swarm.errors import ConfigError, DiskFull, NetworkError
 from swarm.host.hub import download_progress
-from swarm.model import hub_tensors
-from swarm.model.hub_tensors import open_large
 from swarm.model.model_builder import build_model
-from swarm.model.safetensors_reader import (
+from swarm.model.stage_builder import build_stage
+from swarm.model.weights import hub_tensors
+from swarm.model.weights.hub_tensors import open_large
+from swarm.model.weights.safetensors_reader import (
     ONE,
     SafetensorsCheckpoint,
     check_has_safetensors,
     download_weights,
     read_stored,
 )
-from swarm.model.stage_builder import build_stage
 from swarm.train.holding.held_model import build_held_model
 from tests.unit.model.parts_support import assert_part_of, run_with, trained
 
@@ -100,7 +100,9 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setattr("huggingface_hub.utils._cache_assets.HF_ASSETS_CACHE", str(tmp_path / "assets"))
     monkeypatch.setattr("transformers.utils.hub._hf_api", None, raising=False)  # keeps its first address
     monkeypatch.setattr(hub_tensors, "WHOLE_BYTES", 1000)
-    monkeypatch.setattr("swarm.model.hub_download.time", SimpleNamespace(sleep=server.waits.append, monotonic=float))
+    monkeypatch.setattr(
+        "swarm.model.weights.hub_download.time", SimpleNamespace(sleep=server.waits.append, monotonic=float)
+    )
     yield server
     server.shutdown()
     thread.join()

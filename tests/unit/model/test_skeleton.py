@@ -13,7 +13,7 @@ from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
 from swarm.model.skeleton import allocate, build_skeleton, named_tensors, never_set, set_tensors, skeleton_from_config
 from swarm.model.structure import Structure
-from swarm.model.weight_init import init_weights, module_seed
+from swarm.model.weights.weight_init import init_weights, module_seed
 from tests.unit.model.parts_support import FAMILIES, family, run_with
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from swarm.errors import PeerRefused
-from swarm.network.transport.greeting import common_format
+from swarm.network.transport.endpoint import common_format
 
 
 @pytest.mark.parametrize(

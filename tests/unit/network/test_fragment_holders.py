@@ -6,9 +6,9 @@ import asyncio
 import json
 from typing import Any
 
-from swarm.network.discovery import fragment_holders as files
+from swarm.network.discovery import peer_directory as files
 from swarm.network.discovery.dht import Dht
-from swarm.network.discovery.fragment_holders import RENEWALS, TTL_S, FragmentHolders, fragments_to_look_up
+from swarm.network.discovery.peer_directory import RENEWALS, TTL_S, FragmentHolders, fragments_to_look_up
 from swarm.network.discovery.record_tree import RecordTree
 from swarm.network.wire.keys import Keypair
 

@@ -18,8 +18,7 @@ from swarm.model.skeleton import skeleton_from_config
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import run_from_model, write_run_file
 from swarm.new_run.new_model import pace
-from swarm.new_run.new_model.design import Planner
-from swarm.new_run.new_model.shapes import Shape, shape_of_size
+from swarm.new_run.new_model.design import Planner, Shape, shape_of_size
 from swarm.new_run.new_model.tokenizer_training import train_tokenizer
 from swarm.new_run.pretraining_advice import passes_by_source, plan_warnings
 from swarm.new_run.preview import preview_run

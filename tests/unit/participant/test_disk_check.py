@@ -19,8 +19,9 @@ from swarm.inference.global_weights import from_folder, from_swarm
 from swarm.inference.run_export import export_run
 from swarm.new_run import preview
 from swarm.participant.entry import disk_check
-from swarm.train.holding import held_model, memory_modes
-from swarm.train.holding.disk_needs import (
+from swarm.train.holding import held_model
+from swarm.train.holding.plan import memory_modes
+from swarm.train.holding.plan.disk_needs import (
     WSL_DRIVE,
     DiskNeeds,
     disk_needs,
@@ -28,7 +29,7 @@ from swarm.train.holding.disk_needs import (
     free_disk_bytes,
     without_cached,
 )
-from swarm.train.holding.memory_planner import planner_of
+from swarm.train.holding.plan.memory_planner import planner_of
 from tests.swarm.support import peers_in_process, write_run
 from tests.unit.inference.support import make_home, make_weights
 from tests.unit.model.test_initial_weights import run_of, save
@@ -145,5 +146,5 @@ def test_under_wsl_the_drive_of_windows_limits_the_virtual_disk(monkeypatch, is_
     usage = shutil.disk_usage(".")
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=60 if path == WSL_DRIVE else 950))
     monkeypatch.setattr("swarm.host.hardware.sensors.is_wsl", lambda: is_wsl)
-    monkeypatch.setattr("swarm.train.holding.disk_needs.existing_folder", lambda path: path)
+    monkeypatch.setattr("swarm.train.holding.plan.disk_needs.existing_folder", lambda path: path)
     assert free_disk_bytes(Path(home, "d")) == free

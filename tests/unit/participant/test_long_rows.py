@@ -16,7 +16,7 @@ from swarm.participant.post_training import sampler_of
 from swarm.participant.text.long_rows import allows_long_rows, longest_example, plan_long_rows
 from swarm.participant.text.training_text import open_shared_stream, open_text
 from swarm.train.holding.held_model import CPU, build_held_model
-from swarm.train.holding.planner import plan_holding
+from swarm.train.holding.plan.planner import plan_holding
 from swarm.train.step.grpo import GrpoStep
 from swarm.train.step.training_step import TrainingStep
 from tests.swarm.support import GPTJ

@@ -19,7 +19,7 @@ from swarm.network.wire.records import PieceLimits
 from swarm.pipeline.admission import check_size
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.messages import MicrobatchRequest
-from swarm.pipeline.piece_tuner import PieceTuner
+from swarm.pipeline.origin import PieceTuner
 from swarm.pipeline.pieces import cut, in_pipeline_order
 from swarm.train.loop.stage_steps import AdaptiveSteps
 from swarm.train.optim.step_size import OwnStep

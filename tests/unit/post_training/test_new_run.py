@@ -13,7 +13,7 @@ from swarm.events import Progress, Validation
 from swarm.host.home import Home
 from swarm.new_run import preview
 from swarm.new_run.from_model import run_from_model, write_run_file
-from swarm.train.holding.planner import plan_holding
+from swarm.train.holding.plan.planner import plan_holding
 from swarm.train.storage.validation_record import is_better, is_clearly_better
 from swarm.ui.status import UiState, apply_event, detail_lines, sample_lines, status_line, validation_line
 from tests.unit.post_training.support import run_of, save_model, write_rows

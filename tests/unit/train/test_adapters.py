@@ -36,7 +36,7 @@ from swarm.pipeline.compute import StageCompute
 from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.holding import fragment_tensors, held_model
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
-from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.training_step import TrainingStep
 from tests.seeds import slow

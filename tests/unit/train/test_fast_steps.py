@@ -13,7 +13,7 @@ from swarm.model.compute import compiled
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.model.recompute import plain_forward
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.train.loop.serving import stage_compute
 from swarm.train.step.training_step import TrainingStep
 

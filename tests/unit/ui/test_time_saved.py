@@ -2,8 +2,8 @@
 
 from swarm.events import Activity, Progress
 from swarm.host.store.run_store import RunStore
+from swarm.ui.ending import time_saved_lines
 from swarm.ui.journal import json_line
-from swarm.ui.time_saved import time_saved_lines
 
 
 def test_only_time_spent_training_the_whole_model_counts(tmp_path):

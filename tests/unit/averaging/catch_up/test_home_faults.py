@@ -6,7 +6,7 @@ from functools import partialmethod
 
 import pytest
 
-from swarm.averaging.catch_up import outlook
+from swarm.averaging.catch_up import backlog
 from swarm.averaging.scheduler import RoundScheduler
 from swarm.events import Activity, Check
 from swarm.host.hardware.write_budget import ALL_WRITES
@@ -179,7 +179,7 @@ def test_newcomer_whose_contact_is_gone_does_not_train_the_initial_weights():
     tell(story, join="open", version=300)
 
 
-@pytest.mark.parametrize(("free", "reason"), [(100 * STATE_BYTES, outlook.DOWNLINK), (0, outlook.DISK)])
+@pytest.mark.parametrize(("free", "reason"), [(100 * STATE_BYTES, backlog.DOWNLINK), (0, backlog.DISK)])
 def test_peer_that_does_not_gain_says_why(monkeypatch, free, reason):
     async def story(swarm):
         await found(swarm, 4, 4)
@@ -189,7 +189,7 @@ def test_peer_that_does_not_gain_says_why(monkeypatch, free, reason):
         assert await swarm.until(ada.warnings, 5 * MINUTE)
         assert reason in ada.warnings()[0]
 
-    monkeypatch.setattr(outlook, "WINDOW_S", 2 * MINUTE)
+    monkeypatch.setattr(backlog, "WINDOW_S", 2 * MINUTE)
     tell(story, max_round_s=8, version=300)
 
 

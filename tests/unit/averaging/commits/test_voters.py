@@ -15,9 +15,9 @@ from swarm.averaging.commits.fork_choice import choose
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.long_forks import Sides, yields
 from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, REFUSAL_S, Candidate, Voters, make_voters
+from swarm.averaging.decisions.standing import vote_weights
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState, Manifest
-from swarm.averaging.state.standing import vote_weights
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.records import Status, Tip
 

@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from swarm.averaging.decisions import staleness
 from swarm.averaging.methods import method_of
-from swarm.averaging.state import outer_step, policy, result_size, staleness, whitening
+from swarm.averaging.state import outer_step, policy, result_size, whitening
 from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout, Slot

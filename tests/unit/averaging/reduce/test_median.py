@@ -10,7 +10,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.reduce.median import Exchange, median_, median_exchanges
+from swarm.averaging.reduce.robust import Exchange, median_, median_exchanges
 
 numbers = st.floats(-(2.0**99), 2.0**99, width=32)
 

@@ -10,7 +10,8 @@ import torch
 
 from swarm.averaging.commits.messages import Contributor, Part, PartResult, RoundProposal, make_commit
 from swarm.averaging.commits.work_report import OVERCOUNTED_ROUNDS, WorkReport
-from swarm.averaging.reduce import robust, support
+from swarm.averaging.reduce import robust
+from swarm.averaging.reduce import trust as support
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import agreement
 from swarm.averaging.state.contributor_history import Entry

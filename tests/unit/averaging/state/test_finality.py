@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 import torch
 
+from swarm.averaging.decisions.finality import is_final, max_closing_tokens
+from swarm.averaging.decisions.staleness import Position, is_stale
 from swarm.averaging.state.control import NO_CONTROL, Amendment, Changes
-from swarm.averaging.state.finality import is_final, max_closing_tokens
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.staleness import Position, is_stale
 
 TOTAL = 100_000
 

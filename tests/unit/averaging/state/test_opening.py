@@ -3,7 +3,7 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.averaging.state.opening import FOLLOW_ROLLBACK_S, HEAD_S, Decision, RoundQueue, View, decide
+from swarm.averaging.decisions.opening import FOLLOW_ROLLBACK_S, HEAD_S, Decision, RoundQueue, View, decide
 
 FIRST = View(due_s=0.0, place=0)
 

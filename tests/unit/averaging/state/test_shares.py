@@ -3,7 +3,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.averaging.state.shares import balanced, seconds_per_byte
+from swarm.averaging.decisions.shares import balanced, seconds_per_byte
 
 EQUAL = sorted("abcd" * 4)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarm.averaging.state.unlinked import UNLINKED_S, UnlinkedReducers
+from swarm.averaging.decisions.unlinked import UNLINKED_S, UnlinkedReducers
 
 APART = {"a": {"b"}, "b": {"a"}, "c": set()}
 

@@ -11,7 +11,7 @@ from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig, SourceC
 from swarm.config.data import Format5Source
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.member_files import MemberFiles
-from swarm.data.files.pdf_text import why_implausible
+from swarm.data.files.office import why_implausible
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.sources.found_format import with_found_formats, with_mixed_files
@@ -23,7 +23,7 @@ from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.evaluation.validation_set import held_out_sequences
-from swarm.new_run import encoding_question
+from swarm.new_run import questions
 from tests.unit.data.task_sets import write_jsonl
 
 ROWS = {
@@ -90,8 +90,8 @@ def test_unclear_encoding_is_asked_for(tmp_path, monkeypatch):
     assert "café" in caught.value.why and "--encoding" in caught.value.do
     for stream in ("stdin", "stderr"):
         monkeypatch.setattr(f"sys.{stream}.isatty", lambda: True)
-    monkeypatch.setattr(encoding_question, "confirm", lambda question: "café" in question)
-    chosen = encoding_question.with_encoding(PeerConfig(model="a/b", data=str(path), home=str(tmp_path))).encoding
+    monkeypatch.setattr(questions, "confirm", lambda question: "café" in question)
+    chosen = questions.with_encoding(PeerConfig(model="a/b", data=str(path), home=str(tmp_path))).encoding
     assert read(path, encoding=chosen)[0] == ["café noir", "thé vert"]
     own = MemberFiles(run_on(path), tmp_path, {"encoding": chosen})
     assert read(path, files=own, encoding="cp1251")[0] == ["café noir", "thé vert"]

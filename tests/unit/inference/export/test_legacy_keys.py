@@ -6,7 +6,7 @@ import pytest
 from transformers import AutoConfig
 
 from swarm.model.export import hf_folder
-from swarm.model.export.legacy_keys import with_legacy_keys
+from swarm.model.export.export_settings import with_legacy_keys
 from tests.unit.data.chat_support import CHATML, letter_tokenizer
 from tests.unit.inference.export.chat_models import LLAMA3_ROPE, chat_model
 

@@ -6,9 +6,8 @@ import pytest
 import torch
 from torch.nn import functional
 
-from swarm.model import frozen_matrix
-from swarm.model.base import nf4_kernel
-from swarm.model.frozen_matrix import NF4, freeze_matrix, kernel_problem, values_of
+from swarm.model.base import frozen_matrix, nf4_kernel
+from swarm.model.base.frozen_matrix import NF4, freeze_matrix, kernel_problem, values_of
 
 CPU = torch.device("cpu")
 

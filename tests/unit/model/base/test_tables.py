@@ -7,8 +7,7 @@ import pytest
 import torch
 
 from swarm.config import LoraConfig
-from swarm.model import frozen_matrix
-from swarm.model.base import tables
+from swarm.model.base import frozen_matrix, tables
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.lora import adapt, base_digest, cast_frozen_parameters, frozen_tensors, merge_adapters
 from swarm.model.skeleton import untie

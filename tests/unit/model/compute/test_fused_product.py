@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch.nn import functional
 
-from swarm.model.adapters.fused_product import fused_product
-from swarm.model.frozen_matrix import freeze_matrix, values_of
+from swarm.model.adapters.linear import fused_product
+from swarm.model.base.frozen_matrix import freeze_matrix, values_of
 
 
 @pytest.mark.parametrize("base", ["fp32", "bf16", "nf4"])

@@ -9,10 +9,10 @@ from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunCon
 from swarm.host.hardware.device import GPU_RESERVE
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.skeleton import build_skeleton
-from swarm.train.holding.block_memory import BlockMeter, BlockSetting
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.memory_planner import planner_of
-from swarm.train.holding.mode_selector import MemoryModeSelector
+from swarm.train.holding.plan.block_memory import BlockMeter, BlockSetting
+from swarm.train.holding.plan.memory_planner import planner_of
+from swarm.train.holding.plan.mode_selector import MemoryModeSelector
 from tests.seeds import slow
 
 LENGTH = 64

@@ -7,11 +7,11 @@ from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunCon
 from swarm.data.base.batch import Batch
 from swarm.model.compute import packed_mask
 from swarm.model.compute.cpu_attention import has_fp32_attention
-from swarm.train.holding import cpu_precision
-from swarm.train.holding.cpu_precision import BF16, FP32, MIXED, fastest_cpu_precision
-from swarm.train.holding.device_check import CHECK_MODEL, fastest_mode, training_step_on
+from swarm.train.holding.checks import cpu_precision
+from swarm.train.holding.checks.cpu_precision import BF16, FP32, MIXED, fastest_cpu_precision
+from swarm.train.holding.checks.device_check import CHECK_MODEL, fastest_mode, training_step_on
 from swarm.train.holding.held_model import CPU
-from swarm.train.holding.planner import plan_holding
+from swarm.train.holding.plan.planner import plan_holding
 
 
 def run_of(base=None, width=64):

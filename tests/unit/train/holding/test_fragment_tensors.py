@@ -12,7 +12,7 @@ from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model, embed_local_config
 from swarm.train.holding import fragment_tensors
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.plan.memory_modes import MemoryMode
 
 CPU = torch.device("cpu")
 GPTJ: dict[str, Any] = {

@@ -9,7 +9,7 @@ import pytest
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.records import StageClaim, Status
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, FragmentCosts
-from swarm.train.holding import peer_snapshot
+from swarm.train.holding.plan import peer_snapshot
 
 RUN = RunConfig(
     name="test", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), fragments=4

@@ -22,13 +22,13 @@ from swarm.errors import ConfigError, SwarmError
 from swarm.host.hardware.memory import PROGRAM_BYTES
 from swarm.host.store.last_plan import MemoryLimits
 from swarm.network.wire.records import Status, Tip
-from swarm.new_run.fitting_base import with_fitting_base
+from swarm.new_run.settings import with_fitting_base
 from swarm.participant.entry.first_part import uncontested_plan
-from swarm.train.holding.memory_modes import MemoryMode, bfloat16_problem, memory_modes
-from swarm.train.holding.memory_planner import HoldingPlan, planner_of
-from swarm.train.holding.microbatches import MAX_IN_FLIGHT
-from swarm.train.holding.mode_selector import MemoryModeSelector
-from swarm.train.holding.planner import plan_chain, plan_holding
+from swarm.train.holding.plan.memory_modes import MemoryMode, bfloat16_problem, memory_modes
+from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
+from swarm.train.holding.plan.microbatches import MAX_IN_FLIGHT
+from swarm.train.holding.plan.mode_selector import MemoryModeSelector
+from swarm.train.holding.plan.planner import plan_chain, plan_holding
 
 CPU = torch.device("cpu")
 GPTJ: dict[str, Any] = {
@@ -84,7 +84,7 @@ def eight_bit(**config: Any) -> dict[str, Any]:
 
 @pytest.fixture
 def without_turns(monkeypatch):
-    monkeypatch.setattr("swarm.train.holding.turn_modes.can_take_turns", lambda run: False)
+    monkeypatch.setattr("swarm.train.holding.plan.turn_modes.can_take_turns", lambda run: False)
 
 
 def test_peer_holds_the_whole_model_if_it_fits() -> None:
@@ -245,8 +245,8 @@ def test_fewer_bits_where_only_they_fit(monkeypatch) -> None:
         fragments=6,
         train=TrainConfig(sequence_length=64, batch_sequences=4),
     )
-    monkeypatch.setattr("swarm.train.holding.memory_modes.cpu_bf16_slowdown", lambda: 1.0)
-    monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda: 10**12)
+    monkeypatch.setattr("swarm.train.holding.plan.memory_modes.cpu_bf16_slowdown", lambda: 1.0)
+    monkeypatch.setattr("swarm.train.holding.plan.planner.available_bytes", lambda: 10**12)
     found = {}
     for gigabytes in (2, 3, 4, 5, 6, 8, 16):
         config = {"fragments": "1:3", "max_memory": gigabytes * 1000 * MB}
@@ -286,7 +286,9 @@ def test_a_sync_run_is_exact() -> None:
 
 
 def test_unsupported_mode_is_refused_and_never_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.train.holding.memory_modes.eight_bit_problem", lambda device: "bitsandbytes is broken")
+    monkeypatch.setattr(
+        "swarm.train.holding.plan.memory_modes.eight_bit_problem", lambda device: "bitsandbytes is broken"
+    )
     with pytest.raises(ConfigError, match="cannot be used here") as caught:
         place(optimizer_bits="8")
     assert "broken" in caught.value.why
@@ -339,7 +341,7 @@ def test_fewer_sequences_come_first_then_fewer_bits_then_recomputation() -> None
 
 @pytest.mark.parametrize("slowdown, last", [(1.5, [(True, 8, False), (True, 8, True)]), (180, [])])
 def test_bfloat16_on_a_cpu_comes_last_and_only_on_request_where_it_is_slow(monkeypatch, slowdown, last) -> None:
-    monkeypatch.setattr("swarm.train.holding.memory_modes.cpu_bf16_slowdown", lambda: slowdown)
+    monkeypatch.setattr("swarm.train.holding.plan.memory_modes.cpu_bf16_slowdown", lambda: slowdown)
     assert levels(modes_of(run_with(), fast_bf16=None))[2:] == [(False, 32, True), (False, 8, True), *last]
     assert place(weights="bf16").planner.memory_mode.uses_bf16
 
@@ -383,7 +385,9 @@ def test_a_frozen_base_is_planned_for_in_its_own_bits() -> None:
 @pytest.mark.parametrize("config", [{}, {"fragments": "0:3"}, {"weights": "fp32"}])
 def test_with_enough_memory_the_library_for_8_bit_moments_is_not_loaded(monkeypatch, config) -> None:
     tried = []
-    monkeypatch.setattr("swarm.train.holding.memory_modes.eight_bit_problem", lambda device: tried.append(device) or "")
+    monkeypatch.setattr(
+        "swarm.train.holding.plan.memory_modes.eight_bit_problem", lambda device: tried.append(device) or ""
+    )
     assert place(**config).planner.memory_mode.optimizer_bits == 32
     assert not tried
 
@@ -447,7 +451,7 @@ def test_the_base_of_a_new_run_is_quantised_only_if_that_lets_the_whole_model_fi
     model = ModelConfig(config=qwen3, lora=LoraConfig(base="bf16"))
     run, said = RunConfig("test", model, DataConfig(stdlib=True), fragments=4), []
     for gigabytes, base in (16, "bf16"), (6, "nf4"):
-        monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda free=gigabytes * 10**9: free)
+        monkeypatch.setattr("swarm.train.holding.plan.planner.available_bytes", lambda free=gigabytes * 10**9: free)
         assert with_fitting_base(run, PeerConfig(device="cpu"), said.append).model.lora.base == base
     assert len(said) == 1 and "nf4" in said[0]
 
@@ -459,7 +463,7 @@ def heavy_ended_run() -> RunConfig:
 
 
 def test_two_peers_that_cannot_hold_a_model_take_its_halves_in_fp32(monkeypatch):
-    monkeypatch.setattr("swarm.train.holding.memory_modes.cpu_bf16_slowdown", lambda: 180)
+    monkeypatch.setattr("swarm.train.holding.plan.memory_modes.cpu_bf16_slowdown", lambda: 180)
     run, room = heavy_ended_run(), with_room(650)
     starter, friend = place(run=run, **room), place({"starter": holding(0, 3)}, run=run, **room)
     assert starter.planner.longest() > 3
@@ -489,7 +493,7 @@ def test_two_halves_that_arrive_at_once_beside_a_whole_peer_take_different_ones(
 
 
 def test_base_that_ordinary_machines_cannot_hold_is_quantized_by_a_large_one(monkeypatch):
-    monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda: 10**12)
+    monkeypatch.setattr("swarm.train.holding.plan.planner.available_bytes", lambda: 10**12)
     model = ModelConfig(config={**GPTJ, "n_embd": 8192}, lora=LoraConfig(base="bf16"))
     run, said = dataclasses.replace(run_with(), model=model), []
     assert with_fitting_base(run, PeerConfig(device="cpu"), said.append).model.lora.base == "nf4"
@@ -533,5 +537,5 @@ def test_a_lower_limit_is_obeyed_after_an_update(change):
 
 def test_a_grown_plan_takes_no_memory_that_the_machine_lacks(monkeypatch):
     needed = resume((0, 6)).memory_plan.main_bytes
-    monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda: needed - MB)
+    monkeypatch.setattr("swarm.train.holding.plan.planner.available_bytes", lambda: needed - MB)
     assert resume((0, 6)).fragment_span != (0, 6)

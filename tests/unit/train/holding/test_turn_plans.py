@@ -8,11 +8,11 @@ import torch
 from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.forecast.needs import MachineMemory, fewest_machines
 from swarm.host.hardware.retention import FILE_RETENTION, MINIMAL_RETENTION
-from swarm.train.holding.memory_planner import planner_of
-from swarm.train.holding.microbatches import LINE_IN_FLIGHT, STAGE_IN_FLIGHT
-from swarm.train.holding.mode_selector import MemoryModeSelector
-from swarm.train.holding.planner import plan_holding
-from swarm.train.holding.speed_forecast import MachineSpeed
+from swarm.train.holding.plan.memory_planner import planner_of
+from swarm.train.holding.plan.microbatches import LINE_IN_FLIGHT, STAGE_IN_FLIGHT
+from swarm.train.holding.plan.mode_selector import MemoryModeSelector
+from swarm.train.holding.plan.planner import plan_holding
+from swarm.train.holding.plan.speed_forecast import MachineSpeed
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from tests.unit.train.holding.test_planner import CPU, holding, place, run_with, with_room
 from tests.unit.train.step.cases import LLAMA, PLAIN, run_of

@@ -10,9 +10,9 @@ from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, Tr
 from swarm.data.base.batch import Batch
 from swarm.model.compute import compile_trials, compiled
 from swarm.train.holding.held_model import CPU, build_held_model
-from swarm.train.holding.memory_modes import MemoryMode
-from swarm.train.holding.memory_planner import planner_of
-from swarm.train.loop.peer_step import may_gain_from_compiling
+from swarm.train.holding.plan.memory_modes import MemoryMode
+from swarm.train.holding.plan.memory_planner import planner_of
+from swarm.train.loop.trainer import may_gain_from_compiling
 from swarm.train.optim import muon
 from swarm.train.step.training_step import TrainingStep
 from tests.unit.train.step import cases, support

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import torch
 
-from swarm.averaging.state.common_versions import CommonVersions
+from swarm.averaging.decisions.common_versions import CommonVersions
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull
 from swarm.events import Event

@@ -2,14 +2,14 @@
 
 import pytest
 
+from swarm.averaging.decisions.opening import LINE_SHARE
+from swarm.averaging.decisions.shares import uploaded_fragments
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.state.opening import LINE_SHARE
-from swarm.averaging.state.shares import uploaded_fragments
 from swarm.averaging.traffic import DAY_S
 from swarm.host.hardware.averaging_memory import averaging_rows
-from swarm.host.hardware.memory import StageSize, Workload
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION
-from swarm.train.storage.disk_plan import plan_disk
+from swarm.host.hardware.workload import StageSize, Workload
+from swarm.train.holding.plan.disk_needs import plan_disk
 from tests.unit.averaging.methods.test_released_methods import run_of
 
 GPT_J = [FragmentLayout((), 0, values // 256) for values in (408_000_000, *[201_000_000] * 26, 408_000_000)]

@@ -1,0 +1,147 @@
+"""Reads single tensors of a large safetensors file on the hub, for a peer that holds a part of the model.
+
+The file's header gives the offset of each tensor (https://huggingface.co/docs/safetensors/index), and the hub serves
+byte ranges. Downloaded tensors are kept in the hub's assets cache (~/.cache/huggingface/assets/swarm), each as a small
+safetensors file of its own.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+import torch
+from huggingface_hub import cached_assets_path, hf_hub_download, hf_hub_url, try_to_load_from_cache
+from safetensors import safe_open
+from safetensors.torch import load
+
+from swarm.host.files import replace_path
+from swarm.model.weights.hub_download import Download, download_all, request_range, stream_range, with_retries
+from swarm.model.weights.stored_tensor import StoredTensor, float_tensors
+from swarm.units import format_layers
+
+WHOLE_BYTES = 500_000_000
+"""Smaller files are downloaded whole, into the cache that all programs share."""
+MAX_TENSOR_TABLE_BYTES = 100_000_000
+"""The limit of the safetensors format."""
+HEADER, TENSOR = "header.json", "tensor"
+
+
+class HubFile:
+    """A safetensors file on the hub, with the subset of the `safetensors.safe_open` interface that is needed here."""
+
+    def __init__(self, url: str, folder: Path, header: dict[str, Any]) -> None:
+        self._url, self._folder, self._header = url, folder, header
+
+    def __enter__(self) -> HubFile:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        return None
+
+    def keys(self) -> list[str]:
+        return list(self._header["tensors"])
+
+    def download(self, names: Collection[str]) -> None:
+        """Fetch those of these tensors that are not cached. Raises SwarmError."""
+        layers = {int(match[1]) for name in names if (match := re.search(r"\.(\d+)\.", name))}
+        downloads = [self._download_of(name) for name in self.keys() if name in names]
+        download_all(f"{format_layers(layers) if layers else 'a part'} of the model", downloads)
+
+    def _download_of(self, name: str) -> Download:
+        entry, begin = self._header["tensors"][name], self._header["begin"]
+        start, end = entry["data_offsets"]
+        path = self._folder / f"{start}-{end}.safetensors"
+        prefix = _single_header(entry, end - start)
+        return Download(self._url, begin + start, begin + end, path, path.with_suffix(".lock"), prefix)
+
+    def get_tensor(self, name: str) -> torch.Tensor:
+        """Raises SwarmError if it cannot be downloaded."""
+        self.download([name])
+        path = self._download_of(name).path
+        with safe_open(path, framework="pt", device="cpu", backend="pread") as file:
+            tensor: torch.Tensor = file.get_tensor(TENSOR)
+        return tensor
+
+    def locate(self, names: Collection[str]) -> dict[str, StoredTensor]:
+        """Download these tensors, and return the floating-point ones. Raises SwarmError and OSError."""
+        self.download(names)
+        paths = {name: self._download_of(name).path for name in self.keys() if name in names}
+        return {name: tensor for name, path in paths.items() for tensor in float_tensors(path).values()}
+
+    def is_mostly_cached(self) -> bool:
+        size = max((entry["data_offsets"][1] for entry in self._header["tensors"].values()), default=0)
+        return bool(2 * sum(file.stat().st_size for file in self._folder.glob("*.safetensors")) > size)
+
+    def get_slice(self, name: str) -> _Rows:
+        return _Rows(self._url, self._header["begin"], self._header["tensors"][name])
+
+
+class _Rows:
+    """Slices of a tensor's rows, which are fetched on every access and not cached."""
+
+    def __init__(self, url: str, begin: int, entry: dict[str, Any]) -> None:
+        self._url, self._begin, self._entry = url, begin, entry
+
+    def get_shape(self) -> list[int]:
+        return list(self._entry["shape"])
+
+    def __getitem__(self, rows: slice) -> torch.Tensor:
+        (start, end), (count, *rest) = self._entry["data_offsets"], self._entry["shape"]
+        first, last, _ = rows.indices(count)
+        at, row_bytes = self._begin + start, (end - start) // count
+        content = _fetch(self._url, at + first * row_bytes, at + last * row_bytes)
+        entry = {**self._entry, "shape": [last - first, *rest]}
+        return load(_single_header(entry, len(content)) + content)[TENSOR]
+
+
+def open_large(source: str, name: str, *, revision: str | None = None) -> HubFile | None:
+    """Open the safetensors file `name` of the hub id `source`. None if it should be read whole: it is small or already
+    cached, or the hub has no such file, cannot be reached, or does not serve ranges."""
+    try:
+        # the config is in the cache, so the commit is known without a connection too
+        commit = Path(hf_hub_download(source, "config.json", revision=revision)).parent.name
+        if try_to_load_from_cache(source, name, revision=commit) is not None:
+            return None
+        url = hf_hub_url(source, name, revision=commit)
+        folder = cached_assets_path("swarm", namespace=source, subfolder=f"{commit}/{name}")
+        if not (folder / HEADER).is_file():
+            size = with_retries(lambda: _size(url))
+            if size is None or size <= WHOLE_BYTES:
+                return None
+            fresh = folder / f"{HEADER}.{os.getpid()}"
+            fresh.write_text(json.dumps(_read_header(url)), encoding="utf-8")
+            replace_path(fresh, folder / HEADER)
+        return HubFile(url, folder, json.loads((folder / HEADER).read_text(encoding="utf-8")))
+    except (OSError, ValueError):
+        return None
+
+
+def _read_header(url: str) -> dict[str, Any]:
+    length = int.from_bytes(_fetch(url, 0, 8), "little")
+    if length > MAX_TENSOR_TABLE_BYTES:
+        raise ValueError("not a safetensors file")
+    tensors = json.loads(_fetch(url, 8, 8 + length))
+    tensors.pop("__metadata__", None)
+    return {"begin": 8 + length, "tensors": tensors}
+
+
+def _size(url: str) -> int | None:
+    """Bytes in the file; None if the server does not send ranges."""
+    with request_range(url, 0, 8) as response:
+        total = response.headers.get("Content-Range", "").rpartition("/")[2]
+        return int(total) if response.status_code == 206 and total.isdigit() else None
+
+
+def _fetch(url: str, start: int, end: int) -> bytes:
+    return b"".join(stream_range(url, start, end))
+
+
+def _single_header(entry: dict[str, Any], num_bytes: int) -> bytes:
+    """The start of a safetensors file that has only this tensor."""
+    header = json.dumps({TENSOR: {**entry, "data_offsets": [0, num_bytes]}}).encode()
+    return len(header).to_bytes(8, "little") + header

@@ -1,0 +1,103 @@
+"""Asks the starter of a new run what its files leave open: their encoding, and whether a column holds labels."""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import sys
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+
+from swarm.config import PeerConfig, SourceConfig
+from swarm.data.files.text_encoding import AmbiguousEncoding
+from swarm.errors import ConfigError
+from swarm.host.program import confirm, print_stderr
+from swarm.new_run.chosen_text import choose_text
+from swarm.new_run.early_checks import check_early
+from swarm.new_run.run_files import list_run_files, options_of
+
+PROBED_ROWS = 100
+DOCUMENT_CHARS = 500
+"""Longer texts are the documents of a corpus, unless the other column has one of `LABEL_NAMES`."""
+LABEL_NAMES = ("label", "labels", "sentiment", "target", "summary")
+FILES_CHECKED = 100
+
+
+def with_label_column(config: PeerConfig) -> PeerConfig:
+    """Asks whether a table with a `text` column and a label is a labelling task. By default, only the text is learned.
+    The config with the columns that the user has agreed to, now or for the run that this command resumes."""
+    from swarm.data.text.row_formats import LABEL_HINT  # slow for --help
+
+    if config.text_field or config.prompt_field or config.column or config.chat or config.reward:
+        return config
+    try:
+        text = choose_text(str(config.data), all_files=config.all_files)
+    except ConfigError:  # the start reports it
+        return config
+    remarks, usual_chars = _probe_table(text.paths, config.encoding or "")
+    if not remarks:
+        return config
+    hint = LABEL_HINT.search(remarks)
+    files = list_run_files(Path(config.home).expanduser(), text.name)
+    started = [replace(file.inputs.options, share_text=config.share_text) for file in files if file.inputs]
+    if options_of(config, text) in started:
+        return config
+    for earlier in started:
+        resumed = replace(config, text_field=earlier.text_field, prompt_field=earlier.prompt_field)
+        # earlier releases also offered columns that get no hint now
+        was_offered = repr(earlier.text_field) in (hint[0] if hint else remarks)
+        if was_offered and str(earlier.prompt_field).lower() == "text" and options_of(resumed, text) == earlier:
+            return resumed
+    if not hint or config.from_scratch or (usual_chars > DOCUMENT_CHARS and hint["answer"].lower() not in LABEL_NAMES):
+        return config
+    check_early(config)  # a wrong path should not wait for an answer
+    question = f"Learn to answer {hint['prompt']!r} with {hint['answer']!r}? Otherwise that column is ignored."
+    if sys.stdin.isatty() and sys.stderr.isatty() and confirm(question, default=True):
+        return replace(config, text_field=hint["answer"], prompt_field=hint["prompt"])
+    return config
+
+
+def _probe_table(paths: tuple[Path, ...], encoding: str) -> tuple[str, float]:
+    """The reader's remarks on the first table, and the median length of its first texts."""
+    from swarm.data.sources.file_samples import ROW_READERS, read_samples  # slow for --help
+
+    remarks: list[str] = []
+    lengths = []
+    for path in [path for path in paths if ROW_READERS.keys() & path.suffixes][:1]:
+        rows = read_samples(path, path.name, SourceConfig(streaming=True, encoding=encoding), note=remarks.append)
+        with contextlib.suppress(ConfigError):  # the start reports it
+            lengths = [len(row.text) for row in islice(rows, PROBED_ROWS) if not isinstance(row, ConfigError)]
+    return " ".join(dict.fromkeys(remarks)), statistics.median(lengths or [0])
+
+
+def with_encoding(config: PeerConfig) -> PeerConfig:
+    """Asks which encoding is right, if the files of a new run can be read in several. The config with the encoding that
+    the user has confirmed, now or for the last run on these files."""
+    if config.encoding or config.data is None:
+        return config
+    with contextlib.suppress(ConfigError, OSError):  # the start reports it
+        text = choose_text(config.data, all_files=config.all_files)
+        if (unclear := _first_unclear(text.paths)) is None:
+            return config
+        data = options_of(config, text).data
+        for file in reversed(list_run_files(Path(config.home).expanduser(), text.name)):
+            if file.inputs and file.inputs.options.data == data and not (config.new_data and file.has_other_text(text)):
+                return replace(config, encoding=file.inputs.options.encoding)
+        if sys.stdin.isatty() and sys.stderr.isatty():
+            print_stderr(unclear.what)
+            for candidate in unclear.candidates:
+                if confirm(f'As {candidate.encoding} it reads "{candidate.excerpt}". Is that right?'):
+                    return replace(config, encoding=candidate.encoding)
+    return config
+
+
+def _first_unclear(paths: tuple[Path, ...]) -> AmbiguousEncoding | None:
+    from swarm.data.sources.file_samples import encoding_of  # slow for --help
+
+    try:
+        for path in paths[:FILES_CHECKED]:
+            encoding_of(path, SourceConfig(streaming=True))
+    except AmbiguousEncoding as error:
+        return error
+    return None

@@ -1,0 +1,299 @@
+"""Checks that the run's own weights give the loss and the gradient of fp32 in the planned 16-bit mode.
+
+A model with random weights cannot show this: trained ones may have attention scores and logits in the thousands, where
+bfloat16 has steps of 8. If the results differ, the modules that cause it compute in fp32 (model/compute/fp32_parts.py).
+If that does not suffice, all modules do, and the hidden states between them are fp32 as well.
+
+A peer with the first layer checks a passage of general text before it trains or validates. Any other layers are checked
+with the first row that reaches them, since only earlier stages can compute their inputs.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import math
+import time
+import weakref
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
+from swarm.data.text.general_text import MAX_TOKENS, general_row, is_pretrained
+from swarm.data.text.tokenizer import trained_tokenizer
+from swarm.errors import SwarmError, one_line
+from swarm.events import Check, Event, Warning
+from swarm.host import operations
+from swarm.host.hardware.device import device_name, release_cached_memory
+from swarm.model.compute.autocast import fast_half_dtype
+from swarm.model.compute.fp32_parts import Parts, use_fp32_parts
+from swarm.model.fragments import block_of_each, find_blocks
+from swarm.model.loss import evaluating
+from swarm.model.model_builder import CausalModel
+from swarm.model.stage import Stage
+from swarm.pipeline.span import Microbatch, SpanCompute
+from swarm.train.holding.checks.precision_verdict import Difference, Verdict, read_verdict, write_verdict
+from swarm.train.holding.checks.span_comparison import SpanComparison
+from swarm.train.holding.plan.memory_modes import MemoryMode
+from swarm.units import format_layers
+from swarm.version import VERSION
+
+WIDENED_LIMIT = 0.6
+"""The `Difference.size` that a remedy should reach. The errors of a model that needs one vary more between rows"""
+SPAN_SHARES = (0.5, 0.25, 0.1)
+"""Of that limit, for the difference that one span causes. The next share is tried if their sum is still too large"""
+STAGE_LIMIT = 0.7
+"""For a part of the model, to whose errors those of other stages are added"""
+NOISE_FACTOR = 1.2
+"""A module that lowers the difference by less is not worth computing in fp32"""
+FEWEST_TOKENS = 8
+MOST_ROWS = 3
+"""A later stage tries this many rows, since the one that another peer sends may give nothing to compare"""
+
+
+class PrecisionCheck:
+    """The verdicts of one peer. Use it on the training thread, or before that starts."""
+
+    def __init__(
+        self,
+        run: RunConfig,
+        mode: MemoryMode,
+        device: torch.device,
+        *,
+        may_widen: bool = True,
+        emit: Callable[[Event], None] = lambda event: None,
+    ) -> None:
+        """Without `may_widen`, training stays in the planned precision, and a difference gives a warning."""
+        self._run = run
+        self._mode = mode
+        self._device = device
+        self._may_widen = may_widen
+        self._emit = emit
+        self._hidden_dtype = torch.bfloat16 if mode.uses_bf16 else torch.float32
+        self._checked: set[int] = set()
+        self._failed_rows = 0
+        self._prepared = weakref.WeakSet[Stage]()
+        self._compute: SpanCompute | None = None
+        self._fp32_parts: Parts = {}
+        self._is_all_fp32 = False
+        self.is_needed = mode.uses_bf16 or mode.autocast
+        self.is_model_right = False
+        """Whether all layers of the model are known to be right in the planned precision"""
+
+    def control(self, compute: SpanCompute) -> None:
+        """From now on, the verdicts also set the type of the hidden states in these passes."""
+        self._compute = compute
+        if self._is_all_fp32 and self._may_widen:
+            compute.dtype = torch.float32
+
+    def widen(self, model: CausalModel) -> None:
+        """Apply the verdicts to a model with this peer's tensors, even without `may_widen`."""
+        use_fp32_parts(model, _all_modules(model) if self._is_all_fp32 else self._fp32_parts)
+
+    def check_first_stage(self, stage: Stage, base: str | None) -> None:
+        """Does nothing for another stage. `base` is as in `load_tokenizer`."""
+        if not (self.is_needed and stage.is_first):
+            return
+        try:
+            row = general_row(self._run, trained_tokenizer(self._run, base=base))
+        except SwarmError:  # a peer without the tokenizer computes only the rows of others
+            return
+        self._check(stage, range(stage.end), row.tokens, row)
+
+    def before_pass(self, stage: Stage, layers: range, microbatch: Microbatch) -> None:
+        """Check these layers unless that is done, and prepare a stage that has replaced another one."""
+        if not self.is_needed:
+            return
+        if not (self._is_all_fp32 or self._checked >= set(layers)):
+            inputs = microbatch.inputs[:1].detach()
+            tokens = microbatch.batch.tokens[:1]
+            has_targets = not tokens.is_meta
+            tokens = tokens.cpu() if has_targets else torch.zeros(tokens.shape, dtype=torch.long)
+            if inputs.is_floating_point():  # earlier stages leave out padding
+                is_computed = inputs[0].any(dim=1)
+                inputs = inputs[:, is_computed]
+                tokens = tokens[:, is_computed.cpu()]
+            if tokens.numel() >= FEWEST_TOKENS and (has_targets or layers.stop < stage.num_blocks):
+                self._check(stage, layers, inputs[:, :MAX_TOKENS], Batch(tokens[:, :MAX_TOKENS]))
+        if stage not in self._prepared:
+            self._prepare(stage)
+
+    def stored_verdict(self, layers: range) -> Verdict | None:
+        home = self._home()
+        return read_verdict(home, self._key(layers)) if home else None
+
+    def report(self, verdict: Verdict, seconds: float) -> None:
+        if verdict.is_right and (self._may_widen or not verdict.widens):
+            self._emit(Check("precision", str(verdict), seconds))
+        elif self._may_widen:
+            self._emit(Warning(f"{verdict}. This may harm the model: use --weights fp32"))
+        else:
+            advice = "leave it out to compute the parts that differ in fp32"
+            self._emit(Warning(f"with --weights bf16 {verdict.planned}, which may harm the model: {advice}"))
+
+    def _check(self, stage: Stage, layers: range, inputs: torch.Tensor, row: Batch) -> None:
+        began = time.monotonic()
+        is_first_check = not self._checked
+        new_layers = set(layers) - self._checked  # the others may have graphs that will be recomputed
+        self._checked.update(layers)
+        try:
+            with operations.track("checking the precision", unit="passes"):
+                verdict = self._trusted_verdict(layers) or self._find_verdict(stage, layers, inputs, row)
+        except Exception as error:  # if training fails in the same way, it reports that better
+            self._failed_rows += 1
+            if layers.start > 0 and self._failed_rows < MOST_ROWS:
+                self._checked -= new_layers
+            else:
+                self._emit(Warning(f"cannot compare this model in 16 bits with fp32: {one_line(error)}"))
+        else:
+            added = {name: layer for name, layer in verdict.fp32_parts.items() if layer in new_layers}
+            self._fp32_parts = {**self._fp32_parts, **self._with_dtypes(stage, added)}
+            self._is_all_fp32 |= verdict.is_all_fp32
+            is_plain = verdict.is_right and not verdict.widens
+            self.is_model_right = is_plain and len(layers) == stage.num_blocks
+            if is_first_check or not is_plain:
+                self.report(verdict, round(time.monotonic() - began, 1))
+        self._prepare(stage)
+        release_cached_memory()
+
+    def _trusted_verdict(self, layers: range) -> Verdict | None:
+        """In an open run, a stranger may have chosen the row of a later stage, so its verdict ends with the peer."""
+        return self.stored_verdict(layers) if layers.start == 0 or self._run.is_private else None
+
+    def _prepare(self, stage: Stage) -> None:
+        if self._may_widen:
+            self.widen(stage.model)
+        else:
+            use_fp32_parts(stage.model, {})
+        if self._compute is not None:
+            self.control(self._compute)
+        self._prepared.add(stage)
+
+    def _find_verdict(self, stage: Stage, layers: range, inputs: torch.Tensor, row: Batch) -> Verdict:
+        """Raises FloatingPointError if fp32 gives nothing to compare with."""
+        spans = [range(layer, layer + 1) for layer in layers] if self._run.fragments > 1 else [layers]
+        compute = SpanCompute(self._device, self._hidden_dtype, autocast=self._mode.autocast)
+        tolerance = 1.0 if len(layers) == stage.num_blocks else STAGE_LIMIT
+        parts: dict[str, int] = {}
+        is_all_fp32 = False
+        with evaluating(stage.model):
+            comparison = SpanComparison(stage, spans, compute, inputs, row)
+            if not comparison.is_finite_in_fp32():
+                raise FloatingPointError("its loss or gradient is not finite in fp32")
+            planned = widened = comparison.overall({})
+            if planned.size > tolerance:
+                parts, widened = self._find_parts(stage, comparison, spans, tolerance)
+                is_all_fp32 = not parts
+            if is_all_fp32:
+                compute.dtype = torch.float32
+                widened = comparison.overall(_all_modules(stage.model))
+        name = self._run.model.source or stage.model.config.model_type
+        verdict = Verdict(
+            subject=f"{name}, {format_layers(layers)}, on {device_name(self._device)}",
+            precision="float16" if self._mode.uses_fp16 else "bfloat16",
+            planned=planned,
+            fp32_parts=parts,
+            is_all_fp32=is_all_fp32,
+            widened=widened,
+            is_right=widened.size <= 1,
+        )
+        if home := self._home():
+            write_verdict(home, self._key(layers), verdict)
+        return verdict
+
+    def _find_parts(
+        self, stage: Stage, comparison: SpanComparison, spans: list[range], tolerance: float
+    ) -> tuple[dict[str, int], Difference]:
+        """The modules with which the difference is within the tolerance, and their layers. Empty if there are none."""
+        modules = _modules_by_size(stage.model)
+        limit = WIDENED_LIMIT * tolerance
+        tolerable = []
+
+        @functools.cache
+        def size_with(number: int, names: tuple[str, ...]) -> float:
+            return comparison.alone(number, self._with_dtypes(stage, names)).size
+
+        for share in SPAN_SHARES:
+            parts: dict[str, int] = {}
+            for number, span in enumerate(spans):
+                candidates = tuple(name for name, layer in modules.items() if layer in span)
+                needed = _needed_modules(candidates, functools.partial(size_with, number), share * limit)
+                parts |= {name: modules[name] for name in needed}
+            difference = comparison.overall(self._with_dtypes(stage, parts))
+            if difference.size <= limit:
+                return parts, difference
+            if difference.size <= tolerance:
+                tolerable.append((parts, difference))
+        return tolerable[0] if tolerable else ({}, difference)
+
+    def _with_dtypes(self, stage: Stage, parts: Collection[str]) -> Parts:
+        """Logits stay in fp32, since rounding them is the error of a head."""
+        lm_head = stage.model.get_output_embeddings()  # type: ignore[no-untyped-call]
+        is_head = {name: stage.model.get_submodule(name) is lm_head for name in parts}
+        return {name: torch.float32 if is_head[name] else self._hidden_dtype for name in parts}
+
+    def _home(self) -> Path | None:
+        """None if no verdict is stored. That of random weights says nothing about the trained ones."""
+        if self._mode.home is None or not is_pretrained(self._run):
+            return None
+        return Path(self._mode.home).expanduser()
+
+    def _key(self, layers: range) -> str:
+        run = self._run
+        mode = self._mode
+        weights = run.model, None if run.model.source else (run.initial_digests, run.base_digests)
+        precision = mode.uses_bf16, mode.splits_weights, mode.autocast, fast_half_dtype(self._device)
+        setup = weights, layers, precision, device_name(self._device), torch.__version__, VERSION
+        return hashlib.sha256(repr(setup).encode()).hexdigest()[:16]
+
+
+def _needed_modules(
+    names: tuple[str, ...], size_with: Callable[[tuple[str, ...]], float], limit: float
+) -> tuple[str, ...]:
+    """Starts with all modules in fp32 and returns one after the other to 16 bits, because a large error would hide the
+    gain from removing a second one."""
+    if size_with(()) <= limit:
+        return ()
+    least = size_with(names)
+    for kind in dict.fromkeys(map(_kind_of, names)) if math.isfinite(least) else ():
+        fewer = tuple(name for name in names if _kind_of(name) != kind)
+        if size_with(fewer) <= max(limit, NOISE_FACTOR * least):
+            names = fewer
+    return names
+
+
+def _all_modules(model: CausalModel) -> Parts:
+    """The blocks, and the modules around them that have weights."""
+    prefix, num_blocks = find_blocks(model)
+    owners = {name.rpartition(".")[0] for name, _ in model.named_parameters(remove_duplicate=False)}
+    around = [
+        name
+        for name in owners
+        if name and not f"{name}.".startswith(f"{prefix}.") and not prefix.startswith(f"{name}.")
+    ]
+    return dict.fromkeys([*around, *(f"{prefix}.{layer}" for layer in range(num_blocks))], torch.float32)
+
+
+def _modules_by_size(model: CausalModel) -> dict[str, int]:
+    """The children of the blocks and the modules around them, except embeddings, with their layers. Largest first."""
+    prefix, _ = find_blocks(model)
+    tensors = dict((*model.named_parameters(), *model.named_buffers()))
+    layers: dict[str, int] = {}
+    sizes: dict[str, int] = {}
+    for name, layer in block_of_each(model).items():
+        path = name.split(".")[:-1]
+        depth = prefix.count(".") + 3 if name.startswith(f"{prefix}.") else len(path)
+        module = ".".join(path[:depth])
+        if name in tensors and 0 < depth <= len(path) and not isinstance(model.get_submodule(module), nn.Embedding):
+            layers[module] = layer
+            sizes[module] = sizes.get(module, 0) + tensors[name].numel()
+    return {name: layers[name] for name in sorted(layers, key=lambda name: -sizes[name])}
+
+
+def _kind_of(name: str) -> str:
+    """The same for the corresponding modules of all blocks."""
+    return ".".join(word for word in name.split(".") if not word.isdigit())
