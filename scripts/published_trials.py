@@ -181,7 +181,8 @@ class PublishedTrials:
         after = self._events(*start)
         assert "complete" not in before and "complete" in after, "the first command must stop, and the second end"
         assert before["ready"][0]["run_id"] == after["ready"][0]["run_id"], "the run was not resumed"
-        assert after["progress"][-1]["tokens"] < after["progress"][-1]["swarm_tokens"], "the run began again"
+        versions = {one["fragment"]: one["version"] for one in before["round"]}
+        assert all(one["version"] > versions[one["fragment"]] for one in after["round"]), "the run began again"
         first, last = before["validation"][0], after["validation"][-1]
         assert last["loss"] < first["loss"], "the validation loss has not fallen"
         assert export.main([str(out), "--newest", *home]) == 0, "the export has failed"

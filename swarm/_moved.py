@@ -211,6 +211,7 @@ _RENAMED = {
     "train.optim.compiling_inner": "train.step.training_step",
     "train.optim.inner": "train.step.training_step",
     "train.optim.optimizers": "train.step.fragment_set",
+    "train.step.copier": "codec.transfer",
     "train.storage.disk_plan": "train.holding.plan.disk_needs",
     "ui.time_saved": "ui.ending",
 }

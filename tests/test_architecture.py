@@ -48,6 +48,7 @@ ONLY_IN = {
     "shtab": {"cli"},
 }
 MAX_LINES = 600
+MAX_FILES = 22
 
 
 def name_of(path):
@@ -131,14 +132,31 @@ def test_subpackages_import_in_their_order_only():
     assert wrong == []
 
 
-def test_the_modules_of_participant_have_no_import_cycle():
+@pytest.mark.parametrize(
+    "part, first, later",
+    [
+        ("participant", "reports.report", "base"),
+        ("host", "store.run_store", "home"),
+        ("data", "sources.block_layout", "sources.shards"),
+    ],
+)
+def test_the_modules_of_a_package_have_no_import_cycle(part, first, later):
     graph = {
         name_of(path).removesuffix(".py").replace("/", "."): {*modules, *(one.rpartition(".")[0] for one in modules)}
         for path, modules in imports().items()
-        if part_of(path) == "participant"
+        if part_of(path) == part
     }
     order = list(graphlib.TopologicalSorter(graph).static_order())
-    assert order.index("swarm.participant.reports.report") < order.index("swarm.participant.base")
+    assert order.index(f"swarm.{part}.{first}") < order.index(f"swarm.{part}.{later}")
+
+
+def test_a_folder_is_small_enough_to_show_its_parts():
+    counts = collections.Counter(name_of(path.parent) for path in PACKAGE)
+    assert {folder for folder, count in counts.items() if count > MAX_FILES} == {"swarm/cli"}, "one file per command"
+
+
+def test_one_module_knows_the_layout_of_a_safetensors_header():
+    assert [name_of(path) for path in trees_with("data_offsets")] == ["swarm/host/safetensors_header.py"]
 
 
 def test_methods_use_only_modules_that_do_not_ask_the_method():

@@ -109,18 +109,6 @@ class Averager:
         self._scheduler = RoundScheduler(
             context, self._fragments, follower, self.standby, is_leaving=lambda: self.leaving
         )
-        self._handlers = RequestHandlers(
-            context,
-            self._fragments,
-            is_serving=lambda: self.is_serving,
-            spares=lambda: self.spares,
-            latecomers=self._latecomers,
-            backlog=sync.backlog,
-        )
-        self.amendment_exchange = AmendmentExchange(context, sync, self._followed_states)
-        self.common_versions = CommonVersions()
-        self._lacks_trust = False
-        context.own_tips = self.tips
         self.spares: SpareCopies | None = None
         self._spare_keeper: SpareKeeper | None = None
         if spare_store is not None:
@@ -128,6 +116,18 @@ class Averager:
                 context, spare_store, layouts, sync, lambda: list(self._fragments), open_start
             )
             self.spares = self._spare_keeper.copies
+        self._handlers = RequestHandlers(
+            context,
+            self._fragments,
+            is_serving=lambda: self.is_serving,
+            spares=self.spares,
+            latecomers=self._latecomers,
+            backlog=sync.backlog,
+        )
+        self.amendment_exchange = AmendmentExchange(context, sync, self._followed_states)
+        self.common_versions = CommonVersions()
+        self._lacks_trust = False
+        context.own_tips = self.tips
         self._keeping_spares: asyncio.Task[None] | None = None
         for index, state in sorted(states.items()):
             is_valid = index not in invalid_starts

@@ -41,7 +41,7 @@ def add_gguf_options(parser: argparse.ArgumentParser) -> None:
         "--converter",
         type=Path,
         metavar="DIR",
-        help="llama.cpp's source, whose converter is needed for families other than Llama, Mistral, Qwen2 and Qwen3",
+        help="llama.cpp's source, to convert families other than Llama, Mistral, Qwen2, Qwen3 and GPT-NeoX",
     )
     parser.add_argument(
         "--compare",

@@ -10,13 +10,14 @@ On any other device, and on a card that has failed their check, each function ma
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Literal, TypeVar
 
 import torch
 
+from swarm.host.hardware.device import has_own_memory
 from swarm.host.hardware.device_faults import COPY_STREAMS, fault_of
 
 T = TypeVar("T")
@@ -117,6 +118,14 @@ def _on_reading_stream(device: torch.device) -> Iterator[torch.Stream]:
         copies.synchronize()
 
 
+def _record_event(device: torch.device) -> torch.Event | None:
+    if not _has_streams(device):
+        return None
+    event: torch.Event = torch.get_device_module(device).Event()
+    event.record(current_stream(device))
+    return event
+
+
 def _has_streams(device: torch.device) -> bool:
     return device.type in ("cuda", "xpu") and not fault_of(device, COPY_STREAMS)
 
@@ -133,3 +142,47 @@ def _pinned_like(values: torch.Tensor) -> torch.Tensor:
 def _pieces(source: torch.Tensor, target: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     length = PINNED_BYTES // source.element_size()
     return zip(torch.split(source, length), torch.split(target, length), strict=True)
+
+
+class Copier:
+    """Brings layers to a device and back while the device computes, in the order of the requests.
+
+    Filling the pinned buffers keeps a thread busy, so it cannot be the one that launches kernels."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="copier")
+
+    def to_device(self, tensors: Sequence[torch.Tensor]) -> Future[list[torch.Tensor]]:
+        """The copy begins once the kernels that were launched so far have ended. The host runs ahead of the device, and
+        would otherwise allocate further layers before the memory of earlier ones is free."""
+        launched = _record_event(self.device)
+
+        def copy() -> list[torch.Tensor]:
+            if launched is not None:
+                launched.synchronize()
+            return [to_device(one.reshape(-1), self.device).view(one.shape) for one in tensors]
+
+        return self._submit(copy)
+
+    def to_host(
+        self,
+        tensors: Sequence[torch.Tensor],
+        targets: Sequence[torch.Tensor],
+        within: AbstractContextManager[object] | None = None,
+    ) -> Future[None]:
+        """The targets change only inside the context `within`."""
+
+        def copy() -> None:
+            with within or nullcontext(), reading_stream(self.device):
+                for tensor, target in zip(tensors, targets, strict=True):
+                    to_host(tensor.reshape(-1), target.view(-1))
+
+        return self._submit(copy)
+
+    def _submit(self, copy: Callable[[], T]) -> Future[T]:
+        if has_own_memory(self.device):
+            return self._thread.submit(copy)
+        done = Future[T]()
+        done.set_result(copy())  # only one thread may use Apple's GPU
+        return done

@@ -32,7 +32,7 @@ class AveragingMethod:
     has_feedback_in_drift: bool = False
     """it has no effect, since every method keeps a contribution's quantization error in the working weights"""
     takes_turns: bool = False
-    """fragments are small, and take turns on a limiting uplink even in a run that is too short for rests (turns.py)"""
+    """fragments are small, so their rounds are staggered on a limiting uplink, even in a run with few rounds"""
     wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
     """allowed values of `pipeline.activation_bits` -> the most bits of (activations, gradients)"""
     unsupported_keys: tuple[str, ...] = ()

@@ -222,7 +222,7 @@ class PeerConfig:
     """serve the finished model until the owner has it: yes, no, or auto, which is yes on a terminal"""
     mailbox: int | None = option(None, MACHINE, _MAILBOX)
     """with --role rendezvous: keep the encrypted state and text of private runs in this much disk, so that friends can
-    take turns"""
+    train at different times"""
     mailbox_owners: list[str] = option([], MACHINE, _PEER_ID)
     """keep only the runs of these peers in the mailbox (default: anybody's)"""
     max_gpu_memory: int | None = option(None, MACHINE, Value("SIZE", parse_bytes, "more than 0", bool))

@@ -197,7 +197,7 @@ class RunConfig:
     """SHA-256 of each fragment at version 0, so that a peer that joins can check it. Filled in by the peer that starts
     the run"""
     format: int = 1
-    """Oldest format that peers may speak. A new run whose file names none gets the newest, 6. See
+    """Oldest format that peers may speak. A new run whose file names none gets the newest. See
     [what each one adds](compatibility.md#formats)"""
     base_digests: list[str] = field(default_factory=list)
     """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""

@@ -68,7 +68,7 @@ def _useful_peers(result: dict[str, Any]) -> list[str]:
     peers = result["peers"]
     useful, seats = peers["useful"], peers["seats"]
     is_seats = peers["limited_by"] == "seats"
-    why = "more stand by and take turns" if is_seats else "with more, a round has no step for each"
+    why = "more stand by" if is_seats else "with more, a round has no step for each"
     found = [f"This run can use {_count(useful, 'peer')} for each fragment ({why}):"]
     found += [
         f"  {machine['machine']}: {_count(useful * len(machine['peers']), 'machine')}"
@@ -78,7 +78,7 @@ def _useful_peers(result: dict[str, Any]) -> list[str]:
     if peers["speed_up"]:
         found.append(f"  they are expected to be {peers['speed_up']:.1f} times as fast as one")
     if seats and not is_seats:
-        found.append(f"  beyond {seats}, peers stand by and take turns")
+        found.append(f"  beyond {seats}, peers stand by")
     if peers["least_round_s"]:
         found.append(f"  rounds are then at least {_time(peers['least_round_s'])} apart on these lines")
     return found

@@ -6,7 +6,6 @@ library maps files as writable, which Linux refuses for a file that is larger th
 
 from __future__ import annotations
 
-import json
 import mmap
 import warnings
 from pathlib import Path
@@ -16,11 +15,12 @@ import torch
 from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedModel
 from transformers.utils.hub import cached_file
 
-from swarm.model.export.shard_writer import SAFETENSORS_DTYPES
+from swarm.host.safetensors_header import (
+    read_header,
+)
 from swarm.model.structure import structure_of
 from swarm.model.weights.safetensors_reader import INDEX, ONE, read_index
-
-_DTYPES = {name: dtype for dtype, name in SAFETENSORS_DTYPES.items()}
+from swarm.model.weights.stored_tensor import torch_dtype
 
 
 def load_mapped(source: str, revision: str | None = None) -> PreTrainedModel | None:
@@ -46,20 +46,19 @@ def _weight_files(source: str, revision: str | None) -> list[str]:
 
 
 def _map_file(path: str) -> dict[str, torch.Tensor]:
+    header = read_header(Path(path))
     with open(path, "rb") as file:
         mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    header_end, tensors = 8 + int.from_bytes(mapped[:8], "little"), {}
-    if header_end > len(mapped):
-        raise ValueError(f"{path} is not a safetensors file")
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "The given buffer is not writable")
-        data = torch.frombuffer(mapped, dtype=torch.uint8, offset=header_end)
-    for name, entry in json.loads(mapped[8:header_end]).items():
-        if name != "__metadata__":
-            (start, end), dtype = entry["data_offsets"], _DTYPES[entry["dtype"]]
-            if end > len(data):
-                raise ValueError(f"{path} is incomplete")
-            is_aligned = start % dtype.itemsize == 0 and header_end % dtype.itemsize == 0
-            values = data[start:end] if is_aligned and len(entry["shape"]) > 1 else data[start:end].clone()
-            tensors[name] = values.view(dtype).view(entry["shape"])
+        data = torch.frombuffer(mapped, dtype=torch.uint8)
+    tensors = {}
+    for name, entry in header.tensors.items():
+        if entry.span.stop > len(data):
+            raise ValueError(f"{path} is incomplete")
+        dtype = torch_dtype(entry)
+        values = data[entry.span.start : entry.span.stop]
+        if entry.span.start % dtype.itemsize or len(entry.shape) <= 1:
+            values = values.clone()
+        tensors[name] = values.view(dtype).view(entry.shape)
     return tensors

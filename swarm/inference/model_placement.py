@@ -92,9 +92,10 @@ def checkpoint_model(found: GlobalWeights, placement: Placement) -> PreTrainedMo
     return model
 
 
-def plain_model(load: Callable[[], Any], placement: Placement) -> PreTrainedModel:
-    """A model without adapters, which `load` returns on the CPU. Its matrices are never written to."""
-    model, device, say = load(), placement.device, placement.say
+def plain_model(model: Any, placement: Placement) -> PreTrainedModel:
+    """A model without adapters, which is on the CPU. Its matrices are never written to."""
+    device = placement.device
+    say = placement.say
     size = _weight_bytes(model)
     is_widened = model.dtype != torch.float32 and (device == CPU or placement.needs_fp32)  # 16 bits are slow on a CPU
     if device == CPU and size > (free := available_bytes()):

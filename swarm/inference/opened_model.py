@@ -224,15 +224,18 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
 
 
 def _export(folder: Path, place: Placer) -> OpenedModel:
-    explain = partial(_folder_error, folder)
-    model = place(partial(plain_model, partial(_load_model, str(folder), explain, may_map=True)))
-    tokenizer, metadata = _load_tokenizer(str(folder), explain), {"folder": str(folder.resolve())}
+    model = place(lambda placement: plain_model(_load_model(folder, may_map=True), placement))
+    tokenizer = _load_tokenizer(folder)
+    metadata = {"folder": str(folder.resolve())}
     return _opened(f"the model in {folder}", model, tokenizer, run_of_export(folder), folder, metadata)
 
 
 def _adapted(adapter: PeftAdapter, place: Placer, *, folder: Path | None) -> OpenedModel:
-    # merging in fp32, where there is room for that, keeps changes that 16 bits would round away
-    model = place(partial(plain_model, lambda: adapter.merge_into(in_fp32_if_possible(adapter.load_base()))))
+    def build(placement: Placement) -> PreTrainedModel:
+        # merging in fp32, where there is room for that, keeps changes that 16 bits would round away
+        return plain_model(adapter.merge_into(in_fp32_if_possible(adapter.load_base())), placement)
+
+    model = place(build)
     return _opened(
         f"the adapter {adapter.name} on {adapter.base}",
         model,
@@ -273,9 +276,8 @@ def _from_hub(name: str, revision: str | None, place: Placer, say: Callable[[str
     # refuses what a peer would refuse, such as models that need code from the hub
     architecture(RunConfig(name="hub", model=ModelConfig(source=name, revision=revision), data=DataConfig(stdlib=True)))
     download_weights(name, revision=revision)
-    explain = partial(hub_error, name)
-    model = place(partial(plain_model, partial(_load_model, name, explain, may_map=True, revision=revision)))
-    opened = _opened(f"the model {name}", model, _load_tokenizer(name, explain, revision), None, None, {"model": name})
+    model = place(lambda placement: plain_model(_load_model(name, may_map=True, revision=revision), placement))
+    opened = _opened(f"the model {name}", model, _load_tokenizer(name, revision), None, None, {"model": name})
     run = run_of_model(name, revision, say)
     if run is None:
         return opened
@@ -294,34 +296,33 @@ def usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> 
 
 def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
     """(model, tokenizer) of an export, loaded with transformers alone. Raises ConfigError."""
-    source, explain = str(folder.expanduser()), partial(_folder_error, folder)
-    return _load_model(source, explain, may_map=False), _load_tokenizer(source, explain)
+    folder = folder.expanduser()
+    return _load_model(folder, may_map=False), _load_tokenizer(folder)
 
 
-def _folder_error(folder: Path, error: Exception) -> SwarmError:
+def _load_error(source: Path | str, error: Exception) -> SwarmError:
+    """`source` is a folder or a hub id."""
+    if isinstance(source, str):
+        return hub_error(source, error)
     do = "give a folder written by swarm export or save_pretrained, including the tokenizer files"
-    return ConfigError(f"cannot load the model in {folder}", why=one_line(error), do=do)
+    return ConfigError(f"cannot load the model in {source}", why=one_line(error), do=do)
 
 
-def _load_model(
-    source: str, explain: Callable[[Exception], SwarmError], *, may_map: bool, revision: str | None = None
-) -> PreTrainedModel:
+def _load_model(source: Path | str, *, may_map: bool, revision: str | None = None) -> PreTrainedModel:
     try:
-        mapped = load_mapped(source, revision) if may_map else None
-        return mapped or load_pretrained(source, revision=revision)
+        mapped = load_mapped(str(source), revision) if may_map else None
+        return mapped or load_pretrained(str(source), revision=revision)
     except LOAD_ERRORS as error:
-        raise explain(error) from None
+        raise _load_error(source, error) from None
 
 
-def _load_tokenizer(
-    source: str, explain: Callable[[Exception], SwarmError], revision: str | None = None
-) -> PreTrainedTokenizerBase:
+def _load_tokenizer(source: Path | str, revision: str | None = None) -> PreTrainedTokenizerBase:
     try:
         tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
-            source, revision=revision, trust_remote_code=False
+            str(source), revision=revision, trust_remote_code=False
         )
         if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # transformers returns this without tokenizer files
             raise ValueError("it has no tokenizer with an EOS token")
     except LOAD_ERRORS as error:
-        raise explain(error) from None
+        raise _load_error(source, error) from None
     return tokenizer

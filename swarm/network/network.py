@@ -193,15 +193,15 @@ class Network:
         serve_pings(self.endpoint)
         if mailbox is not None:
             self.mailbox = MailboxServer(self.endpoint, mailbox, owners=mailbox_owners)
-        await self.add_endpoint(GROUP_PROTOCOL, Board().serve)
+        await self.serve_board(Board())
         self.hole_puncher = self._own(HolePuncher(self.endpoint, inside=None, willing=True))
         self.maddrs = with_usable_addresses(await self._serve(daemon, capacity=RENDEZVOUS_CAPACITY), self._listen)
 
-    async def add_endpoint(self, protocol: str, register: Callable[[Endpoint], None]) -> Endpoint:
-        """Serve another protocol outside the run, with the handlers that `register` adds. Raises NetworkError."""
+    async def serve_board(self, board: Board) -> Endpoint:
+        """Serve the protocol of groups, outside the run. Raises NetworkError."""
         assert self._daemon is not None
-        endpoint = self._own(self._make_endpoint(self._daemon, protocol, Membership(), _as_given))
-        register(endpoint)
+        endpoint = self._own(self._make_endpoint(self._daemon, GROUP_PROTOCOL, Membership(), _as_given))
+        board.serve(endpoint)
         await _ask_daemon(endpoint.start())
         return endpoint
 

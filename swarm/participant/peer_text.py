@@ -39,7 +39,7 @@ TEXT_STATUS_S = 0.2
 SMALL_TEXT_BYTES = 5_000_000
 """Passes are counted only over smaller texts, since the text has to be read once more to measure it"""
 NO_BALANCE = "an open run weights each text by its peer's speed, so the model can neglect one; a private run does not"
-NO_TURNS = "members with different texts must be online together, and cannot take turns through the mailbox"
+NO_TURNS = "members with different texts must be online together; the mailbox cannot replace that"
 
 
 class PeerText:

@@ -1,7 +1,7 @@
 """A home folder that the storage code of release 0.5 has written is read, verified and adopted by the store."""
 
 from swarm.host.saved_run import saved_runs
-from swarm.host.store.adoption import Parcel, pack
+from swarm.host.store.adoption import Parcel, adopt, pack
 from swarm.host.store.run_store import RunStore
 from swarm.train.storage.member_scores import is_best_for_all, read_member_scores, write_member_scores
 from swarm.train.storage.validation_record import read_validations, write_validations
@@ -53,7 +53,7 @@ def test_a_home_folder_keeps_its_progress_its_choice_and_its_bytes(fifth_release
 
     copy = RunStore(tmp_path / "copy")
     pack(store, run, store.newest_checkpoint(run), Parcel(copy.delivery), with_scores=True)
-    copy.adopt(copy.delivery, run)
+    adopt(copy, copy.delivery, run)
     write_validations(RunStore(copy.folder), record)
     write_member_scores(RunStore(copy.folder), members)
     assert copy.progress(run) == progress

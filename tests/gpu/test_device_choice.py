@@ -169,7 +169,7 @@ def test_attention_that_is_wrong_only_in_generation_or_in_long_texts_is_found(mo
 @pytest.mark.slow
 def test_a_streamed_layer_that_arrives_late_is_found(monkeypatch):
     load = streaming._Streamer._load
-    monkeypatch.setattr(streaming._Streamer, "_load", lambda self, block: block == 2 or load(self, block))
+    monkeypatch.setattr(streaming._Streamer, "_load", lambda self, block: load(self, 0 if block == 2 else block))
     assert "gradient differs" in check_device(GPU).problem
 
 

@@ -66,33 +66,47 @@ def test_the_head_is_streamed_last_unless_it_is_the_embedding(monkeypatch, is_ti
     assert error(found[1][2], found[0][2]) < 0.02  # the slices' gradients are rounded to bfloat16 one by one
 
 
-def test_each_block_is_copied_ahead_of_its_use_and_streams_wait_for_each_other(monkeypatch):
+def test_each_block_is_copied_ahead_of_its_use(monkeypatch):
     held, inner = prepared(4)
     streamer, log = held.model.model.layers[0].mlp.up_proj.base.fetch.func.__self__, []
     gradient_of(inner)
+    load, to_device = streamer._load, streamer._copier.to_device
+    numbers = {id(sources): number for number, sources in enumerate(streamer._sources)}
 
-    def wait(stream, other):
-        log.append("copy" if stream is streamer._copies else f"compute with {streamer._in_slot}")
+    def noted_load(block):
+        log.append(f"has {block}")
+        return load(block)
 
-    monkeypatch.setattr(torch.cuda.Stream, "wait_stream", wait)
+    def noted_copy(sources):
+        log[-1] = f"copies {numbers[id(sources)]}"
+        return to_device(sources)
+
+    monkeypatch.setattr(streamer, "_load", noted_load)
+    monkeypatch.setattr(streamer._copier, "to_device", noted_copy)
     gradient_of(inner)
-    forward = ["compute with [0, 1]", "copy", "compute with [2, 1]", "copy", "compute with [2, 3]"]
-    backward = ["compute with [2, 3]", "copy", "compute with [2, 1]", "copy", "compute with [0, 1]"]
+    forward = ["has 1", "copies 2", "has 2", "copies 3", "has 3"]
+    backward = ["has 2", "copies 1", "has 1", "copies 0", "has 0"]
     assert log == forward + backward
 
 
-def test_a_staging_buffer_is_overwritten_only_after_its_copy(monkeypatch):
-    """The stand-in copies at once, so this checks the buffer when the host waits for its copy."""
-    blocks, seen = [torch.full((512,), number, dtype=torch.uint8) for number in range(5)], []
+def test_a_copy_waits_for_the_kernels_that_may_use_the_memory_of_the_previous_layer(monkeypatch, meter):
+    before, seen = meter.allocated_bytes, []
+    monkeypatch.setattr(torch.cuda.Event, "synchronize", lambda event: seen.append(meter.allocated_bytes))
+    [copy] = transfer.Copier(GPU).to_device([torch.ones(1024)]).result()
+    assert seen[0] == before and meter.allocated_bytes == before + copy.nbytes
+
+
+def test_a_block_whose_copy_has_run_out_of_memory_is_copied_again(meter):
+    blocks = [torch.full((2**20,), float(number)) for number in range(3)]
     streamer = streaming._Streamer([[(values, None)] for values in blocks], GPU)
-    streamer.fetch(0, 0)
-    for event, buffer in zip(streamer._copied, streamer._buffers, strict=True):
-        event.synchronize = lambda buffer=buffer: seen.append(int(buffer[0]))
-    assert [int(streamer.fetch(block, 0)[0][0]) for block in range(5)] == [0, 1, 2, 3, 4]
-    assert seen == [0, 1, 2]
+    total_bytes, meter.total_bytes = meter.total_bytes, meter.allocated_bytes + 1024
+    with pytest.raises(torch.OutOfMemoryError):
+        streamer.fetch(0, 0)
+    meter.total_bytes = total_bytes
+    assert [int(streamer.fetch(block, 0)[0][0]) for block in range(3)] == [0, 1, 2]
 
 
-def test_only_two_buffers_are_pinned_and_a_refusal_changes_no_result(monkeypatch):
+def test_a_refusal_to_pin_memory_changes_no_result(monkeypatch):
     exact, empty, refused = gradient_of(prepared(4)[1]), torch.empty, []
 
     def refusing(*args, pin_memory=False, **options):
@@ -102,7 +116,7 @@ def test_only_two_buffers_are_pinned_and_a_refusal_changes_no_result(monkeypatch
         return empty(*args, **options)
 
     monkeypatch.setattr(torch, "empty", refusing)
-    assert torch.equal(gradient_of(prepared(4)[1]), exact) and len(refused) == 2
+    assert torch.equal(gradient_of(prepared(4)[1]), exact) and refused
     transfer.to_host(transfer.to_device(exact, GPU), back := torch.zeros_like(exact))
     assert torch.equal(back, exact)
 
@@ -110,11 +124,12 @@ def test_only_two_buffers_are_pinned_and_a_refusal_changes_no_result(monkeypatch
 def test_the_slots_are_freed_with_the_tensors(meter):
     values = torch.arange(1024.0)
     before = meter.allocated_bytes
-    streaming.stream_blocks([[(values, None)], [(torch.ones(3), None)]], None, GPU)
+    streaming.stream_blocks([[(values, None)], [(other := torch.ones(3), None)]], None, GPU)
     assert torch.equal(streaming.fetcher_of(values)()[0].cpu(), values)
-    assert meter.allocated_bytes - before == 2 * values.nbytes
+    assert streaming.fetcher_of(other)()[0].tolist() == [1, 1, 1]
+    assert meter.allocated_bytes - before == values.nbytes + streaming.ALIGNMENT_BYTES
     alive = weakref.ref(values)
-    del values
+    del values, other
     assert alive() is None and meter.allocated_bytes == before
 
 

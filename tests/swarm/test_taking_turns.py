@@ -174,7 +174,7 @@ def test_a_peer_that_has_missed_a_turn_rejoins_and_is_told_what_it_loses(friends
         owner = group.join("owner")
         owner.participant.start_averaging()
         train(owner, 1)
-        assert "taking turns can lose work: not now" in warnings(owner) and not reason_to_rejoin(owner.participant)
+        assert "training apart can lose work: not now" in warnings(owner) and not reason_to_rejoin(owner.participant)
     wait_until(lambda: reason_to_rejoin(owner.participant), timeout_s=WAIT_S, what="the news")
     assert not deposit_work(owner.participant), "a shorter history does not replace a longer one"
     owner.close()

@@ -71,7 +71,7 @@ def test_real_peers_learn_in_the_leanest_mode(tmp_path, monkeypatch, spans):
         peers = start(make, tmp_path, spans, averaging={"tokens_per_round": 1000}, train={"warmup_tokens": 0})
         wait_for_rounds(peers, 2)
         wait_until(lambda: peers[0].participant.trainer.loss < 4, timeout_s=WAIT_S, what="a lower loss")
-        assert all("Adafactor, layers take turns" in peer.participant.plan.description for peer in peers)
+        assert all("Adafactor, layers offloaded" in peer.participant.plan.description for peer in peers)
 
 
 @pytest.mark.slow

@@ -225,7 +225,7 @@ def average(run: RunConfig, index: int, holders: Sequence[Holder], *, names: Seq
             data = encoder.encode(start, end)[:]
             decoded[part][name] = compress.decompress_values(data, *layout.part_shape(start, end, bits))
             sent += len(data) * (reducer != number)
-        holder.ledgers[index].mark_sent(proposal, encoder.decoder())
+        holder.ledgers[index].mark_sent(proposal, encoder.sent().decode)
     trust = Trust(run.averaging, fragment=index, emit=print, trusts=run.trusts)
     trust.record(counts, version=version)
     warm = contributor_history.warmth(state.contributor_history, counts, run)

@@ -76,13 +76,13 @@ class Volunteer(simulation.Trainer):
             batch = self._repeated
         elif fault == OWN_TEXT:
             batch = Batch(batch.tokens.flip(1))
-        step = self._updates.optimizer_step(batch.numel() * (WRONG_COUNT if fault == "count" else 1))
+        step = self._updates.prepare_update(batch.numel() * (WRONG_COUNT if fault == "count" else 1))
 
         def update(indices: Sequence[int]) -> Any:
             for index in indices if fault == "noise" else ():
                 for weight in self._inner.fragments[index].weights.values():
                     weight.grad.normal_(0, float(weight.grad.square().mean().sqrt()))
-            return step(indices)
+            return step.apply(indices)
 
         self._inner.run(batch, update)
 

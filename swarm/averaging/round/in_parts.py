@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
+from typing import NamedTuple
 
 import torch
 
@@ -66,14 +66,20 @@ class ContributionEncoder:
             self._kept[start] = EncodedPart(kept, PartShape(shape.num_blocks, 0, KEPT_BITS))
         return wire
 
-    def decoder(self) -> Callable[[], Vector]:
-        """`SentContribution.decode_sent`, once all parts are encoded. It keeps no decoded values alive."""
-        return partial(_decode_sent, [part for _, part in sorted(self._kept.items())], self._inverse)
+    def sent(self) -> SentParts:
+        """Once all parts are encoded."""
+        return SentParts([part for _, part in sorted(self._kept.items())], self._inverse)
 
 
-def _decode_sent(parts: list[KeptPart], inverse: whitening.Transform | None) -> Vector:
-    sent = vectors.decoded(parts)
-    return sent if inverse is None else vectors.buffered(inverse.apply(sent))
+class SentParts(NamedTuple):
+    """What is kept of a contribution until a commit absorbs it. It holds no decoded values."""
+
+    parts: list[KeptPart]
+    inverse: whitening.Transform | None
+
+    def decode(self) -> Vector:
+        sent = vectors.decoded(self.parts)
+        return sent if self.inverse is None else vectors.buffered(self.inverse.apply(sent))
 
 
 def open_contributions(sent: Mapping[str, Blob], shape: PartShape, keep: Callable[[Blob], Blob]) -> dict[str, Vector]:

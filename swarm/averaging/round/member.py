@@ -380,7 +380,7 @@ class Member:
             encoder = make_encoder()
             encoded = {index: encoder.encode(proposal.parts[index].start, proposal.parts[index].end) for index in wave}
             if wave is waves[-1]:  # once all of it is sent, it may be in a commit at any moment
-                ledger.mark_sent(proposal.id, encoder.decoder())
+                ledger.mark_sent(proposal.id, encoder.sent().decode)
             return encoded
 
         for wave in waves:

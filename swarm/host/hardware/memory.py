@@ -133,12 +133,12 @@ def _one_turn(size: StageSize, work: Workload) -> list[MemoryItem]:
     at_once = _graphs(work)[0]
     one_graph = replace(work, microbatches_in_flight=0, batch_sequences=at_once)
     block = work.block_bytes
-
-    def temporary_bytes(fragment: StageSize) -> int:
+    temporary_bytes = []
+    for fragment in size.fragments:
         in_loss = at_once * block.kept + _logits(fragment, work, sequences=at_once)
         new_gradient = _new_gradient(fragment, work) if work.sums_passes or work.autocast else 0
-        return max(max(at_once * block.peak, in_loss) + new_gradient, _optimizer_step(fragment, work))
-
+        in_pass = max(at_once * block.peak, in_loss) + new_gradient
+        temporary_bytes.append(max(in_pass, _optimizer_step(fragment, work)))
     rows = [MemoryItem(*row) for row in turn_rows(size, work, temporary_bytes)]
     return [*rows, MemoryItem("attention masks", _masks(one_graph), work.on_gpu)]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 
 from swarm.host.hardware.workload import FP32_BYTES, StageSize, Workload
 
@@ -16,8 +16,9 @@ OFFLOADED_INPUTS_ON_DEVICE = 2
 """Those of the layer that computes, and those that are being copied"""
 
 
-def turn_rows(size: StageSize, work: Workload, temporary_bytes: Callable[[StageSize], int]) -> list[Row]:
-    """The items of the fragment whose turn needs the most memory, and the inputs of the layers."""
+def turn_rows(size: StageSize, work: Workload, temporary_bytes: Sequence[int]) -> list[Row]:
+    """The items of the fragment whose turn needs the most memory, and the inputs of the layers.
+    `temporary_bytes` is by fragment."""
     fragments = size.fragments
     turns = []
     for index, fragment in enumerate(fragments):
@@ -29,7 +30,7 @@ def turn_rows(size: StageSize, work: Workload, temporary_bytes: Callable[[StageS
                 ("two fragments in their turns", copied if work.copies_turns else 0, work.on_gpu),
                 ("converted weights of one layer", fragment.largest_layer * cast_bytes, work.on_gpu),
                 ("gradient of one fragment", fragment.num_parameters * work.sum_bytes, work.on_gpu),
-                ("temporary tensors", temporary_bytes(fragment), work.on_gpu),
+                ("temporary tensors", temporary_bytes[index], work.on_gpu),
             ]
         )
     layer_bytes = work.step_sequences * work.sequence_length * work.hidden_size * work.value_bytes

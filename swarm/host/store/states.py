@@ -14,6 +14,10 @@ from typing import Any
 from blake3 import blake3
 
 from swarm.host import operations
+from swarm.host.safetensors_header import (
+    TensorEntry,
+    read_header,
+)
 
 MAX_HEADER_BYTES = 64 * 1024
 STATE_CHUNK_BYTES = 256 * 1024
@@ -58,12 +62,11 @@ class StoredState:
 
     @classmethod
     def read(cls, path: Path) -> StoredState:
-        header, start = read_header(path)
-        metadata = header["__metadata__"]
+        tensors, metadata = read_header(path, MAX_HEADER_BYTES)
         amendments = json.loads(metadata.get("course", "{}")).get("amendments")
-        num_buffers = sum(name.startswith("buffer-") for name in header)
+        num_buffers = sum(name.startswith("buffer-") for name in tensors)
         names = ["weights", *(f"buffer-{index}" for index in range(num_buffers))]
-        spans = [_span_of(header[name], start) for name in names]
+        spans = [_span_of(tensors[name]) for name in names]
         if max(span.stop for span in spans) > path.stat().st_size:
             raise ValueError(f"{path.name} is truncated")
         return cls(
@@ -95,13 +98,6 @@ def state_name(fragment: int) -> str:
     return f"fragment-{fragment:03d}.safetensors"
 
 
-def read_header(path: Path, *, max_bytes: int = MAX_HEADER_BYTES) -> tuple[dict[str, Any], int]:
-    """The header of a safetensors file, and the position at which its tensors begin."""
-    with open(path, "rb") as file:
-        length = int.from_bytes(file.read(8), "little")
-        return json.loads(file.read(min(length, max_bytes))), 8 + length
-
-
 def sha256(path: Path) -> str:
     """The SHA-256 of a file, in hex. Raises OSError."""
     digest = hashlib.sha256()
@@ -121,11 +117,10 @@ def state_digest(fragment: int, version: int, tokens: int, content: bytes) -> st
     return hashlib.sha256(b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens) + content).hexdigest()
 
 
-def _span_of(tensor: Mapping[str, Any], start: int) -> range:
-    first, end = tensor["data_offsets"]
-    if tensor["dtype"] != "F32" or tensor["shape"] != [(end - first) / 4]:
+def _span_of(tensor: TensorEntry) -> range:
+    if tensor.dtype != "F32" or tensor.shape != ((tensor.span.stop - tensor.span.start) / 4,):
         raise ValueError("a tensor is not a vector in fp32")
-    return range(start + first, start + end)
+    return tensor.span
 
 
 def _compute_digest(path: Path) -> str:

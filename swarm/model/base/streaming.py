@@ -1,12 +1,10 @@
 """Streams the frozen matrices of some blocks from main memory, for a GPU that cannot hold the whole base.
 
-The GPU has two slots of the size of one block. While a block computes from one slot, its neighbor in the direction of
-the current pass is copied to the other, on a stream of its own. The recomputation of a block and its backward pass
-follow each other, so a microbatch copies each block twice. An LM head is streamed in slices that fill a slot, as if
-they were further blocks.
+The GPU holds two blocks. While one computes, a `Copier` brings its neighbor in the direction of the current pass, as it
+does for offloaded fragments. The recomputation of a block and its backward pass follow each other, so a microbatch
+copies each block twice. An LM head is streamed in slices of the size of a block, as if they were further blocks.
 
-The base stays in pageable memory, and each slot has a pinned staging buffer. Pinning the base itself would round each
-tensor up to a power of two, and exceed what WSL2 allows.
+The base stays in pageable memory. Pinning it would round each tensor up to a power of two, and exceed what WSL2 allows.
 
 A matrix is fetched by the product that uses it (`Matrix.fetch`), and no autograd graph keeps it. The way to fetch it is
 an attribute of its tensor, so every model that shares the tensor streams too, such as that of the validation.
@@ -16,16 +14,17 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 import torch
 from torch import nn
 
-from swarm.codec.transfer import current_stream, new_stream, on_stream, staging_buffer
+from swarm.codec.transfer import Copier
 
 SLOTS = 2
 ALIGNMENT_BYTES = 512
-"""as that of the GPU's own allocations, which kernels may rely on"""
+"""of the GPU's allocations"""
 
 Stored = tuple[torch.Tensor, torch.Tensor | None]
 """the values and scales of a frozen layer"""
@@ -42,13 +41,8 @@ class StreamableModule(nn.Module):
         )
 
 
-def pinned_bytes(num_bytes: int) -> int:
-    """torch rounds pinned allocations up to a power of two."""
-    return 1 << (num_bytes - 1).bit_length()
-
-
 def slot_bytes(tensor_bytes: Sequence[int]) -> int:
-    """The size of a slot for tensors of these sizes."""
+    """The GPU memory of a block with tensors of these sizes."""
     return sum(size + -size % ALIGNMENT_BYTES for size in tensor_bytes)
 
 
@@ -82,55 +76,35 @@ class _Streamer:
     def __init__(self, blocks: Sequence[Sequence[Stored]], device: torch.device) -> None:
         # aliases, since the tensors refer to this object, and a cycle would delay the release of the slots
         self._sources = [[one.detach() for one in _tensors(block)] for block in blocks]
-        self._device, self._copies = device, new_stream(device)
-        size = max(slot_bytes([one.nbytes for one in sources]) for sources in self._sources)
-        slots = [torch.empty(size, dtype=torch.uint8, device=device) for _ in range(SLOTS)]
-        for slot in slots:
-            slot.record_stream(self._copies)
-        self._targets = [_views(slots[index % SLOTS], block) for index, block in enumerate(blocks)]
-        buffers = [staging_buffer(size, torch.uint8) for _ in range(SLOTS)]
-        self._staged = [_tensors(_views(buffers[index % SLOTS], block)) for index, block in enumerate(blocks)]
-        self._slots, self._buffers = slots, buffers
-        self._copied = [torch.get_device_module(device).Event() for _ in range(SLOTS)]
-        self._in_slot: list[int | None] = [None] * SLOTS
+        self._has_scales = [[scales is not None for _, scales in block] for block in blocks]
+        self._copier = Copier(device)
+        self._slots: dict[int, tuple[int, Future[list[torch.Tensor]]]] = {}
         self._current: int | None = None
+        self._layers: list[Stored] = []
 
     def fetch(self, block: int, layer: int) -> Stored:
         if block != self._current:
             following = block - 1 if self._current == block + 1 else block + 1
             self._current = None  # in case a copy fails
-            self._load(block)
-            current_stream(self._device).wait_stream(self._copies)
+            self._layers = []
+            tensors = iter(self._load(block).result())
+            self._layers = [(next(tensors), next(tensors) if scaled else None) for scaled in self._has_scales[block]]
             if 0 <= following < len(self._sources):
                 self._load(following)
             self._current = block
-        return self._targets[block][layer]
+        return self._layers[layer]
 
-    def _load(self, block: int) -> None:
+    def _load(self, block: int) -> Future[list[torch.Tensor]]:
+        """Begin to copy a block, unless its slot has it."""
         slot = block % SLOTS
-        if self._in_slot[slot] == block:
-            return
-        self._in_slot[slot] = None
-        self._copied[slot].synchronize()  # the previous copy may still read the staging buffer
-        for source, staged in zip(self._sources[block], self._staged[block], strict=True):
-            staged.copy_(source)
-        self._copies.wait_stream(current_stream(self._device))  # kernels may still read the slot
-        with on_stream(self._copies, self._device):
-            self._slots[slot].copy_(self._buffers[slot], non_blocking=True)
-            self._copied[slot].record(self._copies)
-        self._in_slot[slot] = block
-
-
-def _views(slot: torch.Tensor, layers: Sequence[Stored]) -> list[Stored]:
-    """The places of a block's tensors in a slot."""
-    start = 0
-
-    def view(like: torch.Tensor) -> torch.Tensor:
-        nonlocal start
-        place, start = slot[start : start + like.nbytes], start + slot_bytes([like.nbytes])
-        return place.view(like.dtype).view(like.shape)
-
-    return [(view(values), None if scales is None else view(scales)) for values, scales in layers]
+        if slot in self._slots:
+            held, copy = self._slots[slot]
+            if copy.exception() is None and held == block:  # waits, so that no third block is on the GPU
+                return copy
+            del copy, self._slots[slot]
+        copy = self._copier.to_device(self._sources[block])
+        self._slots[slot] = block, copy
+        return copy
 
 
 def _tensors(layers: Sequence[Stored]) -> list[torch.Tensor]:

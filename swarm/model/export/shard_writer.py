@@ -1,7 +1,7 @@
 """Writes the weights of a Hugging Face folder one tensor at a time.
 
 The safetensors library needs all tensors of a file in memory at once. Here the headers are written first, from names,
-shapes and types (https://huggingface.co/docs/safetensors), and the values follow in any order.
+shapes and types, and the values follow in any order.
 """
 
 from __future__ import annotations
@@ -13,21 +13,13 @@ from pathlib import Path
 import torch
 
 from swarm.host import operations
+from swarm.host.safetensors_header import (
+    DTYPES,
+    dtype_code,
+    encode_header,
+    read_header,
+)
 from swarm.model.weights.safetensors_reader import INDEX, ONE
-
-SAFETENSORS_DTYPES = {
-    torch.int64: "I64",
-    torch.float64: "F64",
-    torch.float32: "F32",
-    torch.int32: "I32",
-    torch.bfloat16: "BF16",
-    torch.float16: "F16",
-    torch.int16: "I16",
-    torch.int8: "I8",
-    torch.uint8: "U8",
-    torch.bool: "BOOL",
-}
-"""in the order in which the library writes them, which aligns all tensors"""
 
 
 class ShardWriter:
@@ -41,7 +33,7 @@ class ShardWriter:
         shards = _shards(layout, max_shard_bytes)
         for number, names in enumerate(shards, 1):
             file = ONE if len(shards) == 1 else f"model-{number:05d}-of-{len(shards):05d}.safetensors"
-            self._write_header(folder / file, names)
+            self._write_header(folder / file, {name: layout[name] for name in names})
         if len(shards) > 1:
             index = {
                 "metadata": {
@@ -72,21 +64,11 @@ class ShardWriter:
     def finish(self) -> None:
         assert not self._unwritten, f"{min(self._unwritten)} was not written"
 
-    def _write_header(self, path: Path, names: list[str]) -> None:
-        entries: dict[str, object] = {"__metadata__": {"format": "pt"}}
-        starts, end, order = {}, 0, list(SAFETENSORS_DTYPES)
-        for name in sorted(names, key=lambda name: (order.index(self._layout[name].dtype), name)):
-            like = self._layout[name]
-            starts[name], end = end, end + like.nbytes
-            entries[name] = {
-                "dtype": SAFETENSORS_DTYPES[like.dtype],
-                "shape": list(like.shape),
-                "data_offsets": [starts[name], end],
-            }
-        header = json.dumps(entries, separators=(",", ":")).encode()
-        header += b" " * (-len(header) % 8)
-        path.write_bytes(len(header).to_bytes(8, "little") + header)
-        self._unwritten |= {name: (path, 8 + len(header) + start) for name, start in starts.items()}
+    def _write_header(self, path: Path, shard: Mapping[str, torch.Tensor]) -> None:
+        tensors = [(name, dtype_code(one.dtype), one.shape, one.nbytes) for name, one in shard.items()]
+        tensors.sort(key=lambda tensor: (list(DTYPES).index(tensor[1]), tensor[0]))
+        path.write_bytes(encode_header(tensors, {"format": "pt"}))
+        self._unwritten |= {name: (path, entry.span.start) for name, entry in read_header(path).tensors.items()}
 
 
 def _shards(layout: Mapping[str, torch.Tensor], max_bytes: int) -> list[list[str]]:

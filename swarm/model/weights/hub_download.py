@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import os
 import re
 import shutil
 import time
@@ -60,10 +61,10 @@ class Download:
         return self.path.with_suffix(".swarm.incomplete")
 
     def received_bytes(self) -> int:
-        for file in (self.partial, self.path):
-            with contextlib.suppress(FileNotFoundError):
-                return max(0, file.stat().st_size - len(self.prefix))
-        return 0
+        with contextlib.suppress(FileNotFoundError), self.partial.open("rb") as file:
+            if file.read(len(self.prefix)) == self.prefix:  # another release may have written another one
+                return file.seek(0, os.SEEK_END) - len(self.prefix)
+        return self.end - self.start if self.path.is_file() else 0
 
     def complete(self) -> None:
         with FileLock(self.lock):

@@ -20,14 +20,19 @@ from safetensors import safe_open
 from safetensors.torch import load
 
 from swarm.host.files import replace_path
+from swarm.host.safetensors_header import (
+    LENGTH_BYTES,
+    Header,
+    TensorEntry,
+    encode_header,
+    header_length,
+)
 from swarm.model.weights.hub_download import Download, download_all, request_range, stream_range, with_retries
 from swarm.model.weights.stored_tensor import StoredTensor, float_tensors
 from swarm.units import format_layers
 
 WHOLE_BYTES = 500_000_000
 """Smaller files are downloaded whole, into the cache that all programs share."""
-MAX_TENSOR_TABLE_BYTES = 100_000_000
-"""The limit of the safetensors format."""
 HEADER, TENSOR = "header.json", "tensor"
 
 
@@ -35,7 +40,11 @@ class HubFile:
     """A safetensors file on the hub, with the subset of the `safetensors.safe_open` interface that is needed here."""
 
     def __init__(self, url: str, folder: Path, header: dict[str, Any]) -> None:
-        self._url, self._folder, self._header = url, folder, header
+        """`header` is from `_fetch_header`. Raises ValueError."""
+        self._url = url
+        self._folder = folder
+        self._begin: int = header["begin"]
+        self._tensors = Header.parse(header["tensors"], self._begin).tensors
 
     def __enter__(self) -> HubFile:
         return self
@@ -44,7 +53,7 @@ class HubFile:
         return None
 
     def keys(self) -> list[str]:
-        return list(self._header["tensors"])
+        return list(self._tensors)
 
     def download(self, names: Collection[str]) -> None:
         """Fetch those of these tensors that are not cached. Raises SwarmError."""
@@ -53,11 +62,10 @@ class HubFile:
         download_all(f"{format_layers(layers) if layers else 'a part'} of the model", downloads)
 
     def _download_of(self, name: str) -> Download:
-        entry, begin = self._header["tensors"][name], self._header["begin"]
-        start, end = entry["data_offsets"]
-        path = self._folder / f"{start}-{end}.safetensors"
-        prefix = _single_header(entry, end - start)
-        return Download(self._url, begin + start, begin + end, path, path.with_suffix(".lock"), prefix)
+        dtype, shape, span = self._tensors[name]
+        path = self._folder / f"{span.start - self._begin}-{span.stop - self._begin}.safetensors"
+        prefix = encode_header([(TENSOR, dtype, shape, len(span))])
+        return Download(self._url, span.start, span.stop, path, path.with_suffix(".lock"), prefix)
 
     def get_tensor(self, name: str) -> torch.Tensor:
         """Raises SwarmError if it cannot be downloaded."""
@@ -74,29 +82,29 @@ class HubFile:
         return {name: tensor for name, path in paths.items() for tensor in float_tensors(path).values()}
 
     def is_mostly_cached(self) -> bool:
-        size = max((entry["data_offsets"][1] for entry in self._header["tensors"].values()), default=0)
+        size = sum(len(entry.span) for entry in self._tensors.values())
         return bool(2 * sum(file.stat().st_size for file in self._folder.glob("*.safetensors")) > size)
 
     def get_slice(self, name: str) -> _Rows:
-        return _Rows(self._url, self._header["begin"], self._header["tensors"][name])
+        return _Rows(self._url, self._tensors[name])
 
 
 class _Rows:
     """Slices of a tensor's rows, which are fetched on every access and not cached."""
 
-    def __init__(self, url: str, begin: int, entry: dict[str, Any]) -> None:
-        self._url, self._begin, self._entry = url, begin, entry
+    def __init__(self, url: str, entry: TensorEntry) -> None:
+        self._url = url
+        self._entry = entry
 
     def get_shape(self) -> list[int]:
-        return list(self._entry["shape"])
+        return list(self._entry.shape)
 
     def __getitem__(self, rows: slice) -> torch.Tensor:
-        (start, end), (count, *rest) = self._entry["data_offsets"], self._entry["shape"]
+        dtype, (count, *rest), span = self._entry
         first, last, _ = rows.indices(count)
-        at, row_bytes = self._begin + start, (end - start) // count
-        content = _fetch(self._url, at + first * row_bytes, at + last * row_bytes)
-        entry = {**self._entry, "shape": [last - first, *rest]}
-        return load(_single_header(entry, len(content)) + content)[TENSOR]
+        row_bytes = len(span) // count
+        content = _fetch(self._url, span.start + first * row_bytes, span.start + last * row_bytes)
+        return load(encode_header([(TENSOR, dtype, (last - first, *rest), len(content))]) + content)[TENSOR]
 
 
 def open_large(source: str, name: str, *, revision: str | None = None) -> HubFile | None:
@@ -114,20 +122,18 @@ def open_large(source: str, name: str, *, revision: str | None = None) -> HubFil
             if size is None or size <= WHOLE_BYTES:
                 return None
             fresh = folder / f"{HEADER}.{os.getpid()}"
-            fresh.write_text(json.dumps(_read_header(url)), encoding="utf-8")
+            fresh.write_text(json.dumps(_fetch_header(url)), encoding="utf-8")
             replace_path(fresh, folder / HEADER)
         return HubFile(url, folder, json.loads((folder / HEADER).read_text(encoding="utf-8")))
     except (OSError, ValueError):
         return None
 
 
-def _read_header(url: str) -> dict[str, Any]:
-    length = int.from_bytes(_fetch(url, 0, 8), "little")
-    if length > MAX_TENSOR_TABLE_BYTES:
-        raise ValueError("not a safetensors file")
-    tensors = json.loads(_fetch(url, 8, 8 + length))
-    tensors.pop("__metadata__", None)
-    return {"begin": 8 + length, "tensors": tensors}
+def _fetch_header(url: str) -> dict[str, Any]:
+    begin = LENGTH_BYTES + header_length(_fetch(url, 0, LENGTH_BYTES))
+    tensors = json.loads(_fetch(url, LENGTH_BYTES, begin))
+    tensors.pop("__metadata__", None)  # earlier releases read the same cache
+    return {"begin": begin, "tensors": tensors}
 
 
 def _size(url: str) -> int | None:
@@ -139,9 +145,3 @@ def _size(url: str) -> int | None:
 
 def _fetch(url: str, start: int, end: int) -> bytes:
     return b"".join(stream_range(url, start, end))
-
-
-def _single_header(entry: dict[str, Any], num_bytes: int) -> bytes:
-    """The start of a safetensors file that has only this tensor."""
-    header = json.dumps({TENSOR: {**entry, "data_offsets": [0, num_bytes]}}).encode()
-    return len(header).to_bytes(8, "little") + header

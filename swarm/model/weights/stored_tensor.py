@@ -5,7 +5,6 @@ The library either reads the whole tensor for each slice, or maps the file, whos
 
 from __future__ import annotations
 
-import json
 import math
 from pathlib import Path
 from typing import NamedTuple
@@ -13,8 +12,13 @@ from typing import NamedTuple
 import torch
 
 from swarm.errors import ConfigError, one_line
+from swarm.host.safetensors_header import (
+    DTYPES,
+    TensorEntry,
+    read_header,
+)
 
-_DTYPES = {"F64": torch.float64, "F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16, "U8": torch.uint8}
+_READABLE = ("F64", "F32", "BF16", "F16", "U8")
 
 
 class StoredTensor(NamedTuple):
@@ -45,11 +49,14 @@ class StoredTensor(NamedTuple):
 
 def float_tensors(path: Path) -> dict[str, StoredTensor]:
     """The floating-point tensors and the bytes of a file whose header the library has validated. Raises OSError."""
-    with path.open("rb") as file:
-        header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-        begin = file.tell()
     return {
-        key: StoredTensor(path, begin + entry["data_offsets"][0], _DTYPES[entry["dtype"]], tuple(entry["shape"]))
-        for key, entry in header.items()
-        if key != "__metadata__" and entry["dtype"] in _DTYPES
+        name: StoredTensor(path, entry.span.start, torch_dtype(entry), entry.shape)
+        for name, entry in read_header(path).tensors.items()
+        if entry.dtype in _READABLE
     }
+
+
+def torch_dtype(entry: TensorEntry) -> torch.dtype:
+    """Raises KeyError for a type that swarm does not read."""
+    dtype: torch.dtype = getattr(torch, DTYPES[entry.dtype])
+    return dtype

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 
+from swarm.codec.transfer import to_device
 from swarm.model.compute import split_bf16
 
 SLICE_VALUES = 2**22
@@ -22,7 +23,7 @@ def read_slices(read: ReadValues, name: str, numel: int) -> Iterator[tuple[int, 
 
 def write_slice(target: torch.Tensor, start: int, values: torch.Tensor) -> None:
     """Write fp32 values from the CPU into a contiguous tensor of any device and precision."""
-    values = values.to(target.device)
+    values = to_device(values, target.device)
     for first, end in split_bf16.value_ranges(values):
         split_bf16.write_fp32(target, start + first, values[first:end])
 

@@ -183,7 +183,13 @@ class RunMailbox:
             self._emit(Warning(f"the mailbox at {client.host} is ignored and will be overwritten: {box.rejection}"))
         if is_first:
             kept = f"has {format_count(box.snapshot.progress.tokens)} tokens" if box.snapshot else "is empty"
-            self._emit(Check("mailbox", f"at {client.host}, for taking turns, {kept}; its content is encrypted", 0.0))
+            self._emit(
+                Check(
+                    "mailbox",
+                    f"at {client.host}, for training at different times, {kept}; its content is encrypted",
+                    0.0,
+                )
+            )
         return True
 
     async def _exchange(self, run: RunConfig, *, is_last: bool) -> bool:
@@ -367,7 +373,7 @@ class RunMailbox:
         )
 
     @contextlib.contextmanager
-    def _reporting(self, what: str, risk: str = "taking turns can lose work") -> Iterator[None]:
+    def _reporting(self, what: str, risk: str = "training apart can lose work") -> Iterator[None]:
         """Turn a failure into a warning. A rendezvous peer that has never answered may have no mailbox; the
         `reachable` line reports that one."""
         try:

@@ -12,8 +12,8 @@ from swarm.network.wire.records import Status
 ALONE_TOPIC = "alone"
 ALONE = (
     "this peer trains alone: none of its earlier colleagues is online. If one of them also trains without it, the "
-    "shorter of the two histories is discarded when they meet, which may be this one. To take turns, use a "
-    "rendezvous peer with a mailbox (docs/networking.md)"
+    "shorter of the two histories is discarded when they meet, which may be this one. To train at different times, "
+    "use a rendezvous peer with a mailbox (docs/networking.md)"
 )
 
 

@@ -14,7 +14,7 @@ from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import Invitation, encode_invitation, invitation_in
 from swarm.network.access.tickets import Ticket, decode, encode
-from swarm.network.group.board import GROUP_PROTOCOL, MAX_CARDS, Board, Roll
+from swarm.network.group.board import MAX_CARDS, Board, Roll
 from swarm.network.group.board_client import board_maddrs, by_peer, post_letters
 from swarm.network.group.letters import GROUP_ID, Card, Letter, seal_letter, ticket_digest
 from swarm.network.nat.dial_chain import install_dial_chain
@@ -118,7 +118,7 @@ class Announcer:
         if not self._is_offered:
             return
         if self._endpoint is None:
-            self._endpoint = await self._network.add_endpoint(GROUP_PROTOCOL, self._board.serve)
+            self._endpoint = await self._network.serve_board(self._board)
             install_dial_chain(self._endpoint, self._network.relayed_links)
             self._emit(Check("group", "this run is announced to your group; swarm group lists its members", 0.0))
             if needs_own_text(self._run):

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from swarm.host.hardware.turn_memory import PINNED_BYTES
 from swarm.host.hardware.workload import StreamedBytes
 from swarm.model.adapters.linear import FrozenLayer, LoraLinear
 from swarm.model.base import cpu_panels, streaming
@@ -62,7 +63,7 @@ class BaseSizes:
 
 def _streamed_bytes(blocks: Sequence[Sequence[int]], lm_head_bytes: int, slots: int) -> StreamedBytes:
     slot = max(map(streaming.slot_bytes, blocks), default=0)
-    pinned = slots * streaming.pinned_bytes(slot) if slot else 0
+    pinned = PINNED_BYTES if slot else 0
     return StreamedBytes(sum(map(sum, blocks)) + lm_head_bytes, pinned, slots * slot)
 
 

@@ -15,7 +15,7 @@ from swarm.model.export.gguf_file import why_converter_is_needed
 from swarm.model.export.other_programs import CAUSAL_ONLY, may_ignore_lm_head
 from swarm.model.structure import structure_of
 
-WRONG_STAGES = "in stages and in turns, releases before 0.9 apply this model's multiplier of the embeddings repeatedly"
+WRONG_STAGES = "in stages and with offloading, releases before 0.9 repeat this model's multiplier of the embeddings"
 
 
 def wrong_model_warnings(run: RunConfig) -> Iterator[str]:
@@ -26,7 +26,7 @@ def wrong_model_warnings(run: RunConfig) -> Iterator[str]:
     if not structure.has_stages:
         yield (
             f"this run has {run.fragments} fragments, but its model cannot be cut. A peer that holds a part of it or "
-            "takes turns computes the wrong model. If there has been such a peer, start a new run"
+            "offloads layers computes the wrong model. If there has been such a peer, start a new run"
         )
     elif structure.scales_inputs:
         yield (

@@ -109,7 +109,7 @@ async def start_pipeline_service(
     averager.context.watch_writes(compute.before_write)
     link_calls = transport.LinkTransport(network.endpoint)
     config = step.stage.model.config.get_text_config()
-    usable = _correct_stages(run, step.stage.model, warn)
+    correct = _CorrectStages(run, step.stage.model, warn)
     bits, back_bits = run.wire_bits
     updates = Updates(
         run,
@@ -132,7 +132,7 @@ async def start_pipeline_service(
         ),
         first=first,
         end=end,
-        holders=lambda: transport.stage_peers(usable(network.directory.alive())),
+        holders=lambda: transport.stage_peers(correct.among(network.directory.alive())),
         bits=bits,
         back_bits=back_bits,
         adapts_bits=rules_of(run).adapts_activation_bits,
@@ -176,21 +176,22 @@ async def start_pipeline_service(
     return service
 
 
-def _correct_stages(
-    run: RunConfig, model: CausalModel, warn: Callable[[str], None]
-) -> Callable[[dict[str, Status]], dict[str, Status]]:
-    """A filter for the statuses of other peers. It removes those whose release computes a later stage wrongly."""
-    if rules_of(run).cuts_scaled_inputs or not structure_of(model).scales_inputs:
-        return lambda statuses: statuses
-    warn_once = functools.cache(warn)
+class _CorrectStages:
+    """Leaves out the peers whose release computes a later stage of this model wrongly."""
 
-    def is_correct(status: Status) -> bool:
-        if status.serving is None or rules_of_format(status.formats[1]).cuts_scaled_inputs:
+    def __init__(self, run: RunConfig, model: CausalModel, warn: Callable[[str], None]) -> None:
+        self._are_all_correct = rules_of(run).cuts_scaled_inputs or not structure_of(model).scales_inputs
+        self._warn_once = functools.cache(warn)
+
+    def among(self, statuses: dict[str, Status]) -> dict[str, Status]:
+        return {peer_id: status for peer_id, status in statuses.items() if self._is_correct(status)}
+
+    def _is_correct(self, status: Status) -> bool:
+        if self._are_all_correct or status.serving is None or rules_of_format(status.formats[1]).cuts_scaled_inputs:
             return True
-        warn_once(f"{printable(status.name) or 'a peer'} gets no microbatches until it is updated: {WRONG_STAGES}")
+        name = printable(status.name) or "a peer"
+        self._warn_once(f"{name} gets no microbatches until it is updated: {WRONG_STAGES}")
         return False
-
-    return lambda statuses: {peer_id: status for peer_id, status in statuses.items() if is_correct(status)}
 
 
 def stage_compute(step: TrainingStep, *, keeps_parts: bool = False, uses_trees: bool = False) -> StageCompute:

@@ -99,8 +99,8 @@ class StageSteps:
 
     def _step_in_turns(self, compute: StageInTurns) -> None:
         for deferred in compute.take_steps(self.size.most_tokens):
-            update = self.updates.optimizer_step(deferred.tokens, scale=self.size.scale_of(deferred.tokens))
-            if compute.step.run_part(deferred.stage, deferred.indices, deferred.inputs, update).is_finite:
+            update = self.updates.prepare_update(deferred.tokens, lr_scale=self.size.scale_of(deferred.tokens))
+            if compute.step.run_part(deferred.stage, deferred.indices, deferred.inputs, update.apply).is_finite:
                 self.weighted_tokens += deferred.tokens * len(deferred.indices) / self._run.fragments
         self._stepped_at[0] = time.monotonic()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import torch
 
@@ -17,6 +18,31 @@ from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.training_step import StepResult, TrainingStep
+
+
+@dataclass(frozen=True)
+class OptimizerUpdate:
+    """The optimizer step of one batch. An offloaded model applies it to one fragment after the other."""
+
+    fragments: FragmentSet
+    averager: Averager
+    before_write: Callable[[int], None]
+    tokens: int
+    learning_rate: float
+    weight_decay: float
+
+    def apply(self, indices: Collection[int]) -> bool:
+        """Returns False, and changes nothing, if a gradient is not finite."""
+        for index in indices:
+            self.before_write(index)
+            self.fragments[index].optimizer.set_weight_decay(self.weight_decay)
+        return self.fragments.step(self.learning_rate, indices, within=self._writing)
+
+    @contextmanager
+    def _writing(self, index: int) -> Iterator[None]:
+        with self.averager.weights_lock(index):
+            yield
+            self.averager.trained_fragment(index, self.tokens)
 
 
 class Updates:
@@ -44,7 +70,7 @@ class Updates:
     def train(self, step: TrainingStep, batch: Batch, *, scale: float = 1.0) -> StepResult:
         """Train the whole model on a batch of this peer's own text."""
         if self._run.averaging.method.has_inner_steps:
-            return step.run(batch, self.optimizer_step(batch.numel(), scale=scale))
+            return step.run(batch, self.prepare_update(batch.numel(), lr_scale=scale).apply)
 
         def clip_and_hand_over(indices: Collection[int]) -> None:
             self.fragments.clip(indices)
@@ -62,30 +88,24 @@ class Updates:
             if not self._run.averaging.method.has_inner_steps:
                 self._hand_over([index], tokens=tokens, targets=targets)
             elif gradients:
-                return self.optimizer_step(tokens, scale=scale)([index])
+                update = self.prepare_update(tokens, lr_scale=scale)
+                return update.apply([index])
             else:
                 with self._averager.weights_lock(index):
                     self._averager.trained_fragment(index, tokens)
         return True
 
-    def optimizer_step(self, tokens: int, *, scale: float = 1.0) -> Callable[[Collection[int]], bool]:
-        """The `Update` of a step that is about to begin. `scale` multiplies its learning rate and weight decay."""
+    def prepare_update(self, tokens: int, *, lr_scale: float = 1.0) -> OptimizerUpdate:
+        """For a step that is about to begin. `lr_scale` multiplies its learning rate and weight decay."""
         self._follow_run()
-        learning_rate = scale * self._averager.learning_rate()
-
-        @contextmanager
-        def within(index: int) -> Iterator[None]:
-            with self._averager.weights_lock(index):
-                yield
-                self._averager.trained_fragment(index, tokens)
-
-        def update(indices: Collection[int]) -> bool:
-            for index in indices:
-                self._before_write(index)
-                self.fragments[index].optimizer.set_weight_decay(scale * self._weight_decay)
-            return self.fragments.step(learning_rate, indices, within=within)
-
-        return update
+        return OptimizerUpdate(
+            self.fragments,
+            self._averager,
+            self._before_write,
+            tokens=tokens,
+            learning_rate=lr_scale * self._averager.learning_rate(),
+            weight_decay=lr_scale * self._weight_decay,
+        )
 
     def _hand_over(self, indices: Collection[int], *, tokens: int, targets: int) -> None:
         """Give the gradients of these fragments to the next round of a `sync` run."""

@@ -8,12 +8,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 
+from swarm.codec.transfer import Copier
 from swarm.config import TrainConfig
 from swarm.host.hardware.device import release_cached_memory
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.model.fragments import FragmentSpec
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
-from swarm.train.step.copier import Copier
 from swarm.train.step.held_fragment import HeldFragment, OffloadedFragment
 
 METAL_CACHE_STEPS = 50

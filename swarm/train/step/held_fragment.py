@@ -16,11 +16,11 @@ from contextlib import AbstractContextManager
 
 import torch
 
+from swarm.codec.transfer import Copier
 from swarm.config import TrainConfig
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
-from swarm.train.step.copier import Copier
 
 
 class HeldFragment:

@@ -16,6 +16,7 @@ from functools import partial
 
 import torch
 
+from swarm.codec.transfer import Copier
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.host import operations
@@ -29,7 +30,6 @@ from swarm.model.stage import Stage
 from swarm.pipeline.graphs import all_finite
 from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.pipeline.span import Microbatch, Span, SpanCompute, add_to_large_gradients_in_place, sum_gradients_in_fp32
-from swarm.train.step.copier import Copier
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.step_input import StepInput
 from swarm.train.step.turns import LayerInputs, OneSpan, Spans, Turns

@@ -9,10 +9,10 @@ from typing import Protocol
 
 import torch
 
+from swarm.codec.transfer import Copier
 from swarm.model.compute import split_bf16
 from swarm.model.stage import Stage
 from swarm.pipeline.span import Span
-from swarm.train.step.copier import Copier
 from swarm.train.step.held_fragment import HeldFragment
 
 

@@ -32,8 +32,14 @@ from swarm.host import operations
 from swarm.host.blobs import LazyBytes, open_blob
 from swarm.host.files import TENSOR_BACKEND, atomic_write, replace_path
 from swarm.host.hardware.write_budget import ALL_WRITES
-from swarm.host.store.states import MAX_HEADER_BYTES, StoredState, read_header
+from swarm.host.safetensors_header import (
+    dtype_code,
+    encode_header,
+    read_header,
+)
+from swarm.host.store.states import MAX_HEADER_BYTES, StoredState
 from swarm.host.store.states import sha256 as sha256
+from swarm.model.weights.stored_tensor import torch_dtype
 from swarm.network.wire import records
 from swarm.network.wire.records import Tip
 
@@ -41,7 +47,6 @@ LONG_CONTROL_BYTES = 12 * 1024
 """Beside a longer control state, as in a large swarm, the header has room for less of the credit table"""
 MORE_CREDIT = "more-credit"
 """a tensor of bytes: the part of the credit table for which the header has no room"""
-_DTYPES = {torch.int64: "I64", torch.float32: "F32", torch.bfloat16: "BF16", torch.uint8: "U8"}
 
 
 def file_bytes(numel: int, num_buffers: int) -> int:
@@ -153,16 +158,13 @@ class StoredTensor(NamedTuple):
 def stored_tensors(path: Path) -> dict[str, StoredTensor]:
     """The tensors of a verified file from `write_tensors`, without reading them. Raises OSError."""
     blob = open_blob(path)
-    header, start = read_header(path, max_bytes=len(blob))
-    header.pop("__metadata__", None)
-    dtypes = {name: dtype for dtype, name in _DTYPES.items()}
 
-    def data_at(first: int, end: int) -> LazyBytes:
-        return LazyBytes(end - first, lambda size, offset: blob.read(size, start + first + offset))
+    def bytes_at(span: range) -> LazyBytes:
+        return LazyBytes(len(span), lambda size, offset: blob.read(size, span.start + offset))
 
     return {
-        name: StoredTensor(data_at(*entry["data_offsets"]), dtypes[entry["dtype"]], tuple(entry["shape"]))
-        for name, entry in header.items()
+        name: StoredTensor(bytes_at(entry.span), torch_dtype(entry), entry.shape)
+        for name, entry in read_header(path).tensors.items()
     }
 
 
@@ -227,7 +229,7 @@ def read_control(path: Path) -> ControlState:
 @contextlib.contextmanager
 def _metadata(path: Path) -> Iterator[dict[str, str]]:
     try:
-        yield dict(read_header(path)[0]["__metadata__"])
+        yield read_header(path, MAX_HEADER_BYTES).metadata
     except (ValueError, KeyError, TypeError, RecursionError, BadMessage):
         raise StateError(f"{path.name} has no valid state metadata") from None
 
@@ -235,19 +237,13 @@ def _metadata(path: Path) -> Iterator[dict[str, str]]:
 def _pieces(
     tensors: Mapping[str, Vector], metadata: Mapping[str, str], lazy_dtype: torch.dtype
 ) -> Iterator[bytes | memoryview]:
-    """The file's content (https://huggingface.co/docs/safetensors: length of the header, header, tensors)."""
     dtypes = {name: one.dtype if isinstance(one, torch.Tensor) else lazy_dtype for name, one in tensors.items()}
     aligned = sorted(tensors.items(), key=lambda item: -dtypes[item[0]].itemsize)
-    header: dict[str, object] = {"__metadata__": metadata}
-    start = 0
+    entries = []
     for name, tensor in aligned:
-        end = start + tensor.numel() * dtypes[name].itemsize
-        shape = list(tensor.shape) if isinstance(tensor, torch.Tensor) else [tensor.numel()]
-        header[name] = {"dtype": _DTYPES[dtypes[name]], "shape": shape, "data_offsets": [start, end]}
-        start = end
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)  # so that the tensors are aligned
-    yield len(text).to_bytes(8, "little") + text
+        shape = tuple(tensor.shape) if isinstance(tensor, torch.Tensor) else (tensor.numel(),)
+        entries.append((name, dtype_code(dtypes[name]), shape, tensor.numel() * dtypes[name].itemsize))
+    yield encode_header(entries, metadata)
     for name, tensor in aligned:
         flat = tensor.detach().reshape(-1) if isinstance(tensor, torch.Tensor) else tensor
         for start, end in vectors.windows(flat.numel()):

@@ -222,6 +222,13 @@ def test_a_damaged_partial_file_never_enters_the_cache(hub: Hub, tmp_path: Path,
     assert not list(partial.parent.iterdir())
 
 
+@pytest.mark.parametrize("written, received", [(b"header__" + bytes(5), 5), (b"header" + bytes(7), 0), (b"hea", 0)])
+def test_a_partial_tensor_with_the_header_of_another_release_is_not_continued(tmp_path, written, received):
+    download = Download("", 0, 20, tmp_path / "tensor", tmp_path / "lock", b"header__")
+    download.partial.write_bytes(written)
+    assert download.received_bytes() == received
+
+
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("method", ["do_HEAD", "do_GET"])
 @pytest.mark.parametrize("status", [503, None])

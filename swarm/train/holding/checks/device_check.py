@@ -129,7 +129,7 @@ def check_device(device: torch.device, *, weights: str = "auto") -> DeviceCheck:
     for case in CHECK_CASES:
         check = _check_case(case, device, weights)
         if check.problem and case.takes_turns and has_own_memory(device) and not fault_of(device, COPY_STREAMS):
-            avoid(device, COPY_STREAMS, f"in turns {check.problem}")
+            avoid(device, COPY_STREAMS, f"with offloading {check.problem}")
             check = _check_case(case, device, weights)
         if check.problem:
             return check

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import torch
 
 from swarm.codec import activations, transfer
+from swarm.codec.transfer import Copier
 from swarm.config import TrainConfig
 from swarm.errors import one_line
 from swarm.host.hardware.device import has_own_memory
@@ -19,7 +20,6 @@ from swarm.model.compute.flash_attention import VarlenAttention, has_varlen_atte
 from swarm.model.compute.segment_attention import segment_mask
 from swarm.train.optim.fragment_optimizer import NO_MOMENTS, FragmentOptimizer
 from swarm.train.optim.moments import eight_bit_problem
-from swarm.train.step.copier import Copier
 
 CHECK_TEXTS = ((1, 190, 65), (129, 127))
 """The lengths of the texts in each row, which cross the tiles of flash attention"""

@@ -160,7 +160,7 @@ class MemoryMode:
         if self.autocast and not self.uses_bf16:
             words.append(f"products in {'float16 with loss scaling' if self.uses_fp16 else 'bfloat16'}")
         if self.takes_turns:
-            words.append("layers take turns")
+            words.append("layers offloaded")
         elif self.recompute:
             words.append("activation recomputation")
         if self.streamed_layers:

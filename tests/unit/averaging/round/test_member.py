@@ -540,7 +540,7 @@ def test_a_whitened_drift_is_sent_and_the_plain_one_absorbed(make_run, layout, k
     wire = encoder.encode(0, layout.num_blocks)
     on_wire = compress.decompress_values(wire, layout.num_blocks, layout.num_fine_blocks, 32)
     assert torch.linalg.cond(dict(layout.views(on_wire))["matrix"]) < torch.linalg.cond(matrix) / 2
-    torch.testing.assert_close(dict(layout.views(encoder.decoder()()[:]))["matrix"], matrix, rtol=0, atol=1e-3)
+    torch.testing.assert_close(dict(layout.views(encoder.sent().decode()[:]))["matrix"], matrix, rtol=0, atol=1e-3)
 
 
 @pytest.mark.parametrize("settings", [{"whiten": True}, {"error_feedback": 0.5}, {"adaptive": True}])

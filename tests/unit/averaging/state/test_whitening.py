@@ -129,7 +129,7 @@ def test_the_share_of_feedback_stays_in_the_drift_and_the_last_round_is_plain(ma
     offered = (whitened(drift) if changes else drift).flatten()
     sent = compress.decompress_values(encoder.encode(0, 1), 1, 0, 2)
     torch.testing.assert_close(sent, compress.compress_and_dequantise(offered, 0, 2)[1])
-    left = drift.flatten() - encoder.decoder()()[:]
+    left = drift.flatten() - encoder.sent().decode()[:]
     if changes:
         left = whitening.fit(layout, drift.flatten(), whitening.Whitening())[0].apply(left)[:]
     assert (left - share * (offered - sent)).norm() < 0.02 * (offered - sent).norm()

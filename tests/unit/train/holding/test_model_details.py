@@ -28,7 +28,7 @@ from swarm.participant.entry.run_choice import as_started_here, choose_run, comp
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.model_details import planned_run, with_model_details
 from swarm.train.holding.run_warnings import new_cut_warnings, wrong_model_warnings
-from swarm.train.loop.serving import _correct_stages
+from swarm.train.loop.serving import _CorrectStages
 from swarm.train.optim.long_run_defaults import with_file_defaults
 
 SIZES = {
@@ -176,11 +176,11 @@ def test_an_earlier_release_gets_no_microbatches_of_a_granite() -> None:
         for name, newest in (("ada", 8), ("ben", 9))
     }
     warnings: list[str] = []
-    usable = _correct_stages(run, build_skeleton(run), warnings.append)
+    usable = _CorrectStages(run, build_skeleton(run), warnings.append).among
     assert list(usable(statuses)) == list(usable(statuses)) == ["ben"]
     assert len(warnings) == 1 and warnings[0].startswith("ada gets no microbatches")
     llama = dataclasses.replace(run, model=ModelConfig(config={**SIZES, "model_type": "llama"}))
-    assert _correct_stages(llama, build_skeleton(llama), warnings.append)(statuses) == statuses
+    assert _CorrectStages(llama, build_skeleton(llama), warnings.append).among(statuses) == statuses
 
 
 def equal_head_rows(tensors: dict[str, torch.Tensor]) -> None:

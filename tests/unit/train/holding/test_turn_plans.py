@@ -189,7 +189,7 @@ def timed(monkeypatch):
 @pytest.mark.parametrize("others", [{}, {"whole": holding(0, 6)}], ids=["alone", "beside a whole peer"])
 def test_a_peer_takes_turns_if_there_is_no_pipeline(timed, others):
     plan = place(others, max_upload=GB, **ROOM)
-    assert plan.fragment_span == (0, 6) and "layers take turns" in plan.description
+    assert plan.fragment_span == (0, 6) and "layers offloaded" in plan.description
 
 
 @pytest.mark.parametrize("upload, takes_turns", [(10**5, True), (GB, False)])

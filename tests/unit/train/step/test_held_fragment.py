@@ -5,9 +5,9 @@ from contextlib import contextmanager
 import torch
 
 from swarm.codec import transfer
+from swarm.codec.transfer import Copier
 from swarm.config import TrainConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from swarm.train.step.copier import Copier
 from swarm.train.step.held_fragment import OffloadedFragment
 
 
