@@ -405,7 +405,7 @@ weights (`--published`). Plain transformers in fp32 is the reference, and the to
 | whole, offloaded, stages | A training step on packed texts has the reference's logits, loss and gradients |
 | peer | A real peer starts, validates, resumes and exports. The export has the loss that the peer reported |
 
-A model whose layers share keys and values, as those of Gemma 4 E2B do, cannot be cut, so its layers cannot be offloaded either.
+A model whose layers share keys and values, as those of Gemma 4 E2B do, can be neither cut nor offloaded.
 
 | model | `model_type` | whole | offloaded | stages | peer | the peer trained |
 |---|---|---|---|---|---|---|

@@ -186,7 +186,7 @@ class RunMailbox:
             self._emit(
                 Check(
                     "mailbox",
-                    f"at {client.host}, for training at different times, {kept}; its content is encrypted",
+                    f"at {client.host}, for training apart, {kept}; its content is encrypted",
                     0.0,
                 )
             )

@@ -56,7 +56,7 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
 @pytest.mark.parametrize(
     ("changes", "useful", "words"),
     [
-        ({}, 48, "more stand by and take turns"),
+        ({}, 48, "more stand by"),
         ({"format": 2}, 200, "a round has no step for each"),
         (
             {"averaging": {"tokens_per_round": 5 * 2048 * 16}},

@@ -22,7 +22,7 @@ from swarm.host import control_socket, files, processes, program, system
 from swarm.host.control_socket import SOCKET_FILE, ControlSocket, NotRunning, ask_peer
 from swarm.host.files import atomic_write
 from swarm.host.home import LONGEST_INNER_PATH, WINDOWS_PATH_CHARS, Home, HomeInUse
-from swarm.host.store.adoption import Parcel, pack
+from swarm.host.store.adoption import Parcel, adopt, pack
 from swarm.host.store.run_store import RunStore
 from swarm.model.export.hf_folder import new_folder
 from swarm.peer.supervision import every_gpu
@@ -104,9 +104,9 @@ def test_a_model_is_adopted_while_its_folders_are_in_use(tmp_path, scanner):
     stores = [make_store(tmp_path / name, 400, "A") for name in ("undisturbed", "scanned")]
     for store in stores:
         pack(friend, RUN, friend.newest_checkpoint(RUN), Parcel(store.delivery), with_scores=True)
-    stores[0].adopt(stores[0].delivery, RUN)
+    adopt(stores[0], stores[0].delivery, RUN)
     refused = scanner()
-    stores[1].adopt(stores[1].delivery, RUN)
+    adopt(stores[1], stores[1].delivery, RUN)
     assert refused and stores[1].progress(RUN).is_final and content_of(stores[1]) == content_of(stores[0])
 
 

@@ -21,7 +21,7 @@ from swarm.errors import ConfigError, DiskFull, NetworkError
 from swarm.host.hub import download_progress
 from swarm.model.model_builder import build_model
 from swarm.model.stage_builder import build_stage
-from swarm.model.weights import hub_tensors
+from swarm.model.weights import hub_download, hub_tensors
 from swarm.model.weights.hub_tensors import open_large
 from swarm.model.weights.safetensors_reader import (
     ONE,
@@ -224,7 +224,7 @@ def test_a_damaged_partial_file_never_enters_the_cache(hub: Hub, tmp_path: Path,
 
 @pytest.mark.parametrize("written, received", [(b"header__" + bytes(5), 5), (b"header" + bytes(7), 0), (b"hea", 0)])
 def test_a_partial_tensor_with_the_header_of_another_release_is_not_continued(tmp_path, written, received):
-    download = Download("", 0, 20, tmp_path / "tensor", tmp_path / "lock", b"header__")
+    download = hub_download.Download("", 0, 20, tmp_path / "tensor", tmp_path / "lock", b"header__")
     download.partial.write_bytes(written)
     assert download.received_bytes() == received
 
