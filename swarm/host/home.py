@@ -25,11 +25,7 @@ from filelock import BaseFileLock, FileLock, Timeout
 
 from swarm.errors import DiskFull, HomeError
 from swarm.host import system
-from swarm.host.files import (
-    atomic_write,
-    explain_os_error,
-    others_may_read,
-)
+from swarm.host.files import atomic_write, explain_os_error, others_may_read
 from swarm.host.store.run_store import RUNS_FOLDER, RunStore
 from swarm.units import is_peer_name
 

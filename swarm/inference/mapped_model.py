@@ -15,9 +15,7 @@ import torch
 from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedModel
 from transformers.utils.hub import cached_file
 
-from swarm.host.safetensors_header import (
-    read_header,
-)
+from swarm.host.safetensors_header import read_header
 from swarm.model.structure import structure_of
 from swarm.model.weights.safetensors_reader import INDEX, ONE, read_index
 from swarm.model.weights.stored_tensor import torch_dtype

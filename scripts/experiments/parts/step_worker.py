@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 from swarm.data.batch import Batch
+from swarm.train.holding.memory_modes import memory_modes  # the name that older commits have too
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
@@ -29,7 +30,6 @@ from swarm.model.architecture import architecture
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.plan.memory_modes import memory_modes
 
 WAYS = ("peer", "peer-compiled", "plain", "plain-compiled")
 RATE = 1e-4

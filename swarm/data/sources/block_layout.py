@@ -18,12 +18,7 @@ from typing import NamedTuple
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.thread_map import thread_map
-from swarm.data.sources.file_sections import (
-    Divisible,
-    Section,
-    Shard,
-    release_memory,
-)
+from swarm.data.sources.file_sections import Divisible, Section, Shard, release_memory
 
 BLOCK_BYTES = 3 * 2**18
 """About 200,000 tokens, and less than a second of tokenizing"""

@@ -32,14 +32,7 @@ from swarm.data.files.file_rows import (
 from swarm.data.files.json_rows import first_line_bytes, read_line_range
 from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.text_documents import split_text
-from swarm.data.sources.file_samples import (
-    BINARY,
-    JSON,
-    JSON_LINES,
-    ROW_READERS,
-    encoding_of,
-    read_samples,
-)
+from swarm.data.sources.file_samples import BINARY, JSON, JSON_LINES, ROW_READERS, encoding_of, read_samples
 from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Finding, Note
 from swarm.errors import ConfigError

@@ -32,11 +32,7 @@ from swarm.data.text.chat_rows import to_chat
 from swarm.data.text.layouts import TREE_COLUMNS, Derived, derive_layout, derive_nested, same_column
 from swarm.data.text.legacy_columns import find_legacy_columns
 from swarm.data.text.messages import REASONING
-from swarm.data.text.post_training_rows import (
-    prompt_text,
-    to_pair,
-    to_prompt,
-)
+from swarm.data.text.post_training_rows import prompt_text, to_pair, to_prompt
 from swarm.errors import ConfigError
 
 TASK_NAME_COLUMNS = ("task_name", "_task_name", "task", "dataset")

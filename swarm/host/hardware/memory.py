@@ -15,12 +15,7 @@ from swarm.errors import ConfigError
 from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES, KERNEL_BYTES, averaging_rows
 from swarm.host.hardware.reading_memory import loading_bytes, validation_rows
 from swarm.host.hardware.turn_memory import turn_rows
-from swarm.host.hardware.workload import (
-    BF16_BYTES,
-    FP32_BYTES,
-    StageSize,
-    Workload,
-)
+from swarm.host.hardware.workload import BF16_BYTES, FP32_BYTES, StageSize, Workload
 from swarm.units import format_bytes, format_count
 
 PROGRAM_BYTES = 750_000_000

@@ -14,10 +14,7 @@ from typing import Any
 from blake3 import blake3
 
 from swarm.host import operations
-from swarm.host.safetensors_header import (
-    TensorEntry,
-    read_header,
-)
+from swarm.host.safetensors_header import TensorEntry, read_header
 
 MAX_HEADER_BYTES = 64 * 1024
 STATE_CHUNK_BYTES = 256 * 1024

@@ -13,12 +13,7 @@ from pathlib import Path
 import torch
 
 from swarm.host import operations
-from swarm.host.safetensors_header import (
-    DTYPES,
-    dtype_code,
-    encode_header,
-    read_header,
-)
+from swarm.host.safetensors_header import DTYPES, dtype_code, encode_header, read_header
 from swarm.model.weights.safetensors_reader import INDEX, ONE
 
 

@@ -20,13 +20,7 @@ from safetensors import safe_open
 from safetensors.torch import load
 
 from swarm.host.files import replace_path
-from swarm.host.safetensors_header import (
-    LENGTH_BYTES,
-    Header,
-    TensorEntry,
-    encode_header,
-    header_length,
-)
+from swarm.host.safetensors_header import LENGTH_BYTES, Header, TensorEntry, encode_header, header_length
 from swarm.model.weights.hub_download import Download, download_all, request_range, stream_range, with_retries
 from swarm.model.weights.stored_tensor import StoredTensor, float_tensors
 from swarm.units import format_layers

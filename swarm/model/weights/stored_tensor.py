@@ -12,11 +12,7 @@ from typing import NamedTuple
 import torch
 
 from swarm.errors import ConfigError, one_line
-from swarm.host.safetensors_header import (
-    DTYPES,
-    TensorEntry,
-    read_header,
-)
+from swarm.host.safetensors_header import DTYPES, TensorEntry, read_header
 
 _READABLE = ("F64", "F32", "BF16", "F16", "U8")
 

@@ -32,11 +32,7 @@ from swarm.host import operations
 from swarm.host.blobs import LazyBytes, open_blob
 from swarm.host.files import TENSOR_BACKEND, atomic_write, replace_path
 from swarm.host.hardware.write_budget import ALL_WRITES
-from swarm.host.safetensors_header import (
-    dtype_code,
-    encode_header,
-    read_header,
-)
+from swarm.host.safetensors_header import dtype_code, encode_header, read_header
 from swarm.host.store.states import MAX_HEADER_BYTES, StoredState
 from swarm.host.store.states import sha256 as sha256
 from swarm.model.weights.stored_tensor import torch_dtype

@@ -14,13 +14,7 @@ from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import HeldOutRule, is_held_out
 from swarm.data.stream import sample_reader
-from swarm.data.stream.sample_reader import (
-    ChunkCursor,
-    ReadSettings,
-    SampleReader,
-    ShuffledReader,
-    StreamingReader,
-)
+from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings, SampleReader, ShuffledReader, StreamingReader
 
 LAYOUT = ReadSettings(chunk_chars=200, room_chars=100, shots=2)
 RULE = HeldOutRule(10.0, by_name=True)

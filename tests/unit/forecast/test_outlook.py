@@ -27,11 +27,7 @@ from swarm.forecast.outlook import (
 from swarm.forecast.round_time import TCP_OVER_PAYLOAD
 from swarm.forecast.topology import Line, LineTopology, parse_line, read_topology
 from swarm.host.hardware.memory import PROGRAM_BYTES
-from swarm.host.hardware.retention import (
-    BUFFERED_FILE_RETENTION,
-    FILE_RETENTION,
-    MINIMAL_RETENTION,
-)
+from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, MINIMAL_RETENTION
 from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
 
 GPTJ: dict[str, Any] = {

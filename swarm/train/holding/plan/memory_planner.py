@@ -30,10 +30,7 @@ from swarm.network.transport.body_budget import body_limit
 from swarm.network.wire.records import PieceLimits
 from swarm.pipeline.graph_store import GraphBudget
 from swarm.pipeline.microbatch_codec import values_bytes
-from swarm.placement.placement_snapshot import (
-    FragmentCosts,
-    StageSpan,
-)
+from swarm.placement.placement_snapshot import FragmentCosts, StageSpan
 from swarm.train.holding.base_placement import BaseSizes
 from swarm.train.holding.checks.precision_check import PrecisionCheck
 from swarm.train.holding.plan.block_memory import BlockMeter, BlockSetting

@@ -19,16 +19,10 @@ from swarm.config import PeerConfig
 from swarm.host.hardware.retention import MINOR_GAIN_BYTES, additions
 from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.model.compute.flash_attention import has_flash_attention
-from swarm.placement.placement_snapshot import (
-    StageSpan,
-)
+from swarm.placement.placement_snapshot import StageSpan
 from swarm.train.holding.plan.memory_modes import fit_to_rounds, memory_levels, precision_problem
 from swarm.train.holding.plan.memory_planner import HoldingPlan, MemoryPlanner, encoded_result_bytes
-from swarm.train.holding.plan.microbatches import (
-    STAGE_IN_FLIGHT,
-    drains,
-    own_in_flight,
-)
+from swarm.train.holding.plan.microbatches import STAGE_IN_FLIGHT, drains, own_in_flight
 from swarm.train.holding.plan.turn_modes import turn_modes
 
 

@@ -22,21 +22,13 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.config.formats import rules_of_format
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
-from swarm.host.hardware.memory import (
-    check_fits,
-)
+from swarm.host.hardware.memory import check_fits
 from swarm.host.store.last_plan import MemoryLimits
 from swarm.model.architecture import architecture
 from swarm.model.structure import structure_of
 from swarm.network.wire.records import Status
 from swarm.placement.placement import choose_stage
-from swarm.placement.placement_snapshot import (
-    NO_STAGE,
-    PlacedPeer,
-    PlacementSnapshot,
-    StageSpan,
-    contains,
-)
+from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer, PlacementSnapshot, StageSpan, contains
 from swarm.train.holding.checks.cpu_precision import fastest_cpu_precision
 from swarm.train.holding.plan import peer_snapshot
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan, MemoryPlanner, planner_of
