@@ -19,6 +19,11 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "grouped": {**_FP32, "train_sampling_strategy": "group_by_length"},
     "compiled": {**_FP32, "train_sampling_strategy": "group_by_length", "torch_compile": True},
     "bf16-grouped": {"gradient_checkpointing": False, "train_sampling_strategy": "group_by_length"},
+    "bf16-compiled": {
+        "gradient_checkpointing": False,
+        "train_sampling_strategy": "group_by_length",
+        "torch_compile": True,
+    },
     "checkpointed": {"bf16": False, "packing": True},
     "eight-bit": {"bf16": False, "train_sampling_strategy": "group_by_length", "optim": "adamw_bnb_8bit"},
     "bf16": {"gradient_checkpointing": False, "packing": True},

@@ -54,9 +54,11 @@ def pace_training(pace: Pace) -> None:
     from transformers.modeling_layers import GradientCheckpointingLayer
 
     from swarm.pipeline.compute import StageCompute
+    from swarm.train.holding.checks import cpu_precision
 
     layer_tokens: list[int] = []
     forward_tokens: dict[Any, float] = {}
+    time_precision = cpu_precision._try
     call_layer = GradientCheckpointingLayer.__call__
 
     def counted_layer(layer: Any, *args: Any, **kwargs: Any) -> Any:
@@ -64,6 +66,14 @@ def pace_training(pace: Pace) -> None:
         if torch.is_grad_enabled():
             layer_tokens.append((result[0] if isinstance(result, tuple) else result).shape[:2].numel())
         return result
+
+    def unpaced_timing(*args: Any) -> Any:
+        """Its model has one layer, so each of its passes would be charged as one through the run's whole model."""
+        GradientCheckpointingLayer.__call__ = call_layer
+        try:
+            return time_precision(*args)
+        finally:
+            GradientCheckpointingLayer.__call__ = counted_layer
 
     def computed(model: Any) -> float:
         """Since the last call, in tokens of the whole model."""
@@ -79,6 +89,7 @@ def pace_training(pace: Pace) -> None:
         return (1 - FORWARD_SHARE) * forward_tokens.pop(key)
 
     GradientCheckpointingLayer.__call__ = counted_layer
+    cpu_precision._try = unpaced_timing
     wrap_passes(lambda passes: pace.slowed(passes, lambda step, _: computed(step.stage.model)))
     StageCompute.forward = pace.slowed(StageCompute.forward, of_forward)
     StageCompute.backward = pace.slowed(StageCompute.backward, of_backward)
