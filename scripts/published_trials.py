@@ -40,7 +40,10 @@ IDS[0, 1] = VOCABULARY - 1
 TEXTS = ((0, 0, LENGTH), (1, 0, 4), (1, 4, LENGTH))
 """(row, start, end): one text fills a row, and two are packed. Two are longer than the sliding window"""
 BATCH = Batch(IDS, tuple(tuple((0, end - start) for at, start, end in TEXTS if at == row) for row in range(len(IDS))))
-PEER_ROW, PEER_TOKENS, PEER_TIMEOUT_S = 48, 384, 900
+PEER_ROW = 48
+PEER_TOKENS = 20 * PEER_ROW
+"""The first command trains on while its first round runs, and must not reach the end"""
+PEER_TIMEOUT_S = 900
 _SWARM_PROGRAM = "import os, swarm.__main__ as command; os.setpriority = lambda *_: None; command.main()"
 """A peer trains at a low priority, and would hardly advance on a busy machine"""
 _LOSS_PROGRAM = """
