@@ -61,7 +61,7 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
         (
             {"averaging": {"tokens_per_round": 5 * 2048 * 16}},
             5,
-            "stand by and take turns\n  rounds are then at least 10",
+            "stand by\n  rounds are then at least 10",
         ),
         ({"averaging": {"adaptive": True, "seats": 9, "long_run": False}}, 9, "5.0 times as fast as one"),
         ({"averaging": {"seats": 9}}, 9, "7.9 times as fast as one"),
