@@ -120,7 +120,7 @@ class Averager:
             context,
             self._fragments,
             is_serving=lambda: self.is_serving,
-            spares=self.spares,
+            spares=lambda: self.spares,  # the server of a result replaces them
             latecomers=self._latecomers,
             backlog=sync.backlog,
         )

@@ -56,7 +56,7 @@ class RequestHandlers:
         context: Context,
         fragments: Mapping[int, FragmentAverager],
         is_serving: Callable[[], bool],
-        spares: SpareCopies | None,
+        spares: Callable[[], SpareCopies | None],
         latecomers: Latecomers,
         backlog: Backlog,
     ) -> None:
@@ -120,8 +120,7 @@ class RequestHandlers:
 
     def _spares_for(self, header: dict[str, Any]) -> SpareCopies | None:
         """The spare copies if the request is for one of them, or None if it is for a fragment that this peer holds."""
-        index = self._index(header)
-        spares = self._spares
+        index, spares = self._index(header), self._spares()
         fragment = self._fragments.get(index)
         held = fragment is not None and fragment.lifecycle.takes_part
         return spares if spares is not None and not held and spares.has(index) else None

@@ -15,8 +15,10 @@ from swarm.averaging.fragment import Lifecycle
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire.keys import Keypair
+from swarm.participant.result.result_server import ResultServer
 from swarm.testing.faults.endpoint import Caller
 from swarm.testing.simulated_swarm import Peer, play
+from swarm.train.storage.checkpoint import Checkpoint
 from tests.unit.averaging.partial import LAYOUTS, fragment_of, make_world, tip_in
 
 MakeRun = Callable[..., RunConfig]
@@ -58,6 +60,16 @@ def test_a_fragment_that_is_not_held_is_refused_with_the_reason(
         for peer in peers[:2]:
             with pytest.raises(PeerRefused, match="does not hold fragment 2"):
                 await ask(peer, method, header)
+
+    run_scenario(scenario)
+
+
+def test_the_final_states_of_a_result_are_served(run_scenario: Callable[[Scenario], None]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
+        [state] = peers[0].averager.states()
+        await ResultServer.create(peers[0].averager.context, Checkpoint([state]), [])
+        _, hashes = await ask(peers[0], "state", {"fragment": 0, "digest": state.digest})
+        assert hashes == state.chunk_hashes
 
     run_scenario(scenario)
 
