@@ -69,6 +69,7 @@ def pace_training(pace: Pace) -> None:
 
     def unpaced_timing(*args: Any) -> Any:
         """Its model has one layer, so each of its passes would be charged as one through the run's whole model."""
+        layer_tokens.clear()  # of the memory plan
         GradientCheckpointingLayer.__call__ = call_layer
         try:
             return time_precision(*args)
