@@ -67,7 +67,8 @@ class Follower:
         """Handle the tip in another peer's status."""
         if not fragment.lifecycle.takes_part or not self._is_news(fragment, peer_id, tip):
             return
-        following, is_known = self._catch_up_state(fragment).following, peer_id in fragment.applier.known
+        following = self._catch_up_state(fragment).following
+        is_known = self._is_known(fragment, peer_id)
         if is_known not in following:
             following.add(is_known)
             task = self._context.spawn(self._follow(fragment, peer_id, tip))
@@ -107,8 +108,8 @@ class Follower:
         """Whether this peer is moving to a history that outranks its own. It then opens no rounds, since they would
         extend a history that it is about to leave."""
         if fragment.applier.is_damaged:
-            tips = self._synchroniser.sources.tips(fragment.index)
-            return any(_can_repair(fragment, peer_id, tip) for peer_id, tip in tips.items())
+            tips = self._synchroniser.sources.believed_tips(fragment.index)
+            return any(tip.tokens >= fragment.ledger.state.tokens for tip in tips.values())
         return self._synchroniser.is_switching_history(fragment.index)
 
     def serves_friend(self, fragment: FragmentAverager) -> bool:
@@ -127,6 +128,12 @@ class Follower:
     def _catch_up_state(self, fragment: FragmentAverager) -> _CatchUpState:
         return self._catch_up_states.get(fragment) or self._catch_up_states.setdefault(fragment, _CatchUpState())
 
+    def _is_known(self, fragment: FragmentAverager, peer_id: str) -> bool:
+        """A damaged fragment has no rounds in which a peer could become known, so those of other fragments count."""
+        if peer_id in fragment.applier.known:
+            return True
+        return fragment.applier.is_damaged and peer_id in self._synchroniser.sources.believed_tips(fragment.index)
+
     def _is_news(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> bool:
         """Whether this peer may have to move to this tip, and has not refused it just now."""
         applier, until = fragment.applier, self._catch_up_state(fragment).refused_until.get((peer_id, tip.digest), 0.0)
@@ -137,7 +144,7 @@ class Follower:
         if is_behind and (applier.is_large or tip.tokens < fragment.ledger.state.tokens):
             return False  # it is about to leave that tip, which would be compared again and again
         if applier.is_damaged:
-            return not was_refused and _can_repair(fragment, peer_id, tip)
+            return not was_refused and self._is_known(fragment, peer_id) and tip.tokens >= fragment.ledger.state.tokens
         return applier.voters.is_news(applier.history, fragment.ledger.state, tip, was_refused=was_refused)
 
     async def _follow(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
@@ -181,7 +188,7 @@ class Follower:
         """Download a peer's state if its history is preferred to this one."""
         before = fragment.ledger.state.digest
         downloading = self._catch_up_state(fragment).downloading
-        is_known = peer_id in fragment.applier.known
+        is_known = self._is_known(fragment, peer_id)
         if is_known not in downloading and (is_known or not self._is_occupied(fragment)):
             downloading.add(is_known)
             try:
@@ -193,7 +200,3 @@ class Follower:
     def _is_occupied(self, fragment: FragmentAverager) -> bool:
         """Whether the fragment needs a known peer's state, or is getting one. Strangers then have to wait."""
         return fragment.applier.is_damaged or self._synchroniser.backlog.is_long(fragment.index)
-
-
-def _can_repair(fragment: FragmentAverager, peer_id: str, tip: Tip) -> bool:
-    return peer_id in fragment.applier.known and tip.tokens >= fragment.ledger.state.tokens

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
@@ -197,7 +197,7 @@ class Mover:
             )
         self._has_declined = declines
         now_s = asyncio.get_running_loop().time()
-        decision = decide(snapshot, me, self._placement, now_s=now_s, load_s=self._load_s)
+        decision = decide(snapshot, self._with_loadable_stages(me), self._placement, now_s=now_s, load_s=self._load_s)
         self._placement = decision.memory
         claim = decision.claim if decision.act is PlacementAction.CLAIM else None
         if decision.act is PlacementAction.GO and decision.claim is not None:
@@ -208,6 +208,16 @@ class Mover:
         if claim != self.claim or decision.act is PlacementAction.GO:
             self.claim = claim
             self._exchange_statuses()
+
+    def _with_loadable_stages(self, me: PlacedPeer) -> PlacedPeer:
+        """Without the stages that it could never finish loading, while the others would wait for it."""
+        sources = self._context.averager.synchroniser.sources
+        others = set(range(self._context.run.fragments)) - self._fragments.keys()
+        refused = set(filter(sources.has_only_unknown_holders, others))
+        if not refused:
+            return me
+        stages = {stage: speed for stage, speed in me.stages.items() if refused.isdisjoint(range(*stage))}
+        return replace(me, stages=stages)
 
     async def _move_one_fragment(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
         """Load one fragment of the target, or, when all are here, drop an old one."""

@@ -78,6 +78,15 @@ class Sources:
             if peer_id in known or any(peer_id in applier.known for applier in appliers)
         }
 
+    def believed_tips(self, index: int) -> dict[str, Tip]:
+        """The tips that may replace a damaged state. Their peers may be known from other fragments only."""
+        tips = self.tips(index)
+        return self.known_tips(tips) if self.has_strangers else tips
+
+    def has_only_unknown_holders(self, index: int) -> bool:
+        """Whether others have the fragment, but this peer would take it from none of them."""
+        return self.has_strangers and bool(self.tips(index)) and not self.usual_tips(index)
+
     def _depends_on_strangers(self, index: int, tips: dict[str, Tip]) -> bool:
         """Only peers that this one does not know hold the fragment, and it has no history to hold them against."""
         has_history = any(applier.fragment == index and applier.ledger.state.version for applier in self._appliers())

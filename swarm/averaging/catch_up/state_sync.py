@@ -172,7 +172,7 @@ class Synchroniser:
 
     async def _repair(self, applier: Applier) -> bool:
         """Returns whether a repair of the damaged file has made the download unnecessary."""
-        donors = list(self.sources.known_tips(self.sources.tips(applier.fragment)))
+        donors = list(self.sources.believed_tips(applier.fragment))
         if not await repair_file(self._context, applier.ledger.state, donors):
             return False
         applier.is_damaged = False

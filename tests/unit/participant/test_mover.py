@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from types import SimpleNamespace
 from typing import Any
 
@@ -24,14 +25,34 @@ def averager(*, roster: Any = None, stands_by: bool = False, is_complete: bool =
     )
 
 
+def deciding_context(events: list[Any], *, held_by_strangers: Collection[int] = ()) -> Any:
+    sources = SimpleNamespace(has_only_unknown_holders=lambda index: index in held_by_strangers)
+    return SimpleNamespace(
+        emit=events.append,
+        run=SimpleNamespace(fragments=3),
+        planner=SimpleNamespace(fragments=lambda: THREE),
+        directory=SimpleNamespace(alive=dict),
+        averager=SimpleNamespace(synchroniser=SimpleNamespace(sources=sources)),
+    )
+
+
+@pytest.mark.parametrize(("held_by_strangers", "claimed"), [((), (1, 3)), ((1,), (2, 3)), ((1, 2), None)])
+def test_a_peer_claims_no_stage_that_it_would_take_from_nobody(held_by_strangers, claimed) -> None:
+    context = deciding_context([], held_by_strangers=held_by_strangers)
+    mover = Mover("me", context, [], serving=(0, 1), target=(0, 1), may_move=True)
+    me = PlacedPeer("me", (0, 1), (0, 1), stages_within(2, (1,) * 3), 1.0)
+
+    async def decide() -> None:
+        mover._decide(PlacementSnapshot([me, PlacedPeer("other", (0, 2), (0, 2), {}, 1.0)], THREE), me)
+
+    asyncio.run(decide())
+    assert (mover.claim and mover.claim.stage) == claimed
+
+
 @pytest.mark.parametrize("may_read_text", [False, True])
 def test_a_gap_where_text_is_read_is_left_and_said_once(may_read_text: bool) -> None:
     events: list[Any] = []
-    context: Any = SimpleNamespace(
-        emit=events.append,
-        planner=SimpleNamespace(fragments=lambda: THREE),
-        directory=SimpleNamespace(alive=dict),
-    )
+    context = deciding_context(events)
     mover = Mover("me", context, [], serving=(1, 2), target=(1, 2), may_move=True, may_read_text=may_read_text)
     me = PlacedPeer("me", (1, 2), (1, 2), stages_within(1, (1,) * 3), 1.0, first_allowed=0 if may_read_text else 1)
     other = PlacedPeer("other", (1, 3), (1, 3), {}, 1.0)

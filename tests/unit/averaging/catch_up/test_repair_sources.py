@@ -1,0 +1,34 @@
+"""From whom a peer of an open run takes a fragment when its own is damaged, or when it moves."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from swarm.config import SPOKEN_FORMATS
+from swarm.testing.simulated_swarm import play
+from tests.unit.averaging.partial import fragment_of, make_world
+
+
+@pytest.mark.parametrize("is_colleague", [False, True])
+def test_a_peer_that_is_known_from_other_fragments_is_believed(make_run, keys, no_threads, is_colleague):
+    def newest_format(*arguments, **options):
+        return replace(make_run(*arguments, **options), format=SPOKEN_FORMATS[1])
+
+    async def scenario():
+        starter, other = make_world(newest_format, keys, [(0,), (0, 1)], seed=1).peers.values()
+        starter.averager.is_serving = other.averager.is_serving = True
+        starter.averager.context.trusted = [starter.id]
+        starter.averager.context.colleagues.add([other.id] * is_colleague)
+        applier = fragment_of(starter, 0).applier
+        applier.mark_damaged("have changed on disk")
+        starter.hear(other.id, other.status())
+        sources = starter.averager.synchroniser.sources
+        assert sources.has_only_unknown_holders(1) is not is_colleague and not sources.has_only_unknown_holders(2)
+        assert bool(sources.believed_tips(0)) is is_colleague, "otherwise it returns to an intact checkpoint"
+        starter.start(tokens=0)
+        other.start(tokens=0)
+        await asyncio.sleep(10)
+        assert applier.is_damaged is not is_colleague
+
+    play(scenario())
