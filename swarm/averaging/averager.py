@@ -249,9 +249,8 @@ class Averager:
         return [applier.fragment for applier in appliers if applier.is_damaged or applier.voters.abstains()]
 
     def lacks_intact_copy(self) -> bool:
-        """Whether the files of a state are damaged, and no peer that this one believes holds its fragment."""
-        damaged = [state.fragment for state in self.states() if state.has_damaged_files]
-        return any(not self.synchroniser.sources.believed_tips(index) for index in damaged)
+        """Whether the files of a state are damaged, and no other peer can restore it."""
+        return any(state.has_damaged_files and not self.synchroniser.may_restore(state) for state in self.states())
 
     def swarm_tokens(self) -> int:
         """Tokens in committed rounds, of the fragment that has fewest. Other holders report the fragments that this

@@ -144,7 +144,9 @@ class Follower:
         if is_behind and (applier.is_large or tip.tokens < fragment.ledger.state.tokens):
             return False  # it is about to leave that tip, which would be compared again and again
         if applier.is_damaged:
-            return not was_refused and self._is_known(fragment, peer_id) and tip.tokens >= fragment.ledger.state.tokens
+            state = fragment.ledger.state
+            may_help = state.has_damaged_files or tip.tokens >= state.tokens  # any version may have the same checkpoint
+            return may_help and not was_refused and self._is_known(fragment, peer_id)
         return applier.voters.is_news(applier.history, fragment.ledger.state, tip, was_refused=was_refused)
 
     async def _follow(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:

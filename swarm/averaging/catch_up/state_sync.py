@@ -59,6 +59,8 @@ class Synchroniser:
         """fragments that `sync_fragment` has yet to bring level"""
         self.unsaved: dict[int, int] = {}
         """fragment -> version of a finished download, whose file stays until a checkpoint replaces it"""
+        self._unrepaired: dict[int, str] = {}
+        """fragment -> digest of a damaged state whose repair has failed"""
         self._turn = asyncio.Lock()
         self._opening = asyncio.Lock()
         """for the targets of rollbacks. A commit must not wait for `_loading`, whose holder may wait for that commit"""
@@ -170,11 +172,19 @@ class Synchroniser:
         if index not in self._joining:
             await self.discard_download(shape)
 
+    def may_restore(self, damaged: GlobalState) -> bool:
+        """Whether another peer can replace this state, or has yet to be asked for the chunks of its checkpoint."""
+        tips = self.sources.believed_tips(damaged.fragment).values()
+        may_repair = self._unrepaired.get(damaged.fragment) != damaged.digest
+        return any(may_repair or tip.tokens >= damaged.tokens for tip in tips)
+
     async def _repair(self, applier: Applier) -> bool:
         """Returns whether a repair of the damaged file has made the download unnecessary."""
         donors = list(self.sources.believed_tips(applier.fragment))
         if not await repair_file(self._context, applier.ledger.state, donors):
+            self._unrepaired[applier.fragment] = applier.ledger.state.digest
             return False
+        self._unrepaired.pop(applier.fragment, None)
         applier.is_damaged = False
         await self._replay_newest(applier)
         return True
