@@ -185,4 +185,4 @@ def test_qwen_32b_streams_within_12_gb_of_gpu_and_28_gb_of_main_memory():
     assert plan.memory_plan.fits and plan.planner.validates, plan.memory_plan.table()
     (streamed,) = [row.num_bytes for row in plan.memory_plan.rows if row.what == "frozen base, streamed"]
     layer_bytes = 5120 * (3 * 27648 + 2 * 5120 + 2 * 1024) * (1 / 2 + 2 / 64)  # 4 bits, and a scale for 64 values
-    assert streamed == plan.planner.memory_mode.streamed_layers * layer_bytes + 2 * 2**28
+    assert streamed == plan.planner.memory_mode.streamed_layers * layer_bytes + 64 * 2**20
