@@ -45,6 +45,7 @@ from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.participant.phase import PeerPhase
 from swarm.participant.text.own_text import own_validation_files
 from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.held_model import CPU
 from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.train.holding.state_weights import state_reader
 from swarm.train.storage.scorecard import Scorecard
@@ -152,7 +153,7 @@ class Evaluator:
         """Measure the model that the peer holds, and return the part of `subset` for which `seconds` sufficed.
 
         With spare cores, this runs beside the training. Otherwise it runs between two microbatches, in the memory of
-        their activations, and on the only thread that Metal allows; but see `_measure_losses_concurrently`."""
+        their activations, and on the only thread that Metal allows; but see `_measure_concurrently`."""
         if into.covered(subset) == subset:
             return subset
         peer = self._peer
@@ -163,7 +164,7 @@ class Evaluator:
             self._fill(model, into, subset, end_s - self.budget.spent_s, blocks_training=blocks_training)
 
         if peer.trainer is not None and not self._has_spare_cores():
-            if not subset.answers and self._measure_losses_concurrently(states, into, subset, seconds):
+            if self._measure_concurrently(states, into, subset, seconds):
                 return into.covered(subset)
             with contextlib.suppress(_Leaving):
                 peer.boundary.submit(lambda: run(blocks_training=True)).result()
@@ -176,7 +177,7 @@ class Evaluator:
             run(blocks_training=False)
         return into.covered(subset)
 
-    def _measure_losses_concurrently(
+    def _measure_concurrently(
         self, states: Sequence[GlobalState], into: Measurement, subset: Subset, seconds: float
     ) -> bool:
         """Reading a state in files repeats the outer steps since its checkpoint, which takes minutes for a large model.
@@ -184,15 +185,21 @@ class Evaluator:
         peer = self._peer
         if not self._validates_concurrently or not any(state.num_replayed_steps for state in states):
             return False
-        if is_single_threaded(self._device) or (self._device.type == "cpu" and not _has_idle_cores()):
+        may_compile = peer.trainer is not None and peer.trainer.may_compile
+        if not may_compile and not is_single_threaded(self._device):
+            model = self._held_model(states)
+        elif not self.budget.is_training:  # the training thread is idle, and can do more
             return False
-        if peer.trainer is not None and peer.trainer.may_compile:  # tracing patches `nn.Module` for all threads
+        elif may_compile:  # tracing patches `nn.Module` for all threads
             model = peer.boundary.submit(lambda: self._held_model(states)).result()
             if not isinstance(model, LayerwiseModel) or not model.reads_between_blocks:
                 return False
             model.call_modules = lambda compute: peer.boundary.submit(compute).result()
+            if subset.answers:
+                self._say_not_generated()
+                subset = Subset(subset.losses, [])
         else:
-            model = self._held_model(states)
+            model = peer.boundary.submit(lambda: self._layerwise_model(states, CPU, torch.float32)).result()
         self._fill(model, into, subset, seconds)
         return True
 
@@ -266,12 +273,15 @@ class Evaluator:
             return rank_labels(model, self.held_out.dataset.tokenizer, prompt_format, check)
 
     def _held_model(self, states: Sequence[GlobalState]) -> LocalModel:
-        peer = self._peer
         if not self._is_by_layer:
-            return LocalModel(model_with_states(peer, states))
+            return LocalModel(model_with_states(self._peer, states))
+        return self._layerwise_model(states, self._device, self._layer_dtype)
+
+    def _layerwise_model(self, states: Sequence[GlobalState], device: torch.device, dtype: torch.dtype) -> LocalModel:
+        peer = self._peer
         layouts = {one.index: fragment_layout(one) for one in fragments_of(peer.run, build_skeleton(peer.run))}
         tensors = {name: tensor for index in layouts for name, tensor in peer.tensors(index).items()}
-        return LayerwiseModel(peer.run, tensors, state_reader(layouts, states), self._device, self._layer_dtype)
+        return LayerwiseModel(peer.run, tensors, state_reader(layouts, states), device, dtype)
 
     def _open(self, stored: StoredModel, free_bytes: float, *, is_original: bool = False) -> LocalModel | None:
         model = None if self._is_by_layer else stored.load(free_bytes, is_original=is_original)
@@ -287,10 +297,14 @@ class Evaluator:
         examples = self.held_out.dataset.examples
         tokens = max((examples[index].max_tokens for index in indices[:FIRST_BATCH_ROWS]), default=0)
         is_too_slow = tokens * self._read_s > READING_SHARE * max(0.0, seconds)
-        if is_too_slow and seconds > 0 and not self._has_skipped_generation:
+        if is_too_slow and seconds > 0:
+            self._say_not_generated()
+        return not is_too_slow
+
+    def _say_not_generated(self) -> None:
+        if not self._has_skipped_generation:
             self._has_skipped_generation = True
             self._peer.bus.emit(Check("held out", NOT_GENERATED, 0.0))
-        return not is_too_slow
 
     def _fill(
         self, model: LocalModel, into: Measurement, subset: Subset, seconds: float, *, blocks_training: bool = False
@@ -301,7 +315,7 @@ class Evaluator:
         what = "the original" if into is self.original else "the model"
         if self._reward is None and peer.reward is not None:
             self._reward = Reward(peer.reward)
-        cache_bytes = max(CACHE_BYTES / 2, CACHE_SHARE * self._unplanned_bytes())
+        cache_bytes = max(CACHE_BYTES / 2, CACHE_SHARE * self._unplanned_bytes(blocks_training=blocks_training))
         rows = max(FIRST_BATCH_ROWS, len(self.original.answers))  # there was time for that many before
         general = into.dataset.general
         losses = Subset(general + subset.losses, [])
@@ -366,15 +380,15 @@ class Evaluator:
         used_bytes: int = psutil.Process().memory_info().rss
         return min(available_bytes(), (self._peer.config.max_memory or math.inf) - used_bytes)
 
-    def _unplanned_bytes(self) -> float:
+    def _unplanned_bytes(self, *, blocks_training: bool) -> float:
         if self._peer.plan is None:
             return self._free_main_bytes()
         plan = self._peer.plan.memory_plan
         if self._device.type == "cpu":
             return min(self._free_main_bytes(), plan.main_limit_bytes - plan.main_bytes)
-        return max(
-            4 * CACHE_BYTES, plan.gpu_limit_bytes - plan.gpu_bytes
-        )  # a GPU recovers from a batch that is too large
+        if self.budget.is_training and not blocks_training:  # it could be the step that runs out of memory
+            return plan.free_bytes(on_gpu=True)
+        return max(4 * CACHE_BYTES, plan.free_bytes(on_gpu=True))  # a GPU recovers from a batch that is too large
 
 
 def _has_idle_cores() -> bool:

@@ -161,27 +161,20 @@ def test_the_best_checkpoint_leaves_room_for_the_next_one(tmp_path, weights, mon
     assert sum(isinstance(event, Warning) for event in peer.events) == (copies < 2)
 
 
-@pytest.mark.parametrize(("has_memory", "may_compile"), [(True, False), (True, True), (False, False)])
-def test_outer_steps_are_repeated_outside_the_training_thread(tmp_path, weights, monkeypatch, has_memory, may_compile):
-    monkeypatch.setattr("torch.get_num_threads", lambda: 0)
-    mode = {"retention": FILE_RETENTION, "takes_turns": True, "validates_concurrently": has_memory}
-    peer = peer_with(tmp_path, weights, **mode)
-    subset = Subset(Evaluator(peer).held_out.for_scorecard.losses, [])
-    wanted = Measurement(Evaluator(peer).held_out.dataset)
-    Evaluator(peer).measure(weights.states, wanted, subset, math.inf)
-
-    blocks_read_by = set()
-    blocks_computed_by = set()
+def measure_beside_training(peer, weights, subset, monkeypatch, *, may_compile=False, is_training=True):
+    """Returns the measurement of a replayed state, and the threads that have read and computed its blocks."""
+    read_by = set()
+    computed_by = set()
     loaded = LayerwiseModel._loaded
 
-    def noting_reads(model, block):
-        if any(parameter in model._unread for parameter in block.parameters()):
-            blocks_read_by.add(threading.current_thread().name)
-        else:
-            blocks_computed_by.add(threading.current_thread().name)
+    def noting_threads(model, block):
+        is_read = any(parameter in model._unread for parameter in block.parameters())
+        thread = "training" if threading.current_thread() is threading.main_thread() else "validation"
+        (read_by if is_read else computed_by).add(thread)
         return loaded(model, block)
 
-    monkeypatch.setattr(LayerwiseModel, "_loaded", noting_reads)
+    monkeypatch.setattr(LayerwiseModel, "_loaded", noting_threads)
+    monkeypatch.setattr(evaluator_module, "_has_idle_cores", lambda: False)
     store = StateStore(FILE_RETENTION)
     states = [one.with_vectors(store.next_vectors(one, lambda window, *_: window)) for one in weights.states]
     peer.trainer = TrainingMeter()
@@ -189,12 +182,67 @@ def test_outer_steps_are_repeated_outside_the_training_thread(tmp_path, weights,
     peer.phase = PeerPhase.ACTIVE
     peer.boundary = Boundary()
     peer.boundary.begin_training()
-    found = Measurement(wanted.dataset)
-    with ThreadPoolExecutor(1, "validation") as pool:
-        measured = pool.submit(Evaluator(peer).measure, states, found, subset, math.inf)
+    evaluator = Evaluator(peer)
+    evaluator.budget.is_training = is_training
+    found = Measurement(evaluator.held_out.dataset)
+    with ThreadPoolExecutor(1) as pool:
+        measured = pool.submit(evaluator.measure, states, found, subset, math.inf)
         while not measured.done():
             peer.boundary.run_pending(wait_s=0.01)
-    assert measured.result() == subset and found.log_probs == wanted.log_probs
-    training = threading.current_thread().name
-    assert blocks_read_by == {"validation_0" if has_memory else training}
-    assert blocks_computed_by == {"validation_0" if has_memory and not may_compile else training}
+    assert measured.result() == found.covered(subset)
+    return found, read_by, computed_by
+
+
+def measured_at_rest(peer, weights, subset):
+    evaluator = Evaluator(peer)
+    wanted = Measurement(evaluator.held_out.dataset)
+    evaluator.measure(weights.states, wanted, subset, math.inf)
+    return wanted
+
+
+@pytest.mark.parametrize(
+    ("has_memory", "may_compile", "reader", "computer"),
+    [
+        (True, False, "validation", "validation"),
+        (True, True, "validation", "training"),
+        (False, False, "training", "training"),
+    ],
+)
+def test_outer_steps_are_repeated_outside_the_training_thread(
+    tmp_path, weights, monkeypatch, has_memory, may_compile, reader, computer
+):
+    peer = peer_with(tmp_path, weights, retention=FILE_RETENTION, takes_turns=True, validates_concurrently=has_memory)
+    subset = Subset(Evaluator(peer).held_out.for_scorecard.losses, [])
+    wanted = measured_at_rest(peer, weights, subset)
+    found, read_by, computed_by = measure_beside_training(peer, weights, subset, monkeypatch, may_compile=may_compile)
+    assert found.covered(subset) == subset and found.log_probs == wanted.log_probs
+    assert (read_by, computed_by) == ({reader}, {computer})
+
+
+@pytest.mark.parametrize(
+    ("may_compile", "is_training", "reader"),
+    [(False, True, "validation"), (True, True, None), (True, False, "training")],
+)
+def test_answers_repeat_no_outer_step_on_a_thread_that_trains(
+    tmp_path, weights, monkeypatch, may_compile, is_training, reader
+):
+    peer = peer_with(tmp_path, weights, retention=FILE_RETENTION, validates_concurrently=True)
+    subset = Subset([], Evaluator(peer).held_out.for_scorecard.answers[:2])
+    wanted = measured_at_rest(peer, weights, subset)
+    found, read_by, _ = measure_beside_training(
+        peer, weights, subset, monkeypatch, may_compile=may_compile, is_training=is_training
+    )
+    said = [event.text for event in peer.events if isinstance(event, Check)]
+    if reader is None:
+        assert (found.answers, said) == ({}, [NOT_GENERATED]) and "training" not in read_by
+    else:
+        assert found.answers == wanted.answers != {} and not said and read_by == {reader}
+
+
+def test_a_device_for_one_thread_leaves_replayed_weights_to_the_cpu(tmp_path, weights, monkeypatch):
+    peer = peer_with(tmp_path, weights, retention=FILE_RETENTION, takes_turns=True, validates_concurrently=True)
+    subset = Subset(Evaluator(peer).held_out.for_scorecard.losses, [])
+    wanted = measured_at_rest(peer, weights, subset)
+    peer.device = torch.device("mps")  # any use of it fails
+    found, read_by, computed_by = measure_beside_training(peer, weights, subset, monkeypatch)
+    assert found.log_probs == wanted.log_probs and read_by == computed_by == {"validation"}
