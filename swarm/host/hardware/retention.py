@@ -22,7 +22,7 @@ FEWEST_FILE_ROUND_BYTES = 10_000_000
 """If the results of all fragments are smaller, files would save little memory, and frequent rounds would wear a disk"""
 MINOR_GAIN_BYTES = 1_000_000_000
 """The most that a peer spends on a longer history and on more than two rounds at once. They help small fragments, whose
-rounds are frequent and wait for messages rather than for the line or the CPU"""
+rounds are frequent and wait for messages rather than for the line or the CPU. Larger forward passes get as much"""
 ROUND_BUFFER_BYTES = 200_000_000
 """With the state in files, the encoded parts of a round stay in memory up to this size"""
 

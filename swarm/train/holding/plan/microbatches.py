@@ -17,6 +17,8 @@ LINE_IN_FLIGHT = 16
 lines need (pipeline/origin.py)"""
 FORWARD_TOKENS = 2048
 """tokens of one forward pass in main memory, at most: more take more memory and are no faster"""
+THREAD_TOKENS = 256
+"""tokens of one forward pass that keep a thread of a CPU busy"""
 GPU_FORWARD_TOKENS = 4096
 """with fewer tokens in a forward pass, the kernels of a small model take less time than launching them"""
 

@@ -22,7 +22,14 @@ from swarm.model.compute.flash_attention import has_flash_attention
 from swarm.placement.placement_snapshot import StageSpan
 from swarm.train.holding.plan.memory_modes import fit_to_rounds, memory_levels, precision_problem
 from swarm.train.holding.plan.memory_planner import HoldingPlan, MemoryPlanner, encoded_result_bytes
-from swarm.train.holding.plan.microbatches import STAGE_IN_FLIGHT, drains, own_in_flight
+from swarm.train.holding.plan.microbatches import (
+    STAGE_IN_FLIGHT,
+    THREAD_TOKENS,
+    drains,
+    forward_sizes,
+    microbatch_sequences,
+    own_in_flight,
+)
 from swarm.train.holding.plan.turn_modes import turn_modes
 
 
@@ -67,6 +74,8 @@ class MemoryModeSelector:
         for planner, least in self._for_whole_model() if is_whole else for_stage:
             if planner.memory_of(range(*part), least).fits:
                 planner = self._with_free_memory(planner, part, least)
+                if is_whole and planner.device_type == "cpu":
+                    planner = _with_smaller_passes(planner)
                 break
         if is_whole and self._may_add_panels and not planner.memory_mode.uses_bf16 and has_panel_kernel():
             faster = planner.with_mode(has_panels=True)
@@ -175,6 +184,18 @@ class MemoryModeSelector:
 
     def _all(self) -> Iterator[MemoryPlanner]:
         return chain.from_iterable(self._levels())
+
+
+def _with_smaller_passes(planner: MemoryPlanner) -> MemoryPlanner:
+    """Once a forward pass keeps all threads of a CPU busy, more sequences in it are only a minor gain."""
+    run = planner.run
+    everything = range(len(planner.sizes))
+    fewest = max(microbatch_sequences(run), THREAD_TOKENS * torch.get_num_threads() / run.train.sequence_length)
+    now = planner.memory_mode.forward_sequences or run.train.batch_sequences
+    sizes = [size for size in forward_sizes(run, on_gpu=False) if fewest <= size < now]
+    choices = [planner, *(planner.with_mode(forward_sequences=size) for size in sizes)]
+    limit = choices[-1].memory_of(everything, 0).main_bytes + MINOR_GAIN_BYTES
+    return next(one for one in choices if one.memory_of(everything, 0).main_bytes <= limit)
 
 
 def _room_for_microbatches(planner: MemoryPlanner, part: StageSpan, least: int) -> tuple[int, ...]:
