@@ -165,8 +165,8 @@ class Transfer:
 async def repair_file(context: Context, state: GlobalState, donors: Sequence[str]) -> bool:
     """Fetch the damaged chunks of the checkpoint that a state reads. Holders save the same versions, so a donor usually
     has it. Returns False if none does, or if the damage is elsewhere."""
-    file = context.saved.file_read_by(state)
-    if file is None or state.source is None or not state.has_damaged_files:
+    path = state.damaged_checkpoint
+    if path is None or (file := context.saved.file_at(path)) is None:
         return False
     shape = StateShape.of(state)
     partial = StateInFile(file.spool, shape, file.name, start=file.start)
@@ -178,6 +178,6 @@ async def repair_file(context: Context, state: GlobalState, donors: Sequence[str
     except (StateError, OSError) as error:
         log.info("%s cannot be repaired: %s", file.name, error)
         return False
-    state.source.mark_repaired()
-    context.emit(Check("repaired", f"{state.source.file_name}, with chunks from another peer", 0.0))
+    state.mark_repaired()
+    context.emit(Check("repaired", f"{path}, with chunks from another peer", 0.0))
     return True

@@ -102,6 +102,15 @@ class GlobalState:
         """Whether a read has found that."""
         return self.source is not None and self.source.has_changed
 
+    @property
+    def damaged_checkpoint(self) -> str | None:
+        """With `has_damaged_files`, the path of the checkpoint that it reads. The damage may be in a result instead."""
+        return self.source.file_name if self.source is not None and self.source.has_changed else None
+
+    def mark_repaired(self) -> None:
+        if self.source is not None:
+            self.source.mark_repaired()
+
     def with_vectors(self, values: Sequence[Vector]) -> GlobalState:
         unchanged = self.contributor_history, self.credit, self.control  # `replace` would take as long as a window
         return GlobalState(self.fragment, self.version, self.tokens, values[0], tuple(values[1:]), *unchanged)

@@ -41,8 +41,8 @@ class SavedStates:
         """Returns the same state, which takes no memory. Raises OSError."""
         return state
 
-    def file_read_by(self, state: GlobalState) -> StateFile | None:
-        """The file from which a state in files is derived, if it still exists."""
+    def file_at(self, path: str) -> StateFile | None:
+        """None if the file no longer exists, or has no readable header."""
         return None
 
     def complete(self, name: str, state: GlobalState) -> None:

@@ -59,12 +59,12 @@ class SavedFiles(SavedStates):
             raise OSError(errno.EIO, "the file is damaged")
         return saved
 
-    def file_read_by(self, state: GlobalState) -> StateFile | None:
-        if state.source is not None:
-            with contextlib.suppress(*UNREADABLE):
-                stored = StoredState.read(Path(state.source.file_name))
-                return StateFile(DiskSpool(stored.path.parent), stored.path.name, stored.spans[0].start, stored.digest)
-        return None
+    def file_at(self, path: str) -> StateFile | None:
+        try:
+            stored = StoredState.read(Path(path))
+        except UNREADABLE:
+            return None
+        return StateFile(DiskSpool(stored.path.parent), stored.path.name, stored.spans[0].start, stored.digest)
 
     def complete(self, name: str, state: GlobalState) -> None:
         path = self._store.catch_up / name
