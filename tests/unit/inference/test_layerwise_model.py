@@ -246,3 +246,14 @@ def test_a_device_for_one_thread_leaves_replayed_weights_to_the_cpu(tmp_path, we
     peer.device = torch.device("mps")  # any use of it fails
     found, read_by, computed_by = measure_beside_training(peer, weights, subset, monkeypatch)
     assert found.log_probs == wanted.log_probs and read_by == computed_by == {"validation"}
+
+
+@pytest.mark.parametrize("blocks_training", [False, True])
+def test_answers_beside_a_step_stay_within_the_plan_of_a_gpu(tmp_path, weights, monkeypatch, blocks_training):
+    peer = peer_with(tmp_path, weights)
+    full = replace(peer.plan.memory_plan, gpu_limit_bytes=peer.plan.memory_plan.gpu_bytes + 1000)
+    evaluator = Evaluator(peer)
+    evaluator.budget.is_training = True
+    evaluator._device = torch.device("cuda")
+    monkeypatch.setattr(peer, "plan", SimpleNamespace(memory_plan=full))
+    assert (evaluator._unplanned_bytes(blocks_training=blocks_training) > 1000) == blocks_training
