@@ -2,11 +2,12 @@
 
 Such a *part* keeps its weights as they are stored, and converts them for each pass. It saves only its inputs, and is
 recomputed in the backward pass. So neither the converted weights nor the wider activations outlast the pass, and the
-memory plan of the 16-bit mode holds.
+peak exceeds the memory plan of the 16-bit mode only by the converted weights of one part.
 """
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -14,17 +15,19 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.nn import functional
 
 from swarm.model.base.tables import compact_weights
 from swarm.model.compute import split_bf16
 from swarm.model.compute.packed_mask import PackedMask
 from swarm.model.recompute import call_with_weights, checkpointed
+from swarm.model.structure import structure_of
 
 Parts = Mapping[str, torch.dtype]
 """The name of each module, and the type of its outputs"""
 
 
-def use_fp32_parts(model: nn.Module, parts: Parts) -> None:
+def use_fp32_parts(model: Any, parts: Parts) -> None:
     """These modules compute in fp32 from now on, and no others. A stage ignores those that it does not hold."""
     for name, module in model.named_modules():
         is_held = name in parts and any(True for _ in (*module.parameters(), *module.buffers()))
@@ -33,9 +36,10 @@ def use_fp32_parts(model: nn.Module, parts: Parts) -> None:
             module.__class__ = _fp32_class(plain)
         if is_held:
             vars(module)["result_dtype"] = parts[name]
+            vars(module)["converts_rows"] = _may_convert_rows(model, module)
         elif is_fp32_part(module):
             module.__class__ = type(module).__bases__[0]
-            del vars(module)["result_dtype"]
+            del vars(module)["result_dtype"], vars(module)["converts_rows"]
 
 
 def is_fp32_part(module: nn.Module) -> bool:
@@ -52,6 +56,12 @@ def precision_of(module: nn.Module, inputs: torch.Tensor) -> Iterator[torch.Tens
         yield inputs.float()
 
 
+def _may_convert_rows(model: Any, module: nn.Module) -> bool:
+    if not isinstance(module, nn.Embedding) or module is not model.get_input_embeddings():
+        return False
+    return not compact_weights(module) and structure_of(model).takes_compact_tables
+
+
 @functools.cache
 def _fp32_class(plain: type) -> type:
     members = {"forward": torch.compiler.disable(_forward), "forward_in_any_precision": plain.forward}  # type: ignore[attr-defined, no-untyped-call]
@@ -65,6 +75,8 @@ def _forward(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
 
 
 def _in_fp32(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    if vars(module)["converts_rows"]:
+        return _rows_in_fp32(module, *args, **kwargs)
     compact = compact_weights(module)
     weights = {name: _with_low_bits(one) for name, one in module.named_parameters() if one not in compact}
     device = next(one.device for one in (*args, *kwargs.values()) if isinstance(one, torch.Tensor))
@@ -76,11 +88,29 @@ def _in_fp32(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
     return _cast(outputs, vars(module)["result_dtype"])
 
 
-def _with_low_bits(weight: torch.Tensor) -> Any:
+def _rows_in_fp32(table: Any, ids: torch.Tensor) -> Any:
+    """Runs the family's own forward, which may scale its result, on only the rows of `ids`. The whole embedding and its
+    gradient would take 2.4 GB in fp32 for Gemma 3 1B."""
+    used, positions = ids.unique(return_inverse=True)
+    rows = functional.embedding(used, table.weight, table.padding_idx).float()
+    low_bits = _low_bits_on_device(table.weight)
+    if low_bits is not None:
+        rows.detach().view(torch.int32).add_(low_bits.view_as(table.weight)[used], alpha=2**8)
+    small = copy.copy(table)
+    vars(small).update(_parameters={"weight": rows}, padding_idx=None)
+    return small.forward_in_any_precision(positions).to(table.result_dtype)
+
+
+def _low_bits_on_device(weight: torch.Tensor) -> torch.Tensor | None:
     """A layer in turns has the low bits of split weights on the device only for an optimizer step."""
-    values = _cast(weight, torch.float32)
     low_bits = split_bf16.low_bits_of(weight)
-    if low_bits is not None and low_bits.device == weight.device:
+    return low_bits if low_bits is not None and low_bits.device == weight.device else None
+
+
+def _with_low_bits(weight: torch.Tensor) -> Any:
+    values = _cast(weight, torch.float32)
+    low_bits = _low_bits_on_device(weight)
+    if low_bits is not None:
         values.detach().view(-1).view(torch.int32).add_(low_bits, alpha=2**8)
     return values
 
