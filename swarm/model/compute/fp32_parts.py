@@ -91,7 +91,7 @@ def _in_fp32(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
 def _rows_in_fp32(table: Any, ids: torch.Tensor) -> Any:
     """Runs the family's own forward, which may scale its result, on only the rows of `ids`. The whole embedding and its
     gradient would take 2.4 GB in fp32 for Gemma 3 1B."""
-    used, positions = ids.unique(return_inverse=True)
+    used, positions = torch.unique(ids, return_inverse=True)
     rows = functional.embedding(used, table.weight, table.padding_idx).float()
     low_bits = _low_bits_on_device(table.weight)
     if low_bits is not None:
