@@ -41,6 +41,7 @@ CONTRACT: dict[str, dict[str, type | tuple[type, ...]]] = {
     "left": {"reason": str},
     "activity": {"state": str, "text": str},
     "address": {"maddrs": list, "join": str},
+    "operations": {"running": list},
     "validation": {"swarm_tokens": int, "loss": float, "right": int, "questions": int, "samples": list},
     "check": {"name": str, "text": str, "seconds": (int, float)},
 }  # fmt: skip
