@@ -149,12 +149,18 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
 
         old.wait_for(lambda: rounds_of_four() >= 20, timeout_s=PATIENCE_S, what="20 rounds of all four")
         released_ids = {peer.last("ready", "peer_id") for peer in old.peers}
-        old.finish()
+        seen: dict[int, list[Commit]] = {}
 
         def commits() -> list[list[Commit]]:
-            """Of each fragment, the oldest first."""
+            """Of each fragment, the oldest first. A peer forgets some if the released ones are slow to exit."""
             averager = here.participant.averager
-            return list(averager.commits(averager.states()).values())
+            for fragment, kept in averager.commits(averager.states()).items():
+                known = seen.setdefault(fragment, [])
+                known.extend([commit for commit in kept if commit not in known])
+            return list(seen.values())
+
+        commits()
+        old.finish()
 
         def formats(of_fragment: list[Commit]) -> tuple[list[int], list[int]]:
             """Of the rounds up to the last one with a released peer, and of those after it."""
