@@ -52,6 +52,13 @@ def activation_dtype(model: Any) -> torch.dtype:
     return dtype
 
 
+def embedding_with_rows(embedding: nn.Module, rows: torch.Tensor) -> Any:
+    """A copy of the module whose table is `rows`, so that it takes their positions in place of token ids."""
+    small = copy.copy(embedding)
+    vars(small).update(_parameters={"weight": rows}, padding_idx=None)
+    return small
+
+
 def table_names(model: Any) -> tuple[str, str] | None:
     """The names of the weights of the embedding and the head of a whole model; None if it has no head."""
     names = {module: name for name, module in model.named_modules()}
@@ -91,9 +98,8 @@ class _CompactEmbedding(nn.Module):
         dtype = self.output_dtype()
         if self.weight.dtype == dtype:
             return super().forward(ids)
-        rows, small = functional.embedding(ids.flatten(), self.weight).to(dtype), copy.copy(self)
-        vars(small).update(_parameters={"weight": rows}, padding_idx=None)
-        return small.forward(torch.arange(len(rows), device=ids.device).view(ids.shape))
+        rows = functional.embedding(ids.flatten(), self.weight).to(dtype)
+        return embedding_with_rows(self, rows).forward(torch.arange(len(rows), device=ids.device).view(ids.shape))
 
     def output_dtype(self) -> torch.dtype:
         """The dtype of the first block's norms. Its adapters may have a higher precision."""

@@ -7,7 +7,6 @@ peak exceeds the memory plan of the 16-bit mode only by the converted weights of
 
 from __future__ import annotations
 
-import copy
 import functools
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -17,7 +16,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from swarm.model.base.tables import compact_weights
+from swarm.model.base.tables import compact_weights, embedding_with_rows
 from swarm.model.compute import split_bf16
 from swarm.model.compute.packed_mask import PackedMask
 from swarm.model.recompute import call_with_weights, checkpointed
@@ -96,9 +95,7 @@ def _rows_in_fp32(table: Any, ids: torch.Tensor) -> Any:
     low_bits = _low_bits_on_device(table.weight)
     if low_bits is not None:
         rows.detach().view(torch.int32).add_(low_bits.view_as(table.weight)[used], alpha=2**8)
-    small = copy.copy(table)
-    vars(small).update(_parameters={"weight": rows}, padding_idx=None)
-    return small.forward_in_any_precision(positions).to(table.result_dtype)
+    return embedding_with_rows(table, rows).forward_in_any_precision(positions).to(table.result_dtype)
 
 
 def _low_bits_on_device(weight: torch.Tensor) -> torch.Tensor | None:
