@@ -179,8 +179,7 @@ def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
             checks = [name for name in checks if name not in ("page", "text", "access")]
             assert checks[:6] == ["device", "network", "reachable", "memory", "state", "training"]
             assert checks[6:] in ([], ["reachable"]), "the first peer can ask only once there is another one"
-            # a slow import reports its progress before that
-            assert next(kind for kind in kinds if kind != "operations") == "check", "the checklist comes first"
+            assert kinds[0] == "check", "the checklist comes first"
             for fragment in range(2):
                 versions = [e["version"] for e in ears.of(peer, "round") if e["fragment"] == fragment]
                 assert versions == list(range(versions[0], versions[0] + len(versions)))
