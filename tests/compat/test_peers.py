@@ -159,7 +159,13 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
                 known.extend([commit for commit in kept if commit not in known])
             return list(seen.values())
 
-        commits()
+        def released_peers_have_exited() -> bool:
+            commits()
+            return not old.running()
+
+        for peer in old.peers:
+            peer.process.terminate()
+        old.wait_for(released_peers_have_exited, timeout_s=PATIENCE_S, what="the released peers to leave")
         old.finish()
 
         def formats(of_fragment: list[Commit]) -> tuple[list[int], list[int]]:
