@@ -21,6 +21,8 @@ from tests.swarm.test_invited_run import ask_everything
 from tests.unit.data.task_sets import write_jsonl
 
 WAIT_S = 60
+LARGE_STEPS = {"batch_sequences": 64}
+"""Steps are paced, so small ones take minutes to read all of the text"""
 
 
 @pytest.fixture
@@ -153,7 +155,7 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
 
 @pytest.mark.slow
 def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
-    first = start(make, tmp_path)
+    first = start(make, tmp_path, train=LARGE_STEPS)
     friend = join(make, tmp_path / "friend", first)
     wait_until(lambda: chunks_of(friend).is_complete, timeout_s=WAIT_S, what="all text")
     friend.close()
@@ -174,7 +176,7 @@ def test_a_peer_with_little_disk_reads_all_of_the_text_in_turn(make, tmp_path, m
     monkeypatch.setattr(chunk_writer, "PIECE_CHARS", 2_000)
     monkeypatch.setattr(chunk_writer, "TEXT_CHUNK_BYTES", 10_000)
     monkeypatch.setattr("swarm.train.storage.spare_disk.FEWEST_TEXT_BYTES", 0)
-    first = start(make, tmp_path)
+    first = start(make, tmp_path, train=LARGE_STEPS)
     friend = join(make, tmp_path / "friend", first, spare_disk=4_000)
     train(friend)
     seen, most = set(), 0
