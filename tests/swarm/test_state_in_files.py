@@ -149,6 +149,7 @@ def test_a_friend_repairs_a_damaged_checkpoint(tmp_path):
         swarm.wait_for(lambda: owner.last("round", "contributors") == 2, timeout_s=WAIT_S, what="a round of both")
         damage(max(owner.home.glob("runs/*/checkpoints/0*/fragment-000.safetensors")))
         swarm.wait_for(lambda: "repaired" in said, timeout_s=WAIT_S, what="the repair")
+        swarm.wait_for(lambda: 0 in friend.tips, timeout_s=WAIT_S, what="the friend's round of that fragment")
         version = friend.tips[0][0]
         swarm.wait_for(lambda: owner.tips[0][0] > version + 1, timeout_s=WAIT_S, what="further rounds")
         swarm.finish()
