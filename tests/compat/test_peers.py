@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from swarm import evaluate, export
-from swarm.averaging.commits.messages import Commit
+from swarm.averaging.commits.messages import RoundProposal
 from swarm.errors import ConfigError
 from swarm.session.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree
 from swarm.train.storage import state_file
@@ -142,45 +142,47 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
         here = make(tmp_path / "here", initial_peers=join[1:])
         here.join()
         here.participant.start()
+        averager = here.participant.averager
+        seen: dict[tuple[int, int], RoundProposal] = {}
+        """A peer keeps only its newest commits, so they are collected all along."""
+
+        def collect() -> None:
+            for commits in averager.commits(averager.states()).values():
+                seen.update({(one.proposal.fragment, one.proposal.version): one.proposal for one in commits})
 
         def rounds_of_four() -> int:
+            collect()
             today.pump()
             return sum(peers == 3 for peers in whole.values())
 
         old.wait_for(lambda: rounds_of_four() >= 20, timeout_s=PATIENCE_S, what="20 rounds of all four")
         released_ids = {peer.last("ready", "peer_id") for peer in old.peers}
-        seen: dict[int, list[Commit]] = {}
-
-        def commits() -> list[list[Commit]]:
-            """Of each fragment, the oldest first. A peer forgets some if the released ones are slow to exit."""
-            averager = here.participant.averager
-            for fragment, kept in averager.commits(averager.states()).items():
-                known = seen.setdefault(fragment, [])
-                known.extend([commit for commit in kept if commit not in known])
-            return list(seen.values())
 
         def released_peers_have_exited() -> bool:
-            commits()
+            collect()
             return not old.running()
 
         for peer in old.peers:
             peer.process.terminate()
         old.wait_for(released_peers_have_exited, timeout_s=PATIENCE_S, what="the released peers to leave")
         old.finish()
+        # A holder decides the format for as long as it is there, also in rounds to which it does not contribute.
+        versions = [state.version for state in averager.states()]
 
-        def formats(of_fragment: list[Commit]) -> tuple[list[int], list[int]]:
-            """Of the rounds up to the last one with a released peer, and of those after it."""
-            last = max(n for n, commit in enumerate(of_fragment) if released_ids & commit.contributions.keys())
-            found = [commit.proposal.format for commit in of_fragment]
-            return found[: last + 1], found[last + 1 :]
+        def next_formats() -> list[list[int]]:
+            """Of each fragment, in its first three rounds after the exit."""
+            collect()
+            later = [one for _, one in sorted(seen.items()) if one.version > versions[one.fragment]]
+            return [[one.format for one in later if one.fragment == fragment][:3] for fragment in range(2)]
 
         today.wait_for(
-            lambda: all(len(formats(of_fragment)[1]) >= 3 for of_fragment in commits()),
+            lambda: all(len(formats) == 3 for formats in next_formats()),
             timeout_s=PATIENCE_S,
             what="three more rounds of each fragment",
         )
-        for together, after in map(formats, commits()):
-            assert set(together) == {1} and 2 in after[:3]
+        together = {(one.fragment, one.format) for one in seen.values() if released_ids & set(one.members)}
+        assert together == {(0, 1), (1, 1)}
+        assert all(2 in formats for formats in next_formats())
         here.participant.leave()
         today.finish()
         [other], mine = today.peers, rounds([event.as_json() for event in here.events])
