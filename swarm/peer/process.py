@@ -47,7 +47,7 @@ from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.rendezvous import is_rendezvous_without_run, serve_as_rendezvous
 from swarm.peer.steering import Steering
 from swarm.peer.supervision import child_peer, every_gpu, restart
-from swarm.peer.supervision.peer_signals import Interrupted, Stop
+from swarm.peer.supervision.peer_signals import Interrupted, Stop, on_stop_signals
 from swarm.peer.supervision.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
 from swarm.peer.supervision.shutdown_deadline import run_or_exit
 from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
@@ -107,6 +107,7 @@ def _end_with_parents() -> None:
 def _replace_process(config: PeerConfig) -> NoReturn:
     """Replace this process by one that waits for the end of the pause. Nothing else frees the memory of torch and the
     GPU's driver."""
+    on_stop_signals(lambda number, frame: os._exit(_code_after_stop()))  # other threads can still receive them
     signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # until the new program can answer them
     config = dataclasses.replace(config, relay=None)  # the home folder has it, or a newer choice
     command = peer_options.peer_command(restart.resume_config(config))
@@ -163,7 +164,14 @@ def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> in
     if is_rendezvous_without_run(config):
         return serve_as_rendezvous(config, on_ready)
     with Peer(config) as peer:
-        return peer.take_part(on_ready)
+        code = peer.take_part(on_ready)
+    if code == PAUSED and peer.is_asked_to_stop:  # the request has come while the peer closed its page and its log
+        return _code_after_stop()
+    return code
+
+
+def _code_after_stop() -> int:
+    return STOPPED_BY_USER if FOLLOWING_VARIABLE in os.environ else 0
 
 
 class Peer:
@@ -262,8 +270,12 @@ class Peer:
                 reason, code = self._train(self._participant, on_ready)
         self._bus.emit(Left(reason))
         if self._stop.asked:
-            return STOPPED_BY_USER if FOLLOWING_VARIABLE in os.environ else 0
+            return _code_after_stop()
         return code
+
+    @property
+    def is_asked_to_stop(self) -> bool:
+        return self._stop.asked
 
     def _wait_until_free(self, notice: PauseNotice) -> None:
         shown = None

@@ -173,3 +173,24 @@ def test_one_command_starts_pauses_and_ends_a_peer_on_each_device(tmp_path):
         assert both.wait(STEP_S) == 0 and not second_says("")
     finally:
         both.kill()
+
+
+@pytest.mark.parametrize("moment", ["process.Peer.__exit__", "process.peer_options.peer_command"])
+def test_a_stop_is_not_lost_while_a_peer_goes_into_a_pause(tmp_path, moment):
+    program = f"""if True:
+        import os, signal, sys, threading, time
+        from swarm.peer import main, process
+        threading.Thread(target=time.sleep, args=[60], daemon=True).start()  # it takes a signal that is blocked
+        original = {moment}
+        def after_signal(*arguments):
+            os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(0.5)
+            return original(*arguments)
+        {moment} = after_signal
+        process.Peer.take_part = lambda peer, on_ready: process.PAUSED
+        os.execve = lambda *arguments: sys.exit("the peer has begun its pause")
+        sys.exit(main())
+    """
+    options = ["--home", tmp_path / "home", "--new-swarm", "--page", "off"]
+    done = subprocess.run([sys.executable, "-c", program, *options], capture_output=True, text=True, timeout=STEP_S)
+    assert done.returncode == 0, done.stderr
