@@ -44,6 +44,8 @@ def test_a_fragment_whose_holders_all_die_is_back_by_placement_alone(tmp_path: P
             newcomer = swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"), "--max-fragments", "2")
             swarm.wait_for(lambda peer=newcomer: "ready" in peer.newest, timeout_s=60, what="a newcomer")
         swarm.wait_for(lambda: all(len(fragments(peer)) == 2 for peer in swarm.peers), timeout_s=120, what="two each")
+        # Progress lists a fragment at once, but its check follows only after the next step boundary.
+        swarm.wait_for(lambda: len(loads[3]) >= 2, timeout_s=60, what="the check of the second fragment")
         assert loads[3][:2] == ["training", "fragment"], "it works after the first one"
         swarm.wait_for(lambda: set(watch.newest) == {0, 1, 2, 3}, timeout_s=90, what="a round of every fragment")
         holders = [[peer for peer in swarm.peers if index in fragments(peer)] for index in range(4)]
