@@ -1,8 +1,6 @@
 """The released programs, taken out of this repository's history, beside the one that is tested."""
 
-import io
 import subprocess
-import tarfile
 
 import pytest
 
@@ -79,6 +77,7 @@ def checkout(commit, folder):
     if archive.returncode != 0:
         said = archive.stderr.decode(errors="replace").strip()
         pytest.skip(f"the released code, commit {commit}, is not in this checkout's history: {said}")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extractall(folder, filter="data")
+    folder.mkdir(parents=True, exist_ok=True)
+    # tarfile warns without a filter, and has none in Debian 12's Python.
+    subprocess.run(["tar", "-xf", "-", "-C", folder], input=archive.stdout, check=True)
     return folder

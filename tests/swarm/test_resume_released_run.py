@@ -1,32 +1,17 @@
 """The same command in the same home folder resumes its run, also one that an earlier release has started."""
 
-import io
 import json
 import re
 import shlex
 import subprocess
 import sys
-import tarfile
-from pathlib import Path
 
 import pytest
 
 from swarm import peer
 from swarm.cli import export
+from tests.compat.conftest import SECOND_RELEASE, checkout
 from tests.unit.inference.support import TEXT, adapted
-
-ROOT = Path(__file__).parents[2]
-RELEASE = "866728e"
-"""The release whose run files have no stored inputs."""
-
-
-def unpack_release(folder):
-    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, "swarm", "peers"], capture_output=True)
-    if archive.returncode != 0:
-        pytest.skip(f"commit {RELEASE} is not in this checkout's history")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extractall(folder, filter="data")
-    return folder
 
 
 def summary(output):
@@ -54,7 +39,7 @@ def test_a_released_run_is_resumed_and_a_changed_one_can_go_on_from_its_weights(
 
     released = subprocess.run(
         [sys.executable, "-m", "swarm.peer", *line],
-        cwd=unpack_release(tmp_path / "release"),
+        cwd=checkout(SECOND_RELEASE, tmp_path / "release"),  # its run files have no stored inputs
         capture_output=True,
         text=True,
         check=True,
