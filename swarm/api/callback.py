@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import threading
 import time
@@ -20,6 +21,7 @@ from swarm.errors import ConfigError
 from swarm.events import Warning
 
 WATCH_S = 0.5
+_SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _RUN_OPTIONS = ("join", "run_name", "private", "steps_per_round", "progress")
 
 
@@ -113,7 +115,12 @@ def _close_after_training(peer: LoopPeer) -> None:
 
     def is_training() -> bool:
         top = sys._current_frames().get(trainer_thread)
-        return top is not None and any(frame is loop for frame, _ in traceback.walk_stack(top))
+        if top is None:
+            return False
+        stack = [frame for frame, _ in traceback.walk_stack(top)]
+        # The trainer goes on during the walk, and a generator that has yielded meanwhile no longer has a caller.
+        is_cut_short = bool(stack[-1].f_code.co_flags & _SUSPENDABLE)
+        return is_cut_short or loop in stack
 
     def watch() -> None:
         while is_training():

@@ -9,12 +9,14 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 from torch import nn
 
 import swarm
+from swarm.api.callback import _close_after_training
 from swarm.cli import command_module
 from swarm.errors import ConfigError
 from swarm.host.control_socket import ask_peer
@@ -335,3 +337,43 @@ def test_an_exception_in_a_trainer_leaves_no_lock_or_process(folder):
     wait_until(lambda: daemons() == before and not (folder / "control.sock").exists(), timeout_s=30, what="the end")
     time.sleep(0.2)
     Home.open(folder).close()
+
+
+def suspended_frames():
+    """What a thread's stack shows of a data loader that yields while another thread reads it."""
+
+    def batches():
+        yield
+
+    async def fetch():
+        pass
+
+    async def stream():
+        yield
+
+    coroutine = fetch()
+    frames = [batches().gi_frame, coroutine.cr_frame, stream().ag_frame]
+    coroutine.close()
+    return frames
+
+
+def test_a_trainer_stays_in_its_run_while_its_data_loader_yields():
+    import transformers
+
+    peer = mock.Mock()
+    stacks = [{threading.get_ident(): frame} for frame in suspended_frames()]
+    real_stacks = sys._current_frames
+
+    class Trainer(transformers.Trainer):
+        def __init__(self):
+            pass
+
+        def train(self):
+            _close_after_training(peer)
+            wait_until(lambda: not stacks or peer.close.called, timeout_s=30, what="a look at each stack")
+            time.sleep(0.2)
+            assert not peer.close.called
+
+    with mock.patch.object(sys, "_current_frames", lambda: stacks.pop() if stacks else real_stacks()):
+        Trainer().train()
+        wait_until(lambda: peer.close.called, timeout_s=30, what="the end")
