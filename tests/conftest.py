@@ -13,7 +13,7 @@ from pathlib import Path
 from unittest import mock
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch is imported: several workers share the cores
-os.environ.update(GOMAXPROCS="1", GOGC="400")  # saves a third of the second that each p2pd takes to start
+os.environ["GOMAXPROCS"] = "1"  # the same for each p2pd
 os.environ["SWARM_MDNS"] = "off"  # multicast must not leave this machine; the lab turns it on in its namespaces
 # Printed commands depend on whether the environment is active.
 os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])

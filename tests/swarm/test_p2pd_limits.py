@@ -8,6 +8,7 @@ import psutil
 import pytest
 from hivemind.p2p import PeerID
 
+from swarm.errors import PeerGone
 from swarm.network.nat.forwarder import RENDEZVOUS_CAPACITY, RUN_PEER_CAPACITY
 from swarm.network.transport import p2pd_limits
 from swarm.network.transport.connection_limits import (
@@ -159,3 +160,9 @@ def test_a_daemon_without_free_files_keeps_its_links_and_recovers(nets, monkeypa
     assert waiting.result(30)
     assert (public._daemon.folder / "daemon.log").read_text().count("too many open files") == 0
     call(nets.start("newcomer"), public, "echo")
+
+
+def test_the_daemon_is_no_relay(nets, public):
+    other = nets.start("other")
+    with pytest.raises(PeerGone, match="not supported"):
+        other.run(open_stream(other.endpoint.p2p, public.peer_id, public.maddrs, "/libp2p/circuit/relay/0.2.0/hop"))

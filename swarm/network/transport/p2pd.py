@@ -38,6 +38,9 @@ SHUTDOWN_S = 2.0
 MAX_SOCKET_PATH = 60
 """limit on the bytes of the folder's path. A Unix socket's path must be under 108 bytes, of which the runtime folder
 takes 13 and the socket's name 30"""
+CONFIG = '{"Relay": {"Enabled": false}}'
+"""libp2p's relays cut streams after 128 KiB; nat/forwarder.py does their job. p2pd's flags can only enable its relay
+service, which is on by default, serves anyone, and takes two thirds of the CPU time of a start"""
 
 _watchdogs: weakref.WeakSet[subprocess.Popen[bytes]] = weakref.WeakSet()
 
@@ -75,14 +78,17 @@ class P2pd:
             key_file = runtime / "key"
             with os.fdopen(os.open(key_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 file.write(keypair.libp2p_bytes())
+            config_file = runtime / "config.json"
+            config_file.write_text(CONFIG)
         except OSError as error:
             raise NetworkError(f"cannot write to {folder}", why=str(error), do="choose another --home") from None
         arguments = {
             "listen": f"/unix{runtime}/control",
             "id": str(key_file),
+            "f": str(config_file),
             "natPortMap": "0",  # never change a stranger's router
             "autonat": "1",
-            "relay": "0",  # libp2p's relays cut streams after 128 KiB; nat/forwarder.py does their job
+            "relay": "0",  # or the flag's default would override CONFIG
             "relayService": "0",
             "idleTimeout": "0s",
             "tls": "1",
