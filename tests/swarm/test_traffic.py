@@ -10,6 +10,7 @@ import os
 import sys
 from collections import defaultdict
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
@@ -92,8 +93,15 @@ def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path, m
             quantise.encoded_bytes(layout.num_fine_blocks, layout.num_blocks - layout.num_fine_blocks, 4)
             for layout in layouts
         ) / len(layouts)
+        # A leaving peer without tokens has no place in the others' order of openers. If they trained on, it could
+        # open a round at the same moment as they do, and one of the two commits would be undone.
+        refusals = [mock.Mock(return_value=False) for _ in peers]
+        for peer, refusal in zip(peers, refusals, strict=True):
+            peer.participant.averager.take_turn = refusal
+        wait_until(lambda: all(refusal.called for refusal in refusals), timeout_s=90, what="the last steps")
         for peer in peers:
             peer.participant.leave()
+            peer.close()
     # each of K peers sends its K - 1 foreign parts, and its own part's result K - 1 times
     arithmetic = 2 * (PEERS - 1) / PEERS * encoded
     each = sent / rounds / PEERS
