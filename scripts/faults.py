@@ -39,7 +39,7 @@ from swarm.errors import ConfigError
 from swarm.host.program import guarded, quiet_libraries, start
 
 if TYPE_CHECKING:
-    from swarm.testing.faults.scenario import Outcome
+    from simulators.faults.scenario import Outcome
 
 PROGRESS_S = 10.0
 PROTECTED_FORMAT = 2
@@ -126,9 +126,9 @@ def _outcome(
     homes: bool = False,
     notes: bool = False,
 ) -> Outcome:
-    from swarm.testing.faults.long_schedule import draw_long
-    from swarm.testing.faults.scenario import outcome_of
-    from swarm.testing.faults.schedule import draw, with_busy_line
+    from simulators.faults.long_schedule import draw_long
+    from simulators.faults.scenario import outcome_of
+    from simulators.faults.schedule import draw, with_busy_line
 
     if long:
         schedule = draw_long(seed, format=format, liar=liar or seed % 3 == 2)
@@ -219,7 +219,7 @@ def play_many(
 
 def play_without(name: str, first: int, count: int, **kind: Any) -> int:
     """Returns 0 if a schedule finds that the safeguard is missing."""
-    from swarm.testing.faults.reverts import REVERTS
+    from simulators.faults.reverts import REVERTS
 
     if name not in REVERTS:
         raise ConfigError(f"there is no safeguard {name!r}", do=f"choose one of: {', '.join(REVERTS)}")
@@ -257,7 +257,7 @@ def play_with_log(
 
 
 def play_evenings(seeds: Sequence[int], *, with_log: bool) -> int:
-    from swarm.testing.faults.evening import play_evening
+    from simulators.faults.evening import play_evening
 
     _quiet()
     outcomes = []
@@ -284,7 +284,7 @@ def play_evenings(seeds: Sequence[int], *, with_log: bool) -> int:
 
 
 def play_storages(seeds: Sequence[int]) -> int:
-    from swarm.testing.faults.storage import play_storage
+    from simulators.faults.storage import play_storage
 
     _quiet()
     logging.disable(logging.WARNING)  # each flipped bit causes some
@@ -300,8 +300,8 @@ def play_storages(seeds: Sequence[int]) -> int:
 
 
 def play_days(size: str, seeds: Sequence[int], *, hours: float, halves: bool) -> int:
-    from swarm.testing.week.day import play_day
-    from swarm.testing.week.gpt_jt import play_gpt_jt_day
+    from simulators.week.day import play_day
+    from simulators.week.gpt_jt import play_gpt_jt_day
 
     _quiet()
     gc.freeze()
@@ -324,7 +324,7 @@ def _start_worker() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process handles Ctrl+C
     quiet_libraries(False)
     _quiet()
-    importlib.import_module("swarm.testing.faults.scenario")
+    importlib.import_module("simulators.faults.scenario")
     gc.freeze()  # or the collector would visit all objects of torch again and again
 
 

@@ -1,5 +1,5 @@
 """For programs that import these names from here, as in release 0.1."""
 
-from swarm.testing.forked import LOADED, Forked, peer
+from simulators.forked import LOADED, Forked, peer
 
 __all__ = ["LOADED", "Forked", "peer"]

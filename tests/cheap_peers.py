@@ -9,8 +9,8 @@ import math
 import time
 from unittest import mock
 
+from simulators.forked import peer
 from swarm.evaluation import validation_set
-from swarm.testing.forked import peer
 from swarm.train.loop.trainer import Trainer
 
 ENDLESS_TOKENS = 10_000_000

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarm.testing.hub import SmallHub
+from simulators.hub import SmallHub
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 These imports take longer than most programs that tests start. A server imports them once, and forks each program. The
 process that the test has started passes its streams, environment and signals to the fork, and exits with its code.
-Unlike swarm/testing/forked.py, the server imports nothing of swarm, so it can run any release. The programs
+Unlike simulators/forked.py, the server imports nothing of swarm, so it can run any release. The programs
 that a fork starts are forks too. It does not suit tests of imports, of the variables that these libraries read, or of
 a process's memory or children.
 """

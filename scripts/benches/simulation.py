@@ -1,4 +1,4 @@
-"""Trains a real model on the fault simulator (swarm/testing/faults/).
+"""Trains a real model on the fault simulator (simulators/faults/).
 
 Each peer has the product's training step, text stream, scheduler and averager. Only the clock and the connections are
 simulated: a step takes a given time, and bytes take time on each uplink. The processor time of rounds does not count.
@@ -20,6 +20,10 @@ from typing import Any, Self
 import torch
 
 from benches.labpeer import DidNotFinish
+from simulators.faults import loop, peer
+from simulators.faults.network import Network
+from simulators.faults.shortcuts import shortcuts
+from simulators.faults.uplink import BYTES_PER_MBIT, Uplink
 from swarm.averaging.decisions.trainer_count import upload_share
 from swarm.averaging.state.global_state import GlobalState
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
@@ -29,10 +33,6 @@ from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.model.skeleton import share_tensors
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
-from swarm.testing.faults import loop, peer
-from swarm.testing.faults.network import Network
-from swarm.testing.faults.shortcuts import shortcuts
-from swarm.testing.faults.uplink import BYTES_PER_MBIT, Uplink
 from swarm.train.holding.held_model import HeldModel, load_states
 from swarm.train.loop.updates import Updates
 from swarm.train.optim.step_size import OwnStep

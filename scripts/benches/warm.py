@@ -1,7 +1,7 @@
 """Starts peers with their libraries already loaded, so that a restart does not slow down the other peers.
 
 With six peers on one machine, imports would dominate the measurement. So peers are forked from a prepared process
-(swarm/testing/forked.py), and sleep for a fixed time instead.
+(simulators/forked.py), and sleep for a fixed time instead.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from wanlab import namespaces
 from wanlab.lab import Lab
 
 from benches.labpeer import PYTHONPATH, ROOT, Launch, on_its_own
-from swarm.testing.forked import Forked
+from simulators.forked import Forked
 
 LOADING_S = 4.5
 """Time for imports: 4.3 s in `bench.py join`, rounded up. Later library versions took 9 to 11 s on the same machine"""

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import IO, Any
 from unittest import mock
 
-from swarm.testing.forked import Forked
+from simulators.forked import Forked
 
 
 @contextlib.contextmanager
@@ -53,7 +53,7 @@ def trusting_stale_copies() -> Iterator[None]:
 
 def adding_stale_work() -> contextlib.AbstractContextManager[Any]:
     """Removes the safeguard that discards stale work."""
-    from swarm.testing.faults.reverts import harmful_reunions
+    from simulators.faults.reverts import harmful_reunions
 
     return harmful_reunions()
 

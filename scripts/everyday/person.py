@@ -21,7 +21,7 @@ from typing import IO, Any
 import psutil
 
 from everyday.patches import without_new_interpreters
-from swarm.testing.forked import LOADED, Forked
+from simulators.forked import LOADED, Forked
 
 COMMAND_S = 180.0
 ALSO_LOADED = (

@@ -1,1 +1,1 @@
-"""Tools for tests, which the product does not import: simulated swarms, faults and a stand-in GPU."""
+"""The stand-in GPU, on which the code for GPUs runs without one (docs/gpus.md)."""

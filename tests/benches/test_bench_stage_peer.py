@@ -11,8 +11,8 @@ import torch
 from benches.systems import emulated, stage_peer
 from benches.systems.emulated import Emulated, Padded, Times
 
+from simulators.simulated_swarm import play
 from swarm.pipeline.span import SpanCompute
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline import chains
 from tests.unit.pipeline.chains import Peer, World, finish
 from tests.unit.pipeline.toy import HIDDEN, Toy, fragments_of, in_one_process, microbatches

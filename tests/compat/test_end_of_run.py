@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-
 from swarm.session.local_swarm import LocalSwarm
+
 from tests.compat.conftest import checkout
 from tests.swarm.support import peers_in_process, write_run
 

@@ -3,13 +3,13 @@
 import shutil
 
 import pytest
+from swarm.session.local_swarm import LocalSwarm
 
 from swarm.cli import export, runs
 from swarm.cli.run import main as swarm_run
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.adoption import Parcel, adopt, pack
 from swarm.host.store.run_store import RunStore
-from swarm.session.local_swarm import LocalSwarm
 from tests.compat import test_python
 from tests.compat.released import run_in
 from tests.compat.test_peers import PATIENCE_S

@@ -1,10 +1,10 @@
 """The names, live peers and home folders of the fourth release keep working, in an adaptive run of format 4."""
 
 import pytest
+from swarm.session.local_swarm import ALL_FILES, LocalSwarm
 
 from swarm import export
 from swarm.cli.run import main as swarm_run
-from swarm.session.local_swarm import ALL_FILES, LocalSwarm
 from tests.compat import test_python
 from tests.compat.released import run_in
 from tests.compat.test_peers import PATIENCE_S

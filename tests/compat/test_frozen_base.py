@@ -3,11 +3,11 @@
 import pytest
 import torch
 from safetensors.torch import load_file
+from swarm.session.local_swarm import ALL_FILES, LocalSwarm
 
 from swarm import export
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.model.base import tables
-from swarm.session.local_swarm import ALL_FILES, LocalSwarm
 from tests.compat.released import run_in
 from tests.compat.test_peers import PATIENCE_S
 from tests.swarm.support import peers_in_process, write_run

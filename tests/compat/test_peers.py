@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from swarm.session.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree
 
 from swarm import evaluate, export
 from swarm.averaging.commits.messages import RoundProposal
 from swarm.errors import ConfigError
-from swarm.session.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree
 from swarm.train.storage import state_file
 from tests.compat.released import run_in
 from tests.swarm.support import InProcessPeer, peers_in_process, wait_until, write_run

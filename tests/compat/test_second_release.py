@@ -7,9 +7,9 @@ import shutil
 from pathlib import Path
 
 import pytest
+from swarm.session.local_swarm import ALL_FILES, LocalSwarm
 
 from swarm import export
-from swarm.session.local_swarm import ALL_FILES, LocalSwarm
 from swarm.train.storage.paused import PAUSED_FOLDER
 from tests.compat.released import run_in
 from tests.compat.test_peers import PATIENCE_S, Meeting, rounds, run_id, shared_rounds

@@ -1,8 +1,8 @@
 """Peers of release 0.6 and of today download from each other, on a line where that takes several rounds."""
 
 import pytest
-
 from swarm.session.local_swarm import ALL_FILES, LocalSwarm
+
 from tests.compat.test_peers import PATIENCE_S
 from tests.swarm.support import Swarm, write_run
 

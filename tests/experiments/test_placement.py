@@ -14,8 +14,8 @@ from experiments.stages import placement
 from experiments.stages.placement_rules import RULES, FixedStages, Ours, Petals
 from experiments.stages.placement_swarm import CLASSES, Swarm, Trace, figures
 
+from simulators.placement import stages_within
 from swarm.placement.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
-from swarm.testing.placement import stages_within
 
 SHORT = Trace(12, 3600.0, hours=0.5, warm_hours=0.25)
 EIGHT = FragmentCosts((1.0,) * 8)

@@ -9,8 +9,8 @@ import os
 import subprocess
 import time
 
+from simulators.forked import Forked
 from swarm.peer.local_swarm import ALL_FILES
-from swarm.testing.forked import Forked
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import PatientSwarm, write_run
 

@@ -10,10 +10,10 @@ import time
 import psutil
 import pytest
 
+from simulators.forked import Forked
 from swarm.cli import invite
 from swarm.cli import run as run_command
 from swarm.peer.local_swarm import environment
-from swarm.testing.forked import Forked
 from tests.cheap_peers import cheap_peer
 from tests.lab import lab_support
 from tests.lab.homes import enter

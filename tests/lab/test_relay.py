@@ -8,13 +8,13 @@ import pytest
 from benches.systems.relay_cost import homes, transfer
 from wanlab.relay import running_relay
 
+from simulators.forked import Forked
 from swarm.cli import invite, join, monitor
 from swarm.cli import run as run_command
 from swarm.errors import NobodyAnswers, NotAdmitted
 from swarm.network.wire.relay_address import through_relay
 from swarm.peer.local_swarm import environment
 from swarm.peer.options.verbs import line_arguments
-from swarm.testing.forked import Forked
 from tests.lab import lab_support
 from tests.lab.lab_support import Lab
 from tests.lab.test_group import Friends

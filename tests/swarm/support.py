@@ -11,12 +11,12 @@ from typing import Any
 
 import yaml
 
+from simulators.forked import Forked
 from swarm.config import SPOKEN_FORMATS, PeerConfig
 from swarm.events import Bus, Event
 from swarm.host.home import Home
 from swarm.participant.participant import Participant
 from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
-from swarm.testing.forked import Forked
 from tests.cheap_peers import cheap_peer, cheap_peers
 from tests.waiting import PATIENCE
 from tests.waiting import wait_until as wait_until

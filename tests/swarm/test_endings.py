@@ -11,12 +11,12 @@ import time
 
 import pytest
 
+from simulators import forked
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.host import operations
 from swarm.inference.global_weights import from_home
 from swarm.peer.supervision import shutdown_deadline
 from swarm.pipeline.span import SpanCompute
-from swarm.testing import forked
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.paused import PausedState
 from tests.cheap_peers import cheap_peer

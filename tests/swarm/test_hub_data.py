@@ -3,9 +3,9 @@
 import pytest
 from benches.quality.distinct_rows import write_corpus
 
+from simulators.hub import _commit
 from swarm.evaluation.online.validator import Validator
 from swarm.events import Validation, Warning
-from swarm.testing.hub import _commit
 from tests.hub_support import small_hub
 from tests.swarm.support import peers_in_process, wait_until, write_run
 

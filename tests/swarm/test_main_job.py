@@ -8,10 +8,10 @@ import torch
 from benches.worth.gated_peer import wait_before_training
 from transformers import AutoModelForCausalLM
 
+from simulators.forked import Forked
 from swarm.cli import export, start
 from swarm.host.saved_run import saved_runs
 from swarm.peer.local_swarm import LocalSwarm, agree
-from swarm.testing.forked import Forked
 from tests.method_example import installed_example
 from tests.swarm.support import TEXT
 from tests.unit.inference.support import adapted

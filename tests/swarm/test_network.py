@@ -15,6 +15,7 @@ import psutil
 import pytest
 from hivemind.p2p import PeerID
 
+from simulators.forked import Forked
 from swarm.errors import JoinError, NetworkError, PeerGone, PeerRefused
 from swarm.network.access.membership import Membership
 from swarm.network.transport import connection_limits as places
@@ -22,7 +23,6 @@ from swarm.network.transport import direct_streams
 from swarm.network.transport import endpoint as endpoints
 from swarm.network.transport.link import Link
 from swarm.network.wire.maddr import host_and_port, peer_id_of
-from swarm.testing.forked import Forked
 from tests.swarm.network_support import (
     DEAD,
     KEY,

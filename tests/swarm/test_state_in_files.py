@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from simulators.forked import Forked
 from swarm.host.control_socket import ask_peer
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.store.checkpoints import intact_checkpoints
 from swarm.inference.global_weights import from_home
-from swarm.testing.forked import Forked
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import Swarm, write_run
 

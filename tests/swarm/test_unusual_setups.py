@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.testing.forked import Forked
+from simulators.forked import Forked
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import QUICK, Swarm, wait_until, write_run
 from tests.swarm.test_peer_commands import STEP_S, wait_for

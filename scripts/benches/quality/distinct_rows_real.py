@@ -112,7 +112,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         folder = (options.keep or Path(scratch)).absolute()
-        serve = [sys.executable, "-m", "swarm.testing.hub", str(folder / "hub")]
+        serve = [sys.executable, "-m", "simulators.hub", str(folder / "hub")]
         with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as hub:
             assert hub.stdout is not None
             os.environ.update(  # the libraries read these when they are imported

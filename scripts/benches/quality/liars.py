@@ -20,6 +20,13 @@ import torch
 
 from benches import table as tables
 from benches.documents import load_documents, tokenise_documents
+from simulators.faults.insiders import Insider, wrong_reducers
+from simulators.faults.loop import StepLoop, play
+from simulators.faults.network import Network
+from simulators.faults.peer import Disk, Environment, Peer
+from simulators.faults.scenario import KEYS
+from simulators.faults.schedule import CRUMBS, WRONG_RESULTS, ZEROS
+from simulators.faults.shortcuts import shortcuts
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.config.run import SPOKEN_FORMATS
 from swarm.data.base.batch import Batch
@@ -28,13 +35,6 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.model.loss import held_out_loss
 from swarm.new_run.settings import INNER_RAMP_STEPS, PEER_BETAS
-from swarm.testing.faults.insiders import Insider, wrong_reducers
-from swarm.testing.faults.loop import StepLoop, play
-from swarm.testing.faults.network import Network
-from swarm.testing.faults.peer import Disk, Environment, Peer
-from swarm.testing.faults.scenario import KEYS
-from swarm.testing.faults.schedule import CRUMBS, WRONG_RESULTS, ZEROS
-from swarm.testing.faults.shortcuts import shortcuts
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
 from swarm.train.step.training_step import TrainingStep
 

@@ -22,6 +22,9 @@ from typing import Any
 
 import torch
 
+from simulators.faults.loop import StepLoop, play
+from simulators.faults.network import Network
+from simulators.faults.peer import STEP, Disk, Environment, Peer
 from swarm.averaging.state import outer_step, vectors
 from swarm.averaging.state.global_state import initial_state_from_parts
 from swarm.averaging.state.layout import fragment_layout
@@ -35,9 +38,6 @@ from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.spool import DiskSpool
 from swarm.model.specs import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.loop import StepLoop, play
-from swarm.testing.faults.network import Network
-from swarm.testing.faults.peer import STEP, Disk, Environment, Peer
 from swarm.train.holding.plan.disk_needs import plan_disk
 from swarm.train.storage.autosave import Autosave
 

@@ -23,9 +23,9 @@ from typing import Any
 import psutil
 
 from benches import table as tables
+from simulators.forked import LOADED
 from swarm.config.averaging import MAX_SEATS
 from swarm.errors import ConfigError, SwarmError
-from swarm.testing.forked import LOADED
 
 NAME = "many"
 HELP = "64 real peers on this machine, several to a process: all meet, and rounds lose nobody"

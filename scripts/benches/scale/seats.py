@@ -1,5 +1,5 @@
 """Rounds of a swarm with far more peers than seats, while peers die and lie: is there one model, and what does a peer
-spend? Simulated, with the product's averagers for all peers that apply for a seat or have one (swarm/testing/large/).
+spend? Simulated, with the product's averagers for all peers that apply for a seat or have one (simulators/large/).
 
     attempts    openers that a version needed. An opener may open up to three times, without reducers that failed
     lost        tokens of living honest peers that are neither in a commit nor in their drift
@@ -23,11 +23,11 @@ from unittest import mock
 import torch
 
 from benches import table as tables
+from simulators.faults.harm import BROKEN
+from simulators.faults.loop import Step, StepLoop, play, running
+from simulators.large.swarm import LargeSwarm
 from swarm.config.averaging import MAX_SEATS
 from swarm.errors import ConfigError
-from swarm.testing.faults.harm import BROKEN
-from swarm.testing.faults.loop import Step, StepLoop, play, running
-from swarm.testing.large.swarm import LargeSwarm
 
 NAME = "seats"
 HELP = "20 rounds of 1,000 to 40,000 peers of which some die and some lie: one model, and work per peer (simulated)"
@@ -92,7 +92,7 @@ class Measurement:
         BROKEN.clear()
         gc.disable()  # a collection of the whole swarm's objects would count as the time of one peer
         try:
-            with mock.patch("swarm.testing.faults.loop.Step", timed_step):
+            with mock.patch("simulators.faults.loop.Step", timed_step):
                 play(self._story, random.Random(self._options.seed))
         finally:
             gc.enable()

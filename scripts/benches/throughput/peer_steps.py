@@ -23,13 +23,13 @@ from swarm.train.life.first_part import plan_part
 from swarm.train.life.text import open_text
 
 from benches.throughput.worker import Turns
+from simulators import simulated_swarm
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import PeerConfig, RunConfig
 from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
-from swarm.testing import simulated_swarm
 from swarm.train.holding.held_model import build_held_model
 
 CPU = torch.device("cpu")

@@ -110,7 +110,7 @@ def train(
     with common.workspace() as folder, common.lab(parse({"hosts": hosts}), name=f"worth{os.getpid()}") as lab:
         corpus.write_dataset(folder / "hub")
         address = ["--host", lab.ip("hub"), "--port", str(HUB_PORT)]
-        popen(lab, "hub", [sys.executable, "-m", "swarm.testing.hub", str(folder / "hub"), *address])
+        popen(lab, "hub", [sys.executable, "-m", "simulators.hub", str(folder / "hub"), *address])
         if faults:
             popen(lab, "hub", ["iperf3", "--server", "--one-off"], stdout=subprocess.DEVNULL)
         homes = Homes(lab, folder, step_s)

@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from benches import table as tables
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import fragment_layout
@@ -27,7 +28,6 @@ from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, Tr
 from swarm.errors import ConfigError, NetworkError
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Peer, World, play
 
 PEERS = (64, 200, 448)
 DYING = (0.0, 5.0)

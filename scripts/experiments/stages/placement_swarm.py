@@ -16,10 +16,10 @@ import numpy as np
 
 from experiments.stages.max_flow import flow
 from experiments.stages.placement_rules import Rule
+from simulators.placement import stages_within
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
 from swarm.placement.throughput import stages_of
-from swarm.testing.placement import stages_within
 
 CLASSES = ((2, 1.0),) * 3 + ((4, 4.0),) * 4 + ((8, 8.0),) * 2 + ((16, 16.0),)
 """(fragments that fit, speed): three of ten peers are laptops, one is a workstation"""

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.faults.shortcuts import shortcuts
 from swarm.averaging.commits.messages import (
     Commit,
     Contributor,
@@ -25,7 +26,6 @@ from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import SPOKEN_FORMATS, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.shortcuts import shortcuts
 from tests.unit.averaging.four_peers import RunScenario, play_four
 
 torch.set_num_threads(1)

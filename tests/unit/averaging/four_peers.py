@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Peer, World, play
 
 Scenario = Callable[[list[Peer]], Coroutine[Any, Any, None]]
 RunScenario = Callable[[Scenario], None]

@@ -4,13 +4,13 @@ import asyncio
 import random
 from dataclasses import replace
 
+from simulators.faults.loop import play
+from simulators.faults.network import Network
+from simulators.faults.peer import STEP, Disk, Environment, Peer
+from simulators.faults.scenario import KEYS, LAYOUTS, STARTS
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Warning
 from swarm.host.hardware.retention import FULL_RETENTION
-from swarm.testing.faults.loop import play
-from swarm.testing.faults.network import Network
-from swarm.testing.faults.peer import STEP, Disk, Environment, Peer
-from swarm.testing.faults.scenario import KEYS, LAYOUTS, STARTS
 
 ROUND_TOKENS, STEP_TOKENS = 3200, 100
 OWNER = KEYS[0]

@@ -6,13 +6,13 @@ import asyncio
 import itertools
 from collections.abc import Callable, Collection
 
+from simulators.simulated_swarm import Peer, World
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
-from swarm.testing.simulated_swarm import Peer, World
 
 STAGES = ((0,), (0, 1), (1, 2), (2,))
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from simulators.faults.scenario import KEYS
 from swarm.errors import BadMessage
 from swarm.network.wire.records import Tip
-from swarm.testing.faults.scenario import KEYS
 from swarm.train.storage import state_file
 from swarm.train.storage.amendment_file import KeptVersion, next_amendment
 from tests.unit.averaging.live_swarm import OWNER, STEP_TOKENS, applier_of, play_live, state_of

@@ -4,15 +4,15 @@ import asyncio
 
 import pytest
 
+from simulators.faults.scenario import outcome_of
+from simulators.faults.schedule import draw, with_busy_line
+from simulators.faults.shortcuts import shortcuts
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.lead import MAX_LEAD_ROUNDS, MIN_LEAD_S, LeadLimit, stalled_stages
 from swarm.averaging.round import stragglers
 from swarm.errors import PeerRefused
 from swarm.network.wire.records import Status, Tip
 from swarm.participant.reports.late_members import LateMemberWarning
-from swarm.testing.faults.scenario import outcome_of
-from swarm.testing.faults.schedule import draw, with_busy_line
-from swarm.testing.faults.shortcuts import shortcuts
-from swarm.testing.simulated_swarm import Peer, World, play
 
 ROUND_S = 3
 TOKENS_PER_S = 100

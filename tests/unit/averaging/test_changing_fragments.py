@@ -9,13 +9,13 @@ from collections.abc import Callable
 import pytest
 import torch
 
+from simulators.faults.fragments import start_of
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.fragment import TRANSITIONS, Lifecycle
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.config import RunConfig
 from swarm.errors import PeerGone, StateError
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.fragments import start_of
-from swarm.testing.simulated_swarm import Peer, World, play
 from tests.unit.averaging.partial import (
     LAYOUTS,
     check_rounds,

@@ -5,8 +5,8 @@ import hashlib
 
 import pytest
 
+from simulators.simulated_swarm import play
 from swarm.averaging.spares.keeper import SPARES_CHECK_S
-from swarm.testing.simulated_swarm import play
 from tests.unit.averaging.four_peers import open_round
 from tests.unit.averaging.live_swarm import play_live, warnings_of
 from tests.unit.averaging.spares.test_keeper import make_spared

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
+from simulators.faults.reverts import REVERTS
+from simulators.simulated_swarm import Peer
 from swarm.averaging.commits.history import ResultStore
 from swarm.averaging.commits.voters import REFUSAL_S
 from swarm.averaging.follow import DISTRUST_S, FOLLOW_AFTER_S, MAX_DISTRUST_S
 from swarm.averaging.fragment import FragmentAverager
 from swarm.errors import PeerGone
 from swarm.network.wire.records import Tip
-from swarm.testing.faults.reverts import REVERTS
-from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import RunScenario, learn, meet, open_round
 
 

@@ -10,14 +10,14 @@ from unittest import mock
 
 import pytest
 
+from simulators.faults.endpoint import Caller
+from simulators.simulated_swarm import Peer, play
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.fragment import Lifecycle
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.participant.result.result_server import ResultServer
-from swarm.testing.faults.endpoint import Caller
-from swarm.testing.simulated_swarm import Peer, play
 from swarm.train.storage.checkpoint import Checkpoint
 from tests.unit.averaging.partial import LAYOUTS, fragment_of, make_world, tip_in
 

@@ -6,13 +6,13 @@ from dataclasses import replace
 import pytest
 import torch
 
+from simulators.faults.uplink import BYTES_PER_MBIT
+from simulators.week.day import play_day
+from simulators.week.sizes import SIZES, real_run
+from simulators.week.swarm import HOUR, MINUTE, play
 from swarm.averaging.round import part_checks
 from swarm.averaging.traffic import DAY_S, daily_round_bytes
 from swarm.host.hardware.retention import MINIMAL_RETENTION
-from swarm.testing.faults.uplink import BYTES_PER_MBIT
-from swarm.testing.week.day import play_day
-from swarm.testing.week.sizes import SIZES, real_run
-from swarm.testing.week.swarm import HOUR, MINUTE, play
 
 
 @pytest.fixture

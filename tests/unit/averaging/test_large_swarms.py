@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.scheduler import TICK_S, _DueRound
@@ -18,7 +19,6 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Peer, World, play
 
 DEMO_VALUES = 250_000
 MakeRun = Callable[..., RunConfig]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from simulators.simulated_swarm import Peer
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
 from swarm.averaging.progress import FORGET_HOLDER_S, HolderProgress
 from swarm.averaging.state.ledger import MIN_OPEN_CONTRIBUTIONS
-from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import RunScenario, joined_through, learn, open_round, opener_of, stay_in_touch
 
 

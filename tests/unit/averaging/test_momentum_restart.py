@@ -7,9 +7,9 @@ import asyncio
 
 import pytest
 
+from simulators.simulated_swarm import Peer
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.methods.diloco import DiLoCo
-from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import RunScenario, joined_through, learn, open_round
 
 pytestmark = pytest.mark.usefixtures("small_pieces")

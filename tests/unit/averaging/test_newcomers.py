@@ -7,11 +7,11 @@ import math
 import pytest
 import torch
 
+from simulators.faults.insiders import reduce_wrongly
 from swarm.averaging.decisions import standing
 from swarm.averaging.round import reducer
 from swarm.averaging.state import contributor_history, result_size
 from swarm.events import Round
-from swarm.testing.faults.insiders import reduce_wrongly
 from tests.unit.averaging.live_swarm import ROUND_TOKENS, applier_of, play_live, state_of, warnings_of
 
 

@@ -3,12 +3,12 @@
 import asyncio
 from concurrent import futures
 
+from simulators.faults.loop import StepLoop
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.commits import context
 from swarm.averaging.state import outer_step, whitening
 from swarm.codec import compress, quantise
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.loop import StepLoop
-from swarm.testing.simulated_swarm import Peer, World, play
 
 ARITHMETIC = [
     (whitening, "fit"),

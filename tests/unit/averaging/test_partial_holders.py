@@ -9,10 +9,10 @@ from collections.abc import Callable
 
 import pytest
 
+from simulators.simulated_swarm import Peer, play
 from swarm.config import RunConfig
 from swarm.errors import StateError
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Peer, play
 from tests.unit.averaging.partial import (
     LAYOUTS,
     STAGES,

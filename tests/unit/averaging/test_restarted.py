@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from simulators.simulated_swarm import Peer
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
-from swarm.testing.simulated_swarm import Peer
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
 from tests.unit.averaging.four_peers import RunScenario, open_round

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.methods import method_of
 from swarm.config import PhaseConfig
 from swarm.peer.management.run_survey import _trained_tokens
-from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.holding.run_warnings import schedule_warnings
 from tests.unit.averaging.live_swarm import play_live
 from tests.unit.averaging.test_amendments import amend

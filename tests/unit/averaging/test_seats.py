@@ -8,16 +8,16 @@ import random
 
 import pytest
 
+from simulators.faults.harm import BROKEN
+from simulators.faults.loop import play
+from simulators.faults.peer import Disk
+from simulators.large import liars
+from simulators.large.swarm import LargeSwarm
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.seats.view import RosterNotice, view_of_notice
 from swarm.errors import BadMessage
 from swarm.network.wire import records
 from swarm.participant.reports.report import outdated_model_warning, standby_activity
-from swarm.testing.faults.harm import BROKEN
-from swarm.testing.faults.loop import play
-from swarm.testing.faults.peer import Disk
-from swarm.testing.large import liars
-from swarm.testing.large.swarm import LargeSwarm
 
 slow = pytest.mark.slow
 

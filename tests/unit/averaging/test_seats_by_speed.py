@@ -9,6 +9,9 @@ from types import SimpleNamespace
 import pytest
 from benches.scale import volunteer_seats
 
+from simulators.faults.harm import BROKEN
+from simulators.faults.loop import play
+from simulators.large.swarm import STEP_S, LargeSwarm
 from swarm.averaging.round.admission import flops_to_beat, is_challenger, seating_for, winning_ticket
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state.roster import MAX_AMOUNT, MIN_TURN_ROUNDS, TRIAL_ROUNDS, Roster, RoundOutcome, next_roster
@@ -17,9 +20,6 @@ from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConf
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import parse
 from swarm.participant.reports.report import standby_activity
-from swarm.testing.faults.harm import BROKEN
-from swarm.testing.faults.loop import play
-from swarm.testing.large.swarm import STEP_S, LargeSwarm
 
 IDS = [Keypair(f"{number:32}".encode()).peer_id for number in range(12)]
 OWNER, NEWCOMER = IDS[0], IDS[11]

@@ -9,15 +9,15 @@ from unittest import mock
 import pytest
 import torch
 
+from simulators.faults.peer import Peer
+from simulators.faults.scenario import LAYOUTS, outcome_of
+from simulators.faults.schedule import draw
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.state import vectors
 from swarm.averaging.state.global_state import initial_state, initial_state_from_parts
 from swarm.averaging.state.state_store import StateStore
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION, MINIMAL_RETENTION
 from swarm.host.store.states import StoredState
-from swarm.testing.faults.peer import Peer
-from swarm.testing.faults.scenario import LAYOUTS, outcome_of
-from swarm.testing.faults.schedule import draw
 from swarm.train.storage import autosave, checkpoint, state_file
 from swarm.train.storage.autosave import Autosave
 from tests.seeds import some

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.faults.endpoint import Endpoint
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.commits.apply import CLAIM_LIMIT
 from swarm.averaging.commits.messages import (
@@ -33,8 +35,6 @@ from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.testing.faults.endpoint import Endpoint
-from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import some
 
 pytestmark = pytest.mark.usefixtures("small_pieces")

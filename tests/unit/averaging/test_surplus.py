@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from simulators.faults.harm import BROKEN
+from simulators.faults.loop import play
+from simulators.large.swarm import LargeSwarm
 from swarm.averaging.decisions import trainer_count
 from swarm.averaging.state.control import Changes, RunText, sign_amendment
 from swarm.participant.leave import surplus_needs_us
 from swarm.participant.reports.report import outdated_model_warning, standby_activity
-from swarm.testing.faults.harm import BROKEN
-from swarm.testing.faults.loop import play
-from swarm.testing.large.swarm import LargeSwarm
 
 PEERS = 5
 TOTAL_TOKENS = 60_000
@@ -21,7 +21,7 @@ TOTAL_TOKENS = 60_000
 @pytest.fixture(autouse=True)
 def small_rounds_count(monkeypatch):
     monkeypatch.setattr(trainer_count, "FEWEST_ROUND_BYTES", 0)
-    monkeypatch.setattr("swarm.testing.large.swarm.STEP_S", 0.1)
+    monkeypatch.setattr("simulators.large.swarm.STEP_S", 0.1)
 
 
 def play_run(scenario, *, join="invite", uplink=8e3, total_tokens=TOTAL_TOKENS, round_tokens=1500, seed=0, **changes):

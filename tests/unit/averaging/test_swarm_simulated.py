@@ -10,12 +10,12 @@ from collections.abc import Callable
 import pytest
 import torch
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import slow
 
 pytestmark = pytest.mark.usefixtures("small_pieces")

@@ -6,14 +6,14 @@ import dataclasses
 import pytest
 import torch
 
+from simulators.faults.fragments import start_of
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.commits.own_share import SHARE_WINDOW_ROUNDS
 from swarm.averaging.methods import fine_tune
 from swarm.averaging.round import part_checks
 from swarm.config import SPOKEN_FORMATS, AccessConfig
 from swarm.errors import BadMessage
 from swarm.events import Warning
-from swarm.testing.faults.fragments import start_of
-from swarm.testing.simulated_swarm import Peer, World, play
 from tests.unit.averaging.four_peers import learn, meet, open_round
 
 STEP = 0.001

@@ -8,12 +8,12 @@ from concurrent.futures import Future
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.layout import FragmentLayout, Slot
 from swarm.codec import quantise, transfer
 from swarm.errors import PeerRefused
 from swarm.model.compute import split_bf16
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, World, largest_error, sums
 from tests.unit.pipeline.test_not_finite import spoil
 from tests.unit.pipeline.toy import in_one_process, microbatches

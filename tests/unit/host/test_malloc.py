@@ -13,7 +13,7 @@ import torch
 from swarm.host.hardware.malloc import LARGE_BYTES, keep_freed_memory, return_freed_memory, trim_heaps
 
 if sys.platform == "linux":
-    from swarm.testing.forked import Forked
+    from simulators.forked import Forked
 
 
 def held() -> int:

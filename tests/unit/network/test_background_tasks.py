@@ -6,8 +6,8 @@ import inspect
 
 import pytest
 
+from simulators.simulated_swarm import play
 from swarm.network.wire.background_tasks import CANCEL_ATTEMPTS, BackgroundTasks, cancel_and_wait
-from swarm.testing.simulated_swarm import play
 
 
 def test_a_coroutine_that_is_stopped_before_it_begins_is_closed():

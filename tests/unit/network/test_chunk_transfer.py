@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from simulators.faults.loop import play
 from swarm.errors import BadMessage, DiskFull, PeerGone, PeerRefused
 from swarm.host import operations
 from swarm.host.partial_file import PartialFile, even_chunks
 from swarm.network import chunk_transfer, progress_exchange
 from swarm.network.chunk_transfer import SHORT_STALL_S, FileDownload, Patience
-from swarm.testing.faults.loop import play
 
 CHUNK = 100
 CONTENT = random.Random(0).randbytes(20 * CHUNK - 7)

@@ -8,12 +8,12 @@ from typing import Any, cast
 
 import pytest
 
+from simulators.simulated_swarm import play
 from swarm.errors import JoinError, PeerGone
 from swarm.network.discovery import join
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.link import Link
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import play
 
 FIRST, SECOND, GONE = (Keypair(bytes([number]) * 32).peer_id for number in (1, 2, 3))
 

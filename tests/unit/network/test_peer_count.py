@@ -7,9 +7,9 @@ from collections import defaultdict
 import pytest
 from benches.scale.count import KEY, SimulatedDht
 
+from simulators.simulated_swarm import play
 from swarm.network.discovery.peer_count import MAX_COUNT_LOOK_UPS, count_records
 from swarm.network.discovery.record_tree import MAX_NEIGHBOURS, RecordTree, hash_bits, key_of_prefix
-from swarm.testing.simulated_swarm import play
 
 
 def records(num_peers, depths):

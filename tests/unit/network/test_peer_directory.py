@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from simulators.faults.loop import play
 from swarm.errors import PeerGone
 from swarm.network.discovery import peer_directory, peer_table
 from swarm.network.discovery.heartbeats import Heartbeat
@@ -18,7 +19,6 @@ from swarm.network.discovery.peer_table import FEW, MAX_SLOWNESS
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import through
 from swarm.network.wire.records import Status, Tip
-from swarm.testing.faults.loop import play
 
 RUN = "run-0123456789ab"
 

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
+from simulators.simulated_swarm import play
 from swarm.network.transport.bandwidth import BandwidthEstimator
 from swarm.network.transport.send_queue import SendQueue
 from swarm.network.transport.throttle import ON_TOP, UPLOAD_BURST_S, Throttle
 from swarm.network.wire import frames
-from swarm.testing.simulated_swarm import play
 
 RATE = 100_000.0
 BODY = 1_000_000

@@ -37,7 +37,7 @@ def start(asked, hub, tmp_path):
 
 
 def push_commit(monkeypatch):
-    monkeypatch.setattr("swarm.testing.hub._commit", lambda folder: "1" * 40)
+    monkeypatch.setattr("simulators.hub._commit", lambda folder: "1" * 40)
 
 
 def test_a_data_set_is_pinned_streamed_and_measured_from_a_sample(start, hub, tmp_path, monkeypatch, capsys):

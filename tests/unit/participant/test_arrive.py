@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from simulators.simulated_swarm import play
 from swarm.errors import PeerGone
 from swarm.network.nat import reachability
 from swarm.network.nat.rendezvous import RendezvousLinks
@@ -16,7 +17,6 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.participant.entry import arrive
 from swarm.participant.entry.arrive import SwarmConnection, covers
-from swarm.testing.simulated_swarm import play
 
 PUBLISHING_S = 9.0
 RUN = SimpleNamespace(run_id="r", fragments=2)

@@ -25,7 +25,7 @@ def hub(tmp_path, monkeypatch):
     def commit(folder):
         return hashlib.sha1((folder / "chat_template.jinja").read_bytes()).hexdigest()
 
-    monkeypatch.setattr("swarm.testing.hub._commit", commit)
+    monkeypatch.setattr("simulators.hub._commit", commit)
     with hub_support.small_hub(tmp_path, monkeypatch) as hub:
         for name in ("ada/tiny", "ada/words"):
             adapted(folder := hub.add("models", name))

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from simulators.placement import stages_within
 from swarm.participant.mover import Mover, describe_origin
 from swarm.placement.placement_snapshot import FragmentCosts, PlacedPeer, PlacementSnapshot
-from swarm.testing.placement import stages_within
 
 THREE = FragmentCosts((1.0,) * 3)
 

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from simulators.forked import Forked
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.peer.supervision import restart
-from swarm.testing.forked import Forked
 
 END_S = 60
 LONG_S = 10 * END_S

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.errors import PeerRefused
 from swarm.network.access import reputation
 from swarm.network.transport.incoming_requests import Answer
@@ -18,7 +19,6 @@ from swarm.pipeline import microbatch_codec
 from swarm.pipeline.answer_checks import MOST, SAVINGS, USUAL_RATE, AnswerChecks
 from swarm.pipeline.messages import MicrobatchRequest
 from swarm.pipeline.routing import TRUSTED_ANSWERS
-from swarm.testing.simulated_swarm import play
 from tests.seeds import slow
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import HIDDEN, in_one_process, microbatches

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.errors import BadMessage
 from swarm.network.wire import records
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.bit_tuner import KEPT_SAMPLES, BitTuner
 from swarm.pipeline.messages import Encoding, MicrobatchRequest
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline import chains, test_answer_checks, toy
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.test_answer_checks import Liar, check_answers

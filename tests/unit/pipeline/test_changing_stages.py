@@ -11,10 +11,10 @@ import random
 
 import pytest
 
+from simulators.simulated_swarm import play
 from swarm.errors import PeerRefused
 from swarm.pipeline import admission, microbatch_codec, microbatch_handler
 from swarm.pipeline.messages import MicrobatchRequest
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import VOCABULARY, in_one_process, microbatches
 

@@ -6,8 +6,8 @@ import weakref
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.pipeline.graph_store import GraphBudget
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.test_compute import NUM, held
 from tests.unit.pipeline.toy import HIDDEN, LENGTH, in_one_process, microbatches

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import PeerGone
 from swarm.events import Event
@@ -21,7 +22,6 @@ from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest
 from swarm.pipeline.routing import Router, StagePeer
-from swarm.testing.simulated_swarm import play
 from swarm.train.holding.held_model import HeldModel, build_held_model
 from swarm.train.optim.adamw import adamw
 

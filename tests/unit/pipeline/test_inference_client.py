@@ -7,12 +7,12 @@ import asyncio
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.data.base.batch import Batch
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.pipeline import downstream, inference_client, microbatch_codec
 from swarm.pipeline.messages import Bits, MicrobatchRequest
 from swarm.pipeline.routing import StagePeer
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, Visitor, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import VOCABULARY, Toy, in_one_process, microbatches
 

@@ -10,13 +10,13 @@ from collections import Counter
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.data.base.batch import Batch
 from swarm.errors import BadMessage, PeerRefused
 from swarm.pipeline import admission, downstream, microbatch_codec
 from swarm.pipeline import microbatch_handler as chains
 from swarm.pipeline.messages import Bits, Hop, MicrobatchRequest, Verdict
 from swarm.pipeline.work_queue import BACKWARD, FORWARD, OWN, REPAIR
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import HIDDEN, LENGTH, VOCABULARY, in_one_process, microbatches
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.data.base.batch import Batch
 from swarm.errors import StateError
 from swarm.pipeline.origin import WARN_EVERY_S
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, Visitor, World, largest_error, sums
 from tests.unit.pipeline.toy import in_one_process, microbatches
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.oom_splitter import OomSplitter, sequence_slices
 from swarm.pipeline.span import SpanCompute
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import Toy, fragments_of, in_one_process, microbatches
 

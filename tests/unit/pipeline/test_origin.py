@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from simulators.simulated_swarm import play
 from swarm.config import AveragingConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.pipeline import origin as origins
 from swarm.pipeline.origin import InFlightLimit, Origin
-from swarm.testing.simulated_swarm import play
 from swarm.train.holding.plan.microbatches import own_in_flight
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import in_one_process, microbatches

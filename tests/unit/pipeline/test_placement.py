@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pytest
 
+from simulators.placement import stages_within
 from swarm.placement.placement import (
     CLAIM_S,
     DECISION_INTERVAL_S,
@@ -31,7 +32,6 @@ from swarm.placement.placement_snapshot import (
     PlacementSnapshot,
     StageSpan,
 )
-from swarm.testing.placement import stages_within
 
 EIGHT = FragmentCosts((1.0,) * 8)
 LATE_S = 10_000.0

@@ -7,12 +7,12 @@ import itertools
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.data.base.batch import Batch, Segment
 from swarm.model.compute.segment_attention import model_inputs, segment_mask, targets_of
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.messages import Verdict
-from swarm.testing.simulated_swarm import play
 from swarm.train.holding.held_model import build_held_model
 from tests.seeds import some
 from tests.unit.pipeline import chains

@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from simulators.placement import stages_within
 from swarm.placement.placement_snapshot import (
     NO_STAGE,
     SPEED_CAP,
@@ -18,7 +19,6 @@ from swarm.placement.placement_snapshot import (
     longest_stages,
 )
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
-from swarm.testing.placement import stages_within
 
 EIGHT = FragmentCosts((1.0,) * 8)
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.data.base.batch import Batch
 from swarm.errors import PeerRefused
 from swarm.network.transport.incoming_requests import Answer
@@ -15,7 +16,6 @@ from swarm.network.wire import records
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, Verdict
 from swarm.pipeline.routing import TRUSTED_ANSWERS
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, Visitor, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import HIDDEN, VOCABULARY, in_one_process, microbatches
 

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from simulators.simulated_swarm import play
 from swarm.cli import monitor
 from swarm.data.base.batch import Batch
 from swarm.network.wire.records import Status
 from swarm.pipeline.time_account import TimeAccount
 from swarm.pipeline.work_queue import INFERENCE, WorkQueue
-from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, World, finish
 from tests.unit.pipeline.toy import microbatches
 

@@ -7,8 +7,8 @@ from types import ModuleType
 
 import pytest
 
-from swarm.testing.faults import scenario
-from swarm.testing.faults.schedule import draw
+from simulators.faults import scenario
+from simulators.faults.schedule import draw
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from benches import warm
 
-from swarm.testing.forked import Forked
+from simulators.forked import Forked
 
 END_S = 60
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import (
     AveragingConfig,
@@ -33,7 +34,6 @@ from swarm.network.wire.keys import Keypair
 from swarm.participant.entry.run_choice import complete_run, draft_run
 from swarm.participant.entry.run_folder import resolve_base_folder
 from swarm.pipeline.compute import StageCompute
-from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.holding import fragment_tensors, held_model
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
 from swarm.train.holding.plan.memory_modes import MemoryMode

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from simulators.simulated_swarm import Peer, play
 from swarm.averaging.catch_up import ask_credit
 from swarm.averaging.catch_up.ask_credit import SwarmCredit
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Peer, play
 from tests.unit.averaging.four_peers import meet
 from tests.unit.averaging.partial import make_world
 

@@ -6,13 +6,13 @@ from functools import partialmethod
 
 import pytest
 
+from simulators.faults.scenario import outcome_of
+from simulators.faults.schedule import draw
+from simulators.week.swarm import HOUR, MINUTE, Friend
 from swarm.averaging.catch_up import backlog
 from swarm.averaging.scheduler import RoundScheduler
 from swarm.events import Activity, Check
 from swarm.host.hardware.write_budget import ALL_WRITES
-from swarm.testing.faults.scenario import outcome_of
-from swarm.testing.faults.schedule import draw
-from swarm.testing.week.swarm import HOUR, MINUTE, Friend
 from tests.unit.averaging.catch_up.test_home_lines import (
     LINE_S,
     MBIT,

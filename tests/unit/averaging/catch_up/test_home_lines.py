@@ -8,12 +8,12 @@ from dataclasses import replace
 import pytest
 import torch
 
+from simulators.week.sizes import SIZES, real_run
+from simulators.week.swarm import HOUR, MINUTE, play
 from swarm.averaging.catch_up import donor
 from swarm.events import Activity
 from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.participant import leave
-from swarm.testing.week.sizes import SIZES, real_run
-from swarm.testing.week.swarm import HOUR, MINUTE, play
 
 pytestmark = pytest.mark.slow
 

@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from simulators.simulated_swarm import Peer
 from swarm.averaging.catch_up.reconcile import ABSENT_RETRY_S, UNANSWERED_RETRY_S, _may_hold, reconcile_with
 from swarm.averaging.catch_up.replay import fetch_commits
 from swarm.averaging.catch_up.state_sync import SWITCHING_S
@@ -16,7 +17,6 @@ from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.fragment import FragmentAverager
 from swarm.errors import BadMessage, PeerGone, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
-from swarm.testing.simulated_swarm import Peer
 from tests.seeds import slow
 from tests.unit.averaging.four_peers import RunScenario, joined_through, learn, meet, open_round
 

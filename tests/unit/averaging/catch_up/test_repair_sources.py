@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from simulators.simulated_swarm import play
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import SPOKEN_FORMATS
-from swarm.testing.simulated_swarm import play
 from tests.unit.averaging.partial import fragment_of, make_world
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 
+from simulators import simulated_swarm
 from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.state_sync import Synchroniser
@@ -39,7 +40,6 @@ from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateE
 from swarm.events import Event, Round
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.testing import simulated_swarm
 from swarm.train.loop.boundary import Boundary
 
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from simulators.simulated_swarm import Peer
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.handlers import COMING_S
 from swarm.averaging.round.deadlines import BELIEVED, MIN_REPLY_S
-from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import RunScenario, learn, meet, open_round, opener_of
 
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from simulators.simulated_swarm import Peer
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.round.member import BUSY_REASON
 from swarm.averaging.round.opener import OPENING_ATTEMPTS
 from swarm.errors import PeerRefused
-from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import RunScenario, meet, open_round, opener_of, stay_in_touch
 
 

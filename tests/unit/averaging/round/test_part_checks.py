@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 import torch
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.reduce.robust import plain
 from swarm.averaging.round import part_checks, worksheet
 from swarm.averaging.state.layout import fragment_layout
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import PeerRefused
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from swarm.testing.simulated_swarm import Peer, World, play
 
 LAYOUT = fragment_layout(
     FragmentSpec(

@@ -14,6 +14,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.messages import Commit, RoundProposal
 from swarm.averaging.commits.result_fetcher import sources_of_part
@@ -23,7 +24,6 @@ from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import PeerRefused
 from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Peer, World, play
 from tests.unit.averaging.four_peers import learn, meet, opener_of
 
 KEYS = [Keypair(number.to_bytes(32, "big")) for number in range(1, 13)]

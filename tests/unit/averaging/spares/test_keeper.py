@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.spares import keeper as spare_keeper
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state import policy
@@ -23,7 +24,6 @@ from swarm.events import Warning
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
-from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.storage.spare_disk import SpareDisk
 from tests.unit.averaging.partial import LAYOUTS, alive, check_truth, fragment_of, make_world, tip_in, until
 from tests.unit.averaging.test_changing_fragments import add, remove

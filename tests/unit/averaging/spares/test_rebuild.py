@@ -13,6 +13,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.spares import rebuild
 from swarm.averaging.spares.rebuild import interpolate_blocks, of_block
 from swarm.averaging.state import policy
@@ -22,7 +23,6 @@ from swarm.errors import StateError
 from swarm.events import Warning
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import slow
 from tests.unit.averaging.spares.test_keeper import make_disk
 

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from swarm.testing.faults import schedule
+from simulators.faults import schedule
 
 
 def stored_schedule(seed: int) -> schedule.Schedule:

@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
+from simulators.faults.ending import DRAWN_KEYS, RUN_TOKENS, _tips, draw_ending, play_ending
+from simulators.faults.harm import Broken
 from swarm.network.wire.records import Status
 from swarm.participant.result import agreement
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.ending import Action, EndingDriver, EndingEffects, EndingView
-from swarm.testing.faults.ending import DRAWN_KEYS, RUN_TOKENS, _tips, draw_ending, play_ending
-from swarm.testing.faults.harm import Broken
 from swarm.train.storage.result_file import RunResult
 
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from simulators.faults.endpoint import Endpoint
+from simulators.faults.loop import StepLoop, play
+from simulators.faults.network import DIAL_S, Network
 from swarm.errors import BadMessage, PeerGone, PeerRefused
-from swarm.testing.faults.endpoint import Endpoint
-from swarm.testing.faults.loop import StepLoop, play
-from swarm.testing.faults.network import DIAL_S, Network
 
 Scenario = Callable[[Endpoint, Endpoint], Coroutine[Any, Any, None]]
 

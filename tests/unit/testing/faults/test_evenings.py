@@ -2,9 +2,9 @@
 
 import pytest
 
+from simulators.faults.evening import play_evening
 from swarm.averaging.texts import listing, states
 from swarm.participant.text.own_rows import OwnRows
-from swarm.testing.faults.evening import play_evening
 
 
 @pytest.mark.slow

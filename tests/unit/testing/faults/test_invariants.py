@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.faults.scenario import outcome_of
+from simulators.faults.schedule import Crash, Cut, Schedule
 from swarm.averaging.catch_up import state_sync
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
@@ -21,8 +23,6 @@ from swarm.averaging.round.opener import Opener
 from swarm.averaging.scheduler import RoundScheduler
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
-from swarm.testing.faults.scenario import outcome_of
-from swarm.testing.faults.schedule import Crash, Cut, Schedule
 
 CALM = Schedule(
     seed=1,

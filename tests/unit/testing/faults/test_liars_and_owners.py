@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.testing.faults.long_schedule import STEP_TOKENS, draw_long
-from swarm.testing.faults.reverts import REVERTS
-from swarm.testing.faults.scenario import outcome_of
-from swarm.testing.faults.schedule import CRUMBS, LIES, WRONG_RESULTS, ZEROS, Amend, Crash, Cut, Infiltrate, Schedule
+from simulators.faults.long_schedule import STEP_TOKENS, draw_long
+from simulators.faults.reverts import REVERTS
+from simulators.faults.scenario import outcome_of
+from simulators.faults.schedule import CRUMBS, LIES, WRONG_RESULTS, ZEROS, Amend, Crash, Cut, Infiltrate, Schedule
 from tests.seeds import slow
 from tests.unit.testing.faults.stored import stored_schedule
 from tests.unit.testing.faults.test_long_schedules import founded

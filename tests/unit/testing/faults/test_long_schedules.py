@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from simulators.faults.long_schedule import KEPT_COMMITS, MAX_PEERS, draw_long
+from simulators.faults.scenario import Outcome, outcome_of
+from simulators.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule
 from swarm.averaging.commits.history import KEPT_COMMITS as RELEASED_KEPT_COMMITS
 from swarm.config import SPOKEN_FORMATS
-from swarm.testing.faults.long_schedule import KEPT_COMMITS, MAX_PEERS, draw_long
-from swarm.testing.faults.scenario import Outcome, outcome_of
-from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule
 from tests.seeds import some
 from tests.unit.testing.faults.stored import stored_schedule
 

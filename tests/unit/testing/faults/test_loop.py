@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from swarm.testing.faults.loop import Process, StepLoop, play
+from simulators.faults.loop import Process, StepLoop, play
 
 Scenario = Callable[[StepLoop], Coroutine[Any, Any, None]]
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from simulators.faults.loop import StepLoop, play
+from simulators.faults.network import DIAL_S, STALL_S, Link, Network
 from swarm.errors import PeerGone
-from swarm.testing.faults.loop import StepLoop, play
-from swarm.testing.faults.network import DIAL_S, STALL_S, Link, Network
 
 
 class Party:

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+from simulators.faults.reverts import REVERTS
+from simulators.faults.scenario import outcome_of
+from simulators.faults.schedule import Amend, Crash, Cut, Freeze, Schedule
 from swarm.config import SPOKEN_FORMATS
-from swarm.testing.faults.reverts import REVERTS
-from swarm.testing.faults.scenario import outcome_of
-from swarm.testing.faults.schedule import Amend, Crash, Cut, Freeze, Schedule
 from tests.seeds import slow
 from tests.unit.testing.faults.test_long_schedules import founded, movers, play
 

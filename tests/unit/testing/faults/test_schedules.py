@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from simulators.faults.long_schedule import draw_long
+from simulators.faults.scenario import KEYS, LAYOUTS, Outcome, outcome_of
+from simulators.faults.schedule import Crash, Cut, Freeze, Join, Schedule, Storm, draw
 from swarm.config import SPOKEN_FORMATS
-from swarm.testing.faults.long_schedule import draw_long
-from swarm.testing.faults.scenario import KEYS, LAYOUTS, Outcome, outcome_of
-from swarm.testing.faults.schedule import Crash, Cut, Freeze, Join, Schedule, Storm, draw
 
 SEEDS = range(0, 1000, 31)
 CROWD_SEEDS = range(0, 150, 10)

@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
+from simulators.faults.storage import play_storage
 from swarm.averaging.averager import Averager
 from swarm.averaging.state import state_source
-from swarm.testing.faults.storage import play_storage
 from swarm.train.storage.autosave import Autosave
 
 pytestmark = pytest.mark.slow

@@ -13,9 +13,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from simulators.forked import Forked
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull, HomeError
-from swarm.testing.forked import Forked
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import KEPT_CHECKPOINTS, MANIFEST, Checkpoint
 

@@ -3,9 +3,9 @@
 import asyncio
 import random
 
+from simulators.faults.loop import play
 from swarm.averaging.commits.colleagues import MAX_COLLEAGUES, Colleagues
 from swarm.host.store.run_store import RunStore
-from swarm.testing.faults.loop import play
 from swarm.train.storage.colleague_file import WRITE_PAUSE_S, load_colleagues, save_colleagues_forever
 
 

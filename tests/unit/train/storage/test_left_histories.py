@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 
+from simulators.simulated_swarm import play
 from swarm.averaging.catch_up.departure import APART_S, Departures, abandoned_tokens
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.stale_work import DiscardReport
@@ -19,7 +20,6 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Tip
-from swarm.testing.simulated_swarm import play
 from swarm.train.storage import checkpoint
 from swarm.train.storage.left_histories import keep_left_history
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from simulators.forked import Forked
 from swarm.averaging.state.global_state import GlobalState
-from swarm.testing.forked import Forked
 from swarm.train.storage import spare_disk, state_file
 from swarm.train.storage.checkpoint import Checkpoint, newest_states, write_checkpoint
 from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes

@@ -26,6 +26,9 @@ from typing import Any
 
 import torch
 
+from simulators.faults.harm import Age, Broken, HarmChecker, check_move
+from simulators.faults.loop import START_S
+from simulators.faults.peer import STEP, Peer
 from swarm.averaging.commits import history
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.long_forks import SHORT_FORK_VERSIONS
@@ -44,9 +47,6 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import Vector
 from swarm.codec.quantise import BLOCK_VALUES
-from swarm.testing.faults.harm import Age, Broken, HarmChecker, check_move
-from swarm.testing.faults.loop import START_S
-from swarm.testing.faults.peer import STEP, Peer
 
 CLOSE = STEP / 3
 """weights may be off by what rounding loses, but by no inner step"""

@@ -19,6 +19,13 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 from unittest import mock
 
+from simulators.faults.fragments import layouts_with, starts_of
+from simulators.faults.loop import StepLoop, play
+from simulators.faults.network import Network
+from simulators.faults.peer import Disk, Environment, Peer
+from simulators.faults.scenario import KEYS
+from simulators.faults.schedule import Schedule
+from simulators.faults.shortcuts import shortcuts
 from swarm.averaging.state import outer_step, vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
@@ -30,13 +37,6 @@ from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
 from swarm.participant.mailbox import snapshot_files
 from swarm.participant.result import delivery
-from swarm.testing.faults.fragments import layouts_with, starts_of
-from swarm.testing.faults.loop import StepLoop, play
-from swarm.testing.faults.network import Network
-from swarm.testing.faults.peer import Disk, Environment, Peer
-from swarm.testing.faults.scenario import KEYS
-from swarm.testing.faults.schedule import Schedule
-from swarm.testing.faults.shortcuts import shortcuts
 from swarm.train.storage import checkpoint
 from swarm.train.storage.autosave import Autosave
 

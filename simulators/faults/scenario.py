@@ -20,6 +20,20 @@ from unittest import mock
 
 import torch
 
+from simulators.faults.ending import Ending, play_ending
+from simulators.faults.fragments import layouts_with, starts_of
+from simulators.faults.harm import BROKEN, Broken
+from simulators.faults.insiders import Insider, check_guards, wrong_reducers
+from simulators.faults.invariants import InvariantChecker
+from simulators.faults.liar import Liar
+from simulators.faults.long_schedule import MAX_PEERS
+from simulators.faults.loop import START_S, StepLoop, play, running
+from simulators.faults.network import Network
+from simulators.faults.owner import Owner
+from simulators.faults.peer import Disk, Environment, Peer
+from simulators.faults.schedule import Amend, BusyLine, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
+from simulators.faults.shortcuts import shortcuts
+from simulators.faults.uplink import BYTES_PER_MBIT, Downlink, Uplink
 from swarm.averaging.catch_up import replayer
 from swarm.averaging.commits import history
 from swarm.averaging.commits.messages import Commit
@@ -32,20 +46,6 @@ from swarm.events import Warning
 from swarm.host.hardware import retention
 from swarm.host.hardware.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.ending import Ending, play_ending
-from swarm.testing.faults.fragments import layouts_with, starts_of
-from swarm.testing.faults.harm import BROKEN, Broken
-from swarm.testing.faults.insiders import Insider, check_guards, wrong_reducers
-from swarm.testing.faults.invariants import InvariantChecker
-from swarm.testing.faults.liar import Liar
-from swarm.testing.faults.long_schedule import MAX_PEERS
-from swarm.testing.faults.loop import START_S, StepLoop, play, running
-from swarm.testing.faults.network import Network
-from swarm.testing.faults.owner import Owner
-from swarm.testing.faults.peer import Disk, Environment, Peer
-from swarm.testing.faults.schedule import Amend, BusyLine, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
-from swarm.testing.faults.shortcuts import shortcuts
-from swarm.testing.faults.uplink import BYTES_PER_MBIT, Downlink, Uplink
 from swarm.train.storage.result_file import RunResult
 
 MAX_ROUND_S = 8.0

@@ -11,8 +11,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from swarm.averaging.state.rules import rules_of_format
-from swarm.testing.faults.schedule import (
+from simulators.faults.schedule import (
     CRUMBS,
     LIES,
     Amend,
@@ -25,6 +24,7 @@ from swarm.testing.faults.schedule import (
     Schedule,
     Storm,
 )
+from swarm.averaging.state.rules import rules_of_format
 
 KEPT_COMMITS = 12
 ROUND_S, CROWD_ROUND_S = 1.5, 5.0

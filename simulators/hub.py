@@ -1,6 +1,6 @@
 """A small Hugging Face hub for tests and benchmarks: repositories are folders, and each may refuse or be out of order.
 
-    python -m swarm.testing.hub FOLDER --host 127.0.0.1 --port 8080
+    python -m simulators.hub FOLDER --host 127.0.0.1 --port 8080
 
 Programs use it if HF_ENDPOINT is set to the address that it prints. It has no access control.
 """

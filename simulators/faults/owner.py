@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import random
 
+from simulators.faults.harm import Broken
+from simulators.faults.peer import Disk
 from swarm.averaging.state.control import NO_CHANGES, Changes, sign_amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.harm import Broken
-from swarm.testing.faults.peer import Disk
 
 
 class Owner:

@@ -10,6 +10,16 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from simulators.faults.endpoint import Answer
+from simulators.faults.fragments import layouts_with, starts_of
+from simulators.faults.harm import BROKEN, Broken
+from simulators.faults.invariants import InvariantChecker
+from simulators.faults.loop import StepLoop
+from simulators.faults.network import Network
+from simulators.faults.peer import STEP, Disk, Environment
+from simulators.large.liars import FORGED_VERSION, LIES, forged_notice
+from simulators.large.peer import STEP_TOKENS, SeatPeer
+from simulators.large.surplus import Surplus
 from swarm.averaging.commits.messages import RoundProposal
 from swarm.averaging.seats.notices import NOTICE_PAUSE_S
 from swarm.averaging.state.global_state import GlobalState
@@ -18,16 +28,6 @@ from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConf
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.testing.faults.endpoint import Answer
-from swarm.testing.faults.fragments import layouts_with, starts_of
-from swarm.testing.faults.harm import BROKEN, Broken
-from swarm.testing.faults.invariants import InvariantChecker
-from swarm.testing.faults.loop import StepLoop
-from swarm.testing.faults.network import Network
-from swarm.testing.faults.peer import STEP, Disk, Environment
-from swarm.testing.large.liars import FORGED_VERSION, LIES, forged_notice
-from swarm.testing.large.peer import STEP_TOKENS, SeatPeer
-from swarm.testing.large.surplus import Surplus
 
 STEP_S, STEPS_PER_ROUND = 2.0, 5
 LAYOUT_COLUMNS = 40

@@ -14,14 +14,14 @@ from typing import Any, TypeVar
 
 import torch
 
+from simulators.faults import loop, peer
+from simulators.faults.fragments import starts_of
+from simulators.faults.network import Link, Network, Party
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
 from swarm.events import Round
 from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults import loop, peer
-from swarm.testing.faults.fragments import starts_of
-from swarm.testing.faults.network import Link, Network, Party
 
 T = TypeVar("T")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 from typing import Any
 
+from simulators.large.peer import SeatPeer
 from swarm.averaging.commits.messages import (
     BUSY_REASON,
     Contributor,
@@ -22,7 +23,6 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.network.wire.keys import Keypair
-from swarm.testing.large.peer import SeatPeer
 
 FORGED_VERSION = 10**6
 

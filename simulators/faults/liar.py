@@ -14,6 +14,8 @@ from typing import Any
 
 import torch
 
+from simulators.faults.endpoint import Answer, Endpoint
+from simulators.faults.peer import Environment
 from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.commits.apply import CLAIM_LIMIT
 from swarm.averaging.commits.messages import (
@@ -36,8 +38,6 @@ from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.network.wire.timeouts import wait_for
-from swarm.testing.faults.endpoint import Answer, Endpoint
-from swarm.testing.faults.peer import Environment
 
 KEY = Keypair(b"liar" * 8)
 CLAIMED_TOKENS = 10**13

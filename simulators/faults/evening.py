@@ -26,6 +26,13 @@ from unittest import mock
 
 import torch
 
+from simulators.faults.fragments import layouts_with, starts_of
+from simulators.faults.friend import ROW_TOKENS, STEP_TOKENS, Computer, Friend
+from simulators.faults.harm import Broken
+from simulators.faults.loop import START_S, StepLoop, play
+from simulators.faults.network import Network
+from simulators.faults.peer import Disk, Environment
+from simulators.faults.shortcuts import shortcuts
 from swarm.averaging import scheduler
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
@@ -36,13 +43,6 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import SHARED_TEXT
 from swarm.participant.text import pause_book, text_balance, text_messages
 from swarm.participant.text.text_limits import limit_text
-from swarm.testing.faults.fragments import layouts_with, starts_of
-from swarm.testing.faults.friend import ROW_TOKENS, STEP_TOKENS, Computer, Friend
-from swarm.testing.faults.harm import Broken
-from swarm.testing.faults.loop import START_S, StepLoop, play
-from swarm.testing.faults.network import Network
-from swarm.testing.faults.peer import Disk, Environment
-from swarm.testing.faults.shortcuts import shortcuts
 from swarm.train.storage import amendment_file
 
 EPOCHS = 3

@@ -14,13 +14,13 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from simulators.faults.harm import Broken
 from swarm.config import SPOKEN_FORMATS, AccessConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Validation
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.participant.result.agreement import MAX_STRANGER_S, Agreement
 from swarm.participant.result.ending import LAST_ACTIONS, Action, EndingDriver, EndingEffects, EndingView
-from swarm.testing.faults.harm import Broken
 from swarm.train.storage.result_file import RunResult
 
 RUN_TOKENS = 1000

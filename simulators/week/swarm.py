@@ -15,6 +15,14 @@ from unittest import mock
 
 import torch
 
+from simulators.faults import loop, peer
+from simulators.faults.files import LimitedSpool, SimulatedSpares
+from simulators.faults.fragments import starts_of
+from simulators.faults.network import Network
+from simulators.faults.owner import Owner
+from simulators.faults.shortcuts import shortcuts
+from simulators.faults.uplink import Downlink, Uplink
+from simulators.week.sizes import RealRun, scaled
 from swarm.averaging import scheduler
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.messages import Commit
@@ -35,14 +43,6 @@ from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
 from swarm.participant import leave
-from swarm.testing.faults import loop, peer
-from swarm.testing.faults.files import LimitedSpool, SimulatedSpares
-from swarm.testing.faults.fragments import starts_of
-from swarm.testing.faults.network import Network
-from swarm.testing.faults.owner import Owner
-from swarm.testing.faults.shortcuts import shortcuts
-from swarm.testing.faults.uplink import Downlink, Uplink
-from swarm.testing.week.sizes import RealRun, scaled
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from swarm.testing.faults.loop import OUTSIDE, Step, StepLoop
+from simulators.faults.loop import OUTSIDE, Step, StepLoop
 
 BYTES_PER_MBIT = 125_000
 METADATA_METHODS = ("state", "commits", "credit")

@@ -9,15 +9,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from simulators.faults.loop import Process, StepLoop
+from simulators.faults.network import Link, Network
+from simulators.faults.uplink import METADATA_METHODS, Body
 from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.transport.call_backoff import CallBackoff
 from swarm.network.transport.incoming_requests import Handler
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.timeouts import wait_for
-from swarm.testing.faults.loop import Process, StepLoop
-from swarm.testing.faults.network import Link, Network
-from swarm.testing.faults.uplink import METADATA_METHODS, Body
 
 Answer = tuple[dict[str, Any], bytes]
 

@@ -13,14 +13,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 
+from simulators.week.day import GIVE_UP_S, DayOutcome, arrival_of, outcome_of
+from simulators.week.sizes import ModelSize, RealRun
+from simulators.week.swarm import HOUR, MINUTE, Friend, HomeSwarm, play
 from swarm.config import load_run
 from swarm.forecast.needs import costs_of
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.presets import run_file
-from swarm.testing.week.day import GIVE_UP_S, DayOutcome, arrival_of, outcome_of
-from swarm.testing.week.sizes import ModelSize, RealRun
-from swarm.testing.week.swarm import HOUR, MINUTE, Friend, HomeSwarm, play
 
 FRAGMENTS = 2
 SPEED_UP = 14

@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Protocol
 
+from simulators.faults.endpoint import Answer
+from simulators.faults.peer import Disk, Environment, Peer
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.errors import NetworkError, PeerGone
 from swarm.host.hardware.retention import FULL_RETENTION
@@ -15,8 +17,6 @@ from swarm.network.discovery.peer_directory import HEARTBEAT_S, heartbeat_interv
 from swarm.network.discovery.peer_table import ALIVE_S, MAX_SLOWNESS
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
-from swarm.testing.faults.endpoint import Answer
-from swarm.testing.faults.peer import Disk, Environment, Peer
 
 BEAT_S, SILENT_S = heartbeat_interval_s(MAX_SLOWNESS), ALIVE_S * MAX_SLOWNESS
 """as in a real swarm of 64 peers or more"""

@@ -13,9 +13,9 @@ import random
 from collections.abc import Callable
 from typing import Protocol
 
+from simulators.faults.loop import OUTSIDE, Process, StepLoop
+from simulators.faults.uplink import Uplink
 from swarm.errors import PeerGone
-from swarm.testing.faults.loop import OUTSIDE, Process, StepLoop
-from swarm.testing.faults.uplink import Uplink
 
 STALL_S = 20.0
 DIAL_S = 10.0

@@ -14,6 +14,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 from unittest import mock
 
+from simulators.faults.harm import Broken
+from simulators.faults.loop import running
+from simulators.faults.peer import Disk, Environment, Peer
+from simulators.faults.schedule import CRUMBS, LIES, WRONG_RESULTS, ZEROS
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.round import reducer
 from swarm.averaging.state.contributor_history import recent_contributors
@@ -21,10 +25,6 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.harm import Broken
-from swarm.testing.faults.loop import running
-from swarm.testing.faults.peer import Disk, Environment, Peer
-from swarm.testing.faults.schedule import CRUMBS, LIES, WRONG_RESULTS, ZEROS
 
 CLAIM_RATIO = 50
 """the tokens that come with zeros, as a multiple of an honest step"""

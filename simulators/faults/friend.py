@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from simulators.faults.peer import Disk, Environment, Peer
 from swarm.averaging.texts.pacer import TextPacer
 from swarm.data.base.sample import Sample
 from swarm.events import Warning
@@ -19,7 +20,6 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import SHARED_TEXT, Status
 from swarm.participant.text.own_rows import OwnRows, RowHashes
 from swarm.participant.text.text_balance import BALANCE_TOPIC, TextBalance
-from swarm.testing.faults.peer import Disk, Environment, Peer
 
 ROW_TOKENS = 100
 STEP_TOKENS = 100

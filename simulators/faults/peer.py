@@ -15,6 +15,10 @@ from typing import Any, TypeVar
 
 import torch
 
+from simulators.faults.endpoint import Answer, Endpoint
+from simulators.faults.files import LimitedSpool, SimulatedSpares, SimulatedStates
+from simulators.faults.loop import StepLoop
+from simulators.faults.network import Link, Network
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
@@ -31,10 +35,6 @@ from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Contact, Status
-from swarm.testing.faults.endpoint import Answer, Endpoint
-from swarm.testing.faults.files import LimitedSpool, SimulatedSpares, SimulatedStates
-from swarm.testing.faults.loop import StepLoop
-from swarm.testing.faults.network import Link, Network
 
 T = TypeVar("T")
 
