@@ -249,6 +249,16 @@ class RunConfig:
         peers can join later and replay its commits."""
         return max(self.format, 2)
 
+    @property
+    def cuts(self) -> str:
+        """What the fragments of a small frozen base have in equal shares: `work` or `memory`."""
+        return "work" if self.format >= 8 else "memory"
+
+    @property
+    def towers(self) -> str:
+        """Where the vision and audio towers of a multimodal model are: `extras`, or `trained` in the fragments."""
+        return "extras" if self.format >= 9 else "trained"
+
     def is_buffer_fragment(self, index: int) -> bool:
         """Whether a fragment has statistics that forward passes estimate, instead of weights that steps move."""
         return self.loop is not None and self.loop.buffer_fragment == index
