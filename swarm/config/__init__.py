@@ -4,14 +4,12 @@ Only the standard library and PyYAML are imported, so that `--help` does not wai
 """
 
 from swarm.config.access import AccessConfig
-from swarm.config.averaging import CHOSEN_IF_ADAPTIVE, LATER_AVERAGING, AveragingConfig
+from swarm.config.averaging import CHOSEN_IF_ADAPTIVE, AveragingConfig
 from swarm.config.data import DataConfig, PhaseConfig, SourceConfig
 from swarm.config.lora import LoraConfig
 from swarm.config.peer import MAX_FRAGMENTS, PeerConfig
 from swarm.config.run import (
-    LATER_TRAIN,
     MAX_RUN_CONFIG_BYTES,
-    OMITTED_IF_EMPTY,
     SPOKEN_FORMATS,
     ModelConfig,
     PipelineConfig,
@@ -25,11 +23,8 @@ from swarm.config.run import (
 
 __all__ = [
     "CHOSEN_IF_ADAPTIVE",
-    "LATER_AVERAGING",
-    "LATER_TRAIN",
     "MAX_FRAGMENTS",
     "MAX_RUN_CONFIG_BYTES",
-    "OMITTED_IF_EMPTY",
     "SPOKEN_FORMATS",
     "AccessConfig",
     "AveragingConfig",

@@ -143,19 +143,19 @@ class AveragingConfig:
     traffic, and `false` saves it for more rounds"""
     adaptive: bool = False
     """[Follow the peers that contribute](tuning.md#adaptive-runs): `train` and `tokens_per_round` describe a run of
-    one peer, and learning rates, whitening, rounds and the end of the run are scaled from there. Needs format 3"""
+    one peer, and learning rates, whitening, rounds and the end of the run are scaled from there"""
     long_run: bool = False
     """Use the outer step of [long runs](tuning.md#long-runs), whose momentum follows the peers that contribute. New
-    long runs on all weights get `true`, together with defaults that suit it. Needs format 6"""
+    long runs on all weights get `true`, together with defaults that suit it"""
     seats: int = 48
     """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and take
-    turns. For `local` runs from format 3 on"""
+    turns. For `local` runs"""
     min_round_s: float = 10.0
     """Least time between two rounds of a fragment while peers stand by. Rounds then also take at most half of the time,
     so slow connections make them rarer"""
     lookahead: bool = False
     """In a long run, peers [train ahead of the global weights](methods.md#lookahead), and rounds have one bit by
-    default. New long runs get `true`. Needs format 7"""
+    default. New long runs get `true`"""
 
     @property
     def method(self) -> AveragingMethod:
@@ -175,23 +175,6 @@ class AveragingConfig:
         return ADAPTIVE_PACE if self.adaptive else FIXED_PACE
 
 
-LATER_AVERAGING = (
-    "first_round_tokens",
-    "ramp_tokens",
-    "warm_steps",
-    "momentum_restart",
-    "robust",
-    "error_feedback",
-    "whiten",
-    "last_bits",
-    "fine_embeddings",
-    "adaptive",
-    "long_run",
-    "seats",
-    "min_round_s",
-    "lookahead",
-)
-"""settings of `averaging` that were added after the first runs had begun: see `canonical_json`"""
 CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_round_tokens")
 
 

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from swarm.errors import NewerFormat
-from swarm.version import VERSION
-
 
 @dataclass(frozen=True)
 class FormatRules:
@@ -163,17 +160,6 @@ FORMAT_RULES[9] = replace(
     measures_work=True,
     seats_by_speed=True,
 )
-
-
-def check_format_is_known(number: object, *, origin: str) -> None:
-    """Raises NewerFormat if `number`, the `format` in `origin`, is that of a later release."""
-    newest = max(FORMAT_RULES)
-    if isinstance(number, int) and number > newest:
-        raise NewerFormat(
-            f"{origin} needs a newer version of swarm",
-            why=f"this is swarm {VERSION}, for which the format must be {min(FORMAT_RULES)} to {newest}",
-            do="update swarm by installing it again, as the invitation says; your runs are kept",
-        )
 
 
 def release_of_format(number: int) -> str:

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from swarm.errors import ConfigError
 
+DRAWN_SEED = 2**30
+"""Seeds from here on come from torch, a clock or swarm itself, and so do not tell experiments apart"""
 HOW_TO_JOIN_LOOP = "run the same training script, with the invitation in the variable SWARM_JOIN"
 
 

@@ -25,13 +25,13 @@ class LoraConfig:
     base: str = "nf4"
     """Format of the frozen matrices: `nf4` (4.25 bits per weight), `bf16` or `fp32`"""
     expert_rank: int | None = None
-    """Rank of the adapter of each expert in a mixture of experts; 0: none. Default, from format 3 on: the peer that
+    """Rank of the adapter of each expert in a mixture of experts; 0: none. Default: the peer that
     starts the run fills in `rank` divided by the number of experts that a token uses"""
     tokens: list[int] | None = None
-    """Ids of tokens whose rows in the embedding and the head are trained too. Default, from format 3 on: the peer that
+    """Ids of tokens whose rows in the embedding and the head are trained too. Default: the peer that
     starts the run fills in the markers and added tokens that the run uses and the model has never learnt"""
     token_ranges: list[tuple[int, int]] | None = None
-    """The same as ranges `[first, end]` that exclude their end, for many tokens. Needs format 8"""
+    """The same as ranges `[first, end]` that exclude their end, for many tokens"""
 
     @property
     def token_ids(self) -> list[int]:

@@ -208,6 +208,10 @@ def convert(hint: Any, value: Any, *, origin: str, at: str) -> Any:
     raise ConfigError(f"{origin}: {at} must be {wanted}", why=f"got {short_repr(value)}")
 
 
+def default_of(field: dataclasses.Field[Any]) -> Any:
+    return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+
+
 def need(ok: bool, what: str, why: str = "") -> None:
     """Raises ConfigError unless `ok`."""
     if not ok:

@@ -8,7 +8,7 @@ The text below each field of a run config is its row in docs/reference/run-file.
 
 from __future__ import annotations
 
-import contextlib
+import copy
 import dataclasses
 import functools
 import hashlib
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config.access import MAX_TICKET_BYTES, AccessConfig
-from swarm.config.averaging import LATER_AVERAGING, LOOKAHEAD, AveragingConfig, WireBits, check_averaging
+from swarm.config.averaging import AveragingConfig, WireBits, check_averaging
 from swarm.config.data import (
     DataConfig,
     PhaseConfig,
@@ -30,21 +30,23 @@ from swarm.config.data import (
     check_phases,
     check_post_training,
     check_sources,
+    one_of,
     source_to_read,
 )
-from swarm.config.formats import check_format_is_known, rules_of_format
 from swarm.config.loop import LoopConfig
 from swarm.config.lora import MAX_VOCABULARY, LoraConfig
+from swarm.config.migration import FORMAT, format_of, upgraded
 from swarm.config.objectives import ObjectiveSpec
 from swarm.config.optimizers import INNER_OPTIMIZERS
 from swarm.config.peer import MAX_FRAGMENTS
-from swarm.config.reader import dataclass_from_dict, has_text_keys, load_yaml, need, short_repr
+from swarm.config.reader import dataclass_from_dict, default_of, has_text_keys, load_yaml, need, short_repr
 from swarm.errors import ConfigError
 from swarm.units import is_path
 
-MAX_RUN_CONFIG_BYTES = 8_000
-"""a run config travels in one DHT record, and records over 10 kB break the DHT"""
+MAX_RUN_CONFIG_BYTES = 9_300
+"""a run config travels as a JSON string in one DHT record, and records over 10 kB break the DHT"""
 MAX_EXTRAS_BYTES = 2**34
+CHOICES = {"cuts": ("work", "memory"), "towers": ("extras", "trained"), "held_out_by": ("size", "document", "name")}
 
 SPOKEN_FORMATS = (1, 9)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
@@ -65,15 +67,15 @@ class ModelConfig:
     source: str | None = None
     """Folder in Hugging Face layout, or hub id, of the weights to start from"""
     revision: str | None = None
-    """Branch, tag or commit of the hub id. From format 4 on, the peer that starts the run fills in the commit"""
+    """Branch, tag or commit of the hub id. The peer that starts the run fills in the commit"""
     lora: LoraConfig | None = None
     """Train small adapters on a frozen model. Default: all weights are trained"""
     from_scratch: bool = False
     """Records that the weights began random, so that an export claims no chat template or generation settings from the
-    tokenizer's folder. Needs format 7"""
+    tokenizer's folder"""
     new_rows: int = 0
     """Rows that are [added](run-config.md#growing-a-model) to the pretrained embedding and head. The peer that starts
-    the run raises it to what the tokenizer and the objectives need. Needs format 8"""
+    the run raises it to what the tokenizer and the objectives need"""
 
 
 @dataclass(frozen=True)
@@ -112,15 +114,14 @@ class TrainConfig:
     """Steps over which the learning rate of a new inner optimizer rises, while it estimates its second moments"""
     epochs: float = 0.0
     """Passes over each text that a member of a private, adaptive run brings. The run grows by them. With 0, the texts
-    share `total_tokens`. Needs format 5"""
+    share `total_tokens`"""
     plateau: float = 0.0
     """Share of the run until which the learning rate stays at its peak, before it falls linearly. Until then the run
-    can be extended without a jump in the rate. 0: a cosine. Needs format 6"""
+    can be extended without a jump in the rate. 0: a cosine"""
     muon_momentum: float = 0.95
-    """Momentum of Muon. A lower one leaves more room for outer momentum. Another value needs format 6"""
+    """Momentum of Muon. A lower one leaves more room for outer momentum"""
     vector_rate: float = 1.0
-    """Learning rate of norms and of biases outside the LM head, as a multiple of `learning_rate`. Another value needs
-    format 6"""
+    """Learning rate of norms and of biases outside the LM head, as a multiple of `learning_rate`"""
 
     @property
     def step_tokens(self) -> int:
@@ -134,26 +135,6 @@ class TrainConfig:
     def embeddings_differ(self) -> bool:
         """Whether the embedding and the head take other steps than the rest."""
         return (self.embedding_epsilon, self.embedding_rate) != (0, 1)
-
-
-LONG_RUN_TRAIN = ("plateau", "muon_momentum", "vector_rate")
-LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps", "epochs", *LONG_RUN_TRAIN)
-"""settings of `train` that were added after the first runs had begun: see `canonical_json`"""
-OMITTED_IF_EMPTY = (
-    "data",
-    "sources",
-    "phases",
-    "base_digests",
-    "tokenizer_digest",
-    "nonce",
-    "access",
-    "share_text",
-    "text_digest",
-    "extras_digest",
-    "extras_bytes",
-    "tokenizer_revision",
-    "loop",
-)
 
 
 @dataclass(frozen=True)
@@ -196,20 +177,18 @@ class RunConfig:
     initial_digests: list[str] = field(default_factory=list)
     """SHA-256 of each fragment at version 0, so that a peer that joins can check it. Filled in by the peer that starts
     the run"""
-    format: int = 1
-    """Oldest format that peers may speak. A new run whose file names none gets the newest. See
-    [what each one adds](compatibility.md#formats)"""
+    format: int = 9
+    """Has no effect"""
     base_digests: list[str] = field(default_factory=list)
     """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""
     access: AccessConfig | None = None
-    """Who may take part. Default: everyone; from format 3 on, the peer that starts the run is its owner"""
+    """Who may take part. Default: everyone, and the peer that starts the run is its owner"""
     tokenizer_digest: str = ""
-    """Digest of the tokenizer's files, from format 2 on. Filled in by the peer that starts the run"""
+    """Digest of the tokenizer's files. Filled in by the peer that starts the run"""
     nonce: str = ""
-    """Distinguishes runs started from the same file, from format 2 on. Drawn by the peer that starts the run"""
+    """Distinguishes runs started from the same file. Drawn by the peer that starts the run"""
     share_text: bool = False
-    """Send the files of the peer that starts the run to all peers that join, so that they need no text of their own.
-    Needs format 3"""
+    """Send the files of the peer that starts the run to all peers that join, so that they need no text of their own"""
     text_digest: str = ""
     """SHA-256 of the list of shared files and their chunks, with `share_text`. Filled in by the peer that starts the
     run"""
@@ -219,14 +198,26 @@ class RunConfig:
     extras_bytes: int = 0
     """Size of those. Filled in by the peer that starts the run"""
     tokenizer_revision: str = ""
-    """Branch, tag or commit of a `tokenizer` on the hub. Needs format 4. The peer that starts the run fills in the
+    """Branch, tag or commit of a `tokenizer` on the hub. The peer that starts the run fills in the
     commit, by default the model's if both have the same hub id"""
     loop: LoopConfig | None = None
-    """Marks the run of a [training script](own-loop.md), which has neither `model` nor text. Needs format 4. Filled in
+    """Marks the run of a [training script](own-loop.md), which has neither `model` nor text. Filled in
     by the peer that starts the run"""
+    cuts: str = "work"
+    """What the fragments of a small frozen base have in equal shares: `work` or `memory`"""
+    towers: str = "extras"
+    """Where the vision and audio towers of a multimodal model are: among the `extras`, or `trained` in the fragments"""
+    held_out_by: str = "size"
+    """How plain text is held out. `size`: a share of its size, for which long documents are split. `document`: whole
+    documents, by their content. `name`: whole documents, by their names"""
 
     def __post_init__(self) -> None:
         _check_run(self)
+
+    @functools.cached_property
+    def _json(self) -> bytes:
+        """`stored_as` sets this. `dataclasses.replace` does not carry it over, and so makes another run."""
+        return _to_json(self)
 
     @functools.cached_property
     def run_id(self) -> str:
@@ -249,16 +240,6 @@ class RunConfig:
         peers can join later and replay its commits."""
         return max(self.format, 2)
 
-    @property
-    def cuts(self) -> str:
-        """What the fragments of a small frozen base have in equal shares: `work` or `memory`."""
-        return "work" if self.format >= 8 else "memory"
-
-    @property
-    def towers(self) -> str:
-        """Where the vision and audio towers of a multimodal model are: `extras`, or `trained` in the fragments."""
-        return "extras" if self.format >= 9 else "trained"
-
     def is_buffer_fragment(self, index: int) -> bool:
         """Whether a fragment has statistics that forward passes estimate, instead of weights that steps move."""
         return self.loop is not None and self.loop.buffer_fragment == index
@@ -271,7 +252,7 @@ class RunConfig:
     @property
     def shares_base(self) -> bool:
         """Whether peers send each other the frozen base."""
-        return self.lowest_format >= 2 and bool(self.base_digests)
+        return bool(self.base_digests)
 
     @property
     def has_common_text(self) -> bool:
@@ -283,9 +264,9 @@ class RunConfig:
         return bool(self.tokenizer_digest) and is_path(self.tokenizer)
 
     def trusts(self, peer_id: str) -> bool:
-        """Whether that peer's contributions count in full even if they differ from the others'. From format 3 on this
-        holds for the owner, and for all peers of a run that needs an invitation."""
-        return self.format >= 3 and self.access is not None and (self.is_private or self.access.owner == peer_id)
+        """Whether that peer's contributions count in full even if they differ from the others'. This holds for the
+        owner, and for all peers of a run that needs an invitation."""
+        return self.access is not None and (self.is_private or self.access.owner == peer_id)
 
     @property
     def is_mixture(self) -> bool:
@@ -336,38 +317,22 @@ class RunConfig:
 
 
 def canonical_json(run: RunConfig) -> bytes:
-    """The one JSON text of a run config: sorted keys, no spaces, ASCII. Its SHA-256 names the run.
+    """The JSON text that is stored and sent, and whose SHA-256 names the run."""
+    return run._json
 
-    Settings that were added after the first runs had begun are left out while they have their defaults, so that those
-    runs keep their names.
-    Raises ConfigError for values that JSON cannot hold; a RunConfig that was created has none.
-    """
+
+def stored_as(run: RunConfig, text: bytes) -> RunConfig:
+    """A copy of `run` whose JSON text, and with it whose id, is `text`."""
+    stored = copy.copy(run)
+    vars(stored).pop("run_id", None)
+    vars(stored)["_json"] = text
+    return stored
+
+
+def _to_json(run: RunConfig) -> bytes:
+    """Sorted keys, no spaces, ASCII. Raises ConfigError for values that JSON cannot hold."""
     try:
-        document = dataclasses.asdict(run)
-        if run.pipeline == PipelineConfig():
-            del document["pipeline"]
-        later = ("train", TrainConfig, LATER_TRAIN), ("averaging", AveragingConfig, LATER_AVERAGING)
-        for section, defaults, keys in later:
-            for key in keys:
-                if document[section][key] == getattr(defaults, key):
-                    del document[section][key]
-        for key in ("all_files", "eval_files", "encoding", "commit", "files_digest"):
-            if run.data is not None and not document["data"][key]:
-                del document["data"][key]
-        document["sources"] = {name: _non_defaults(source) for name, source in run.sources.items()}
-        document["phases"] = [_non_defaults(phase) for phase in run.phases]
-        if run.format == 1:
-            del document["format"]
-        for name in OMITTED_IF_EMPTY:
-            if not document[name]:
-                del document[name]
-        for key in ("from_scratch", "new_rows"):
-            if not document["model"][key]:
-                del document["model"][key]
-        if run.model.lora is None:
-            del document["model"]["lora"]
-        else:
-            document["model"]["lora"] = {key: one for key, one in document["model"]["lora"].items() if one is not None}
+        document = _document(run) | {"format": FORMAT}
         json.dumps(document, ensure_ascii=False).encode()  # half a surrogate pair is no text, though ASCII spells it
         return json.dumps(document, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
@@ -378,31 +343,29 @@ def canonical_json(run: RunConfig) -> bytes:
         ) from None
 
 
-def _non_defaults(part: SourceConfig | PhaseConfig) -> dict[str, Any]:
-    """The settings that differ from their defaults."""
-    return {key: value for key, value in dataclasses.asdict(part).items() if value != getattr(type(part)(), key)}
+def _document(value: Any) -> Any:
+    """To fit a DHT record, it has no empty defaults, and no defaults of sources and phases, which can be many."""
+    if isinstance(value, dict):
+        return {key: _document(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return list(map(_document, value))
+    if not dataclasses.is_dataclass(value):
+        return value
+    document, is_brief = {}, isinstance(value, (SourceConfig, PhaseConfig))
+    for one in dataclasses.fields(value):
+        item = getattr(value, one.name)
+        if item != default_of(one) or (item and not is_brief):
+            document[one.name] = _document(item)
+    return document
 
 
 def load_run(path: str | Path) -> RunConfig:
-    """Read a run config from YAML. Raises ConfigError naming the file and the key.
-
-    A file without `format` is read as format 1, so that it has the id of the runs that were started from it, unless it
-    has settings of a later format. The peer that starts a new run from it chooses the newest format."""
-    document = load_yaml(Path(path))
-    if isinstance(document, dict) and "format" not in document:
-        averaging = document.get("averaging")
-        keys = ("adaptive", "seats", "min_round_s")
-        if document.get("share_text") or (isinstance(averaging, dict) and any(map(averaging.get, keys))):
-            document = {**document, "format": 3}
-        for older in (document, *({**document, "format": number} for number in range(4, SPOKEN_FORMATS[1]))):
-            with contextlib.suppress(ConfigError):
-                return run_from_dict(older, origin=str(path))
-        document = {**document, "format": SPOKEN_FORMATS[1]}
-    return run_from_dict(document, origin=str(path))
+    """Read a run config from YAML. Raises ConfigError naming the file and the key."""
+    return run_from_dict(load_yaml(Path(path)), origin=str(path))
 
 
 def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
-    """Read a run config that came over the network. With `run_id`, check that it is the config of that run.
+    """Read a stored run config, from disk or from the network. With `run_id`, check that it is that of this run.
 
     Raises ConfigError if it is too long, is not a run config, does not match `run_id`, or has a folder as the model's
     source: a run that was started from one names its config instead.
@@ -413,7 +376,9 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
         document = json.loads(text)
     except (ValueError, RecursionError):
         raise ConfigError("a run config from the swarm is not JSON", do="join through another peer") from None
-    run = run_from_dict(document, origin="the swarm's run config")
+    origin = "the swarm's run config"
+    run = run_from_dict(upgraded(document, origin=origin) if isinstance(document, dict) else document, origin=origin)
+    run = stored_as(run, text)
     if run_id is not None and run.run_id != run_id:
         raise ConfigError(
             "the run config does not match its run_id",
@@ -431,7 +396,8 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
 
 def run_from_dict(document: Any, *, origin: str) -> RunConfig:
     if isinstance(document, dict):  # first, because a newer format has keys that are unknown here
-        check_format_is_known(document.get("format"), origin=origin)
+        format_of(document, origin=origin)
+        document = {key: value for key, value in document.items() if key != "format"}
     run: RunConfig = dataclass_from_dict(RunConfig, document, origin=origin, at="")
     return run
 
@@ -441,7 +407,6 @@ def _check_run(run: RunConfig) -> None:
     name_fits = re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", run.name) is not None
     need(name_fits, "name must be 1-40 of a-z, 0-9 and -", f"got {short_repr(run.name)}")
     is_script = run.loop is not None
-    need(not is_script or run.format >= 4, "loop needs format 4")
     need(is_script or model.config is not None or model.source is not None, "model needs config, source, or both")
     need(model.config is None or isinstance(model.config.get("model_type"), str), "model.config needs a model_type")
     try:
@@ -457,9 +422,8 @@ def _check_run(run: RunConfig) -> None:
     check_post_training(run.phases, has_adapters=model.lora is not None, sequence_length=train.sequence_length)
     need(1 <= run.fragments <= MAX_FRAGMENTS, f"fragments must be 1 to {MAX_FRAGMENTS}")
     need(0 <= run.seed < 2**31, "seed must be 0 to 2**31 - 1")
-    why = f"got {short_repr(run.format)}; a higher one needs a newer version of this program"
-    oldest, newest = SPOKEN_FORMATS
-    need(oldest <= run.format <= newest, f"format must be {oldest} to {newest}", why)
+    for key, choices in CHOICES.items():
+        need(getattr(run, key) in choices, f"{key} must be {one_of(choices)}", f"got {short_repr(getattr(run, key))}")
     need((1 if is_script else 8) <= train.sequence_length <= 2**20, "train.sequence_length must be 8 to 2**20 tokens")
     need(1 <= train.batch_sequences <= 2**16, "train.batch_sequences must be 1 to 65536")
     need(0 < train.learning_rate <= 10, "train.learning_rate must be over 0 and at most 10")
@@ -493,36 +457,19 @@ def _check_run(run: RunConfig) -> None:
     need(all(re.fullmatch(r"[0-9a-f]{32}", d) for d in run.base_digests), "base_digests must be 32 hex digits each")
     need(re.fullmatch(r"([0-9a-f]{32})?", run.tokenizer_digest) is not None, "tokenizer_digest must be 32 hex digits")
     need(re.fullmatch(r"([0-9a-f]{16})?", run.nonce) is not None, "nonce must be 16 hex digits")
-    sets_seats = (averaging.seats, averaging.min_round_s) != (AveragingConfig.seats, AveragingConfig.min_round_s)
-    why = f"the format is {run.format}; a run file without `format` gets the newest"
-    need(not sets_seats or run.format >= 3, "averaging.seats and min_round_s need format 3", why)
-    need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", why)
-    need(not run.share_text or run.format >= 3, "share_text needs format 3", why)
-    need(not train.epochs or run.format >= 5, "train.epochs needs format 5", why)
     if model.from_scratch:
-        need(rules_of_format(run.format).marks_new_models, "model.from_scratch needs format 7", why)
         need(model.source is None and whole, "remove model.from_scratch to use model.source or model.lora")
     need(0 <= model.new_rows <= MAX_VOCABULARY, f"model.new_rows must be 0 to {MAX_VOCABULARY}")
-    if model.new_rows or (model.lora is not None and model.lora.token_ranges is not None):
-        need(rules_of_format(run.format).grows_models, "model.new_rows and lora.token_ranges need format 8", why)
-    allows_long = rules_of_format(run.format).scales_long_runs
-    need(not averaging.long_run or allows_long, "averaging.long_run needs format 6", why)
-    need(not averaging.lookahead or run.format >= LOOKAHEAD.first_format, "averaging.lookahead needs format 7", why)
-    first = averaging.method.first_format
-    need(run.format >= first, f"averaging.mode {averaging.mode} needs format {first}", why)
-    for key in LONG_RUN_TRAIN:
-        need(getattr(train, key) == getattr(TrainConfig, key) or allows_long, f"train.{key} needs format 6", why)
     need(not averaging.long_run or (whole and not is_script), "averaging.long_run needs a model without adapters")
     need(0 <= train.plateau < 1, "train.plateau must be 0 to below 1")
     need(0 <= train.muon_momentum < 1, "train.muon_momentum must be 0 to below 1")
     need(0 < train.vector_rate <= 1, "train.vector_rate must be over 0 and at most 1")
     need(train.vector_rate == 1 or whole, "train.vector_rate needs a model without adapters")
     need(0 <= train.epochs <= 10**6, "train.epochs must be 0 to 1000000")
-    need(not run.tokenizer_revision or run.format >= PINNED_FORMAT, "tokenizer_revision needs format 4", why)
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.extras_digest) is not None, "extras_digest must be SHA-256 in hex")
     need(0 <= run.extras_bytes <= MAX_EXTRAS_BYTES, f"extras_bytes must be 0 to {MAX_EXTRAS_BYTES}")
-    size = len(canonical_json(run))
+    size = len(json.dumps(_to_json(run).decode()))
     room = MAX_RUN_CONFIG_BYTES - (0 if run.access is None else MAX_TICKET_BYTES)
     why = f"{size} > {room} bytes"
     need(size <= room, "the run config is too long for a DHT record", why)

@@ -12,13 +12,14 @@ from typing import Any
 import yaml
 
 from swarm.config import RunConfig
-from swarm.config.reader import Yaml
+from swarm.config.migration import FORMAT
+from swarm.config.reader import Yaml, default_of
 from swarm.units import printable
 
 COMMENT_COLUMN = 36
 COMMENTS = {
     "name": "the run's id begins with it",
-    "format": "version of the protocol that peers must speak",
+    "format": "with it, keys that are left out get no defaults of a long run",
     "model.source": "a folder, or an id on the Hugging Face hub",
     "model.config": "the architecture; without a source, the weights start random",
     "model.new_rows": "added to the embedding, for new tokens",
@@ -101,7 +102,8 @@ def commented_yaml(run: RunConfig, *, file: str, text_tokens: int = 0) -> str:
 # With --check it shows what the run would do, and starts nothing. All peers of a run share these settings, so a changed
 # file starts a new run from the initial weights. docs/reference/run-file.md lists all keys.
 """
-    entries = ["".join(f"{line}\n" for line in _lines(key, value, "", comments)) for key, value in _entries(run, "")]
+    keys = [*_entries(run, ""), ("format", FORMAT)]
+    entries = ["".join(f"{line}\n" for line in _lines(key, value, "", comments)) for key, value in keys]
     sections = [entry for entry in entries if "\n " in entry]
     return "\n".join([preamble, "".join(entry for entry in entries if entry not in sections), *sections])
 
@@ -110,9 +112,8 @@ def _entries(section: Any, at: str) -> Iterator[tuple[str, Any]]:
     """The keys of a dataclass that the file needs, with their values."""
     for field in dataclasses.fields(section):
         value = getattr(section, field.name)
-        default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
         has_keys = dataclasses.is_dataclass(value) and any(_entries(value, f"{at}{field.name}."))
-        if value != default or has_keys or _table_key(at + field.name) in ALWAYS_WRITTEN:
+        if value != default_of(field) or has_keys or _table_key(at + field.name) in ALWAYS_WRITTEN:
             yield field.name, value
 
 

@@ -22,12 +22,13 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from swarm.api.keywords import in_python_terms, keyword_arguments
 from swarm.api.loop.loop_participant import POLL_S, LoopParticipant
-from swarm.api.loop.loop_run import DRAWN_SEED, RUN_KEY, STEP_KEY
+from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY
 from swarm.api.loop.messages import Messages, complete_error, replaced_error
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.state.credit import OTHERS
 from swarm.config import PeerConfig, RunConfig
+from swarm.config.loop import DRAWN_SEED
 from swarm.errors import ConfigError, SwarmError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
 from swarm.host.hardware.stay_awake import stay_awake

@@ -11,16 +11,14 @@ import torch
 
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.state.global_state import GlobalState
-from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.config.loop import LoopConfig
+from swarm.config import AccessConfig, AveragingConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config.loop import DRAWN_SEED, LoopConfig
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_runs
 
 FEWEST_ROUND_STEPS, MOST_ROUND_STEPS, USUAL_ROUNDS = 4, 50, 50
 MAX_DECLARED_RATE = 10.0
-DRAWN_SEED = 2**30
-"""Seeds from here on come from torch, a clock or swarm itself, and so do not tell experiments apart"""
 RUN_KEY, STEP_KEY = "swarm_run", "swarm_step"
 """Keys of the optimizer's first parameter group. With them, a script's own checkpoint names its run and its step"""
 
@@ -51,7 +49,6 @@ def draft_run(
         loop=loop,
         seed=min(torch.initial_seed(), DRAWN_SEED),
         fragments=len(tensors.fragments),
-        format=SPOKEN_FORMATS[1],
         access=AccessConfig(join="invite" if private else "open"),
         # a constant rate, since the schedule is the script's
         train=TrainConfig(
@@ -71,7 +68,7 @@ def stored_run(draft: RunConfig, home: Home, restored_id: str | None) -> RunConf
     for run in sorted(saved_runs(home.path), key=lambda run: run.run_id != restored_id):
         if run.loop is None or not home.run_store(run.run_id).has_checkpoints():
             continue
-        is_other_seed = run.format >= 5 and run.seed != draft.seed and max(run.seed, draft.seed) < DRAWN_SEED
+        is_other_seed = run.seed != draft.seed and max(run.seed, draft.seed) < DRAWN_SEED
         has_same_start = (run.train, run.loop) == (draft.train, draft.loop) and not is_other_seed
         if _settings(run) == _settings(draft) and (has_same_start or run.run_id == restored_id):
             return run

@@ -48,7 +48,8 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
         digest = write_shared_text(run, draft, files=files, warn=lambda text: emit(Warning(text)), on_file=names.append)
         if run.text_digest not in ("", digest):
             return run  # the files have changed, so only other peers can give the missing chunks
-        run = dataclasses.replace(run, text_digest=digest)
+        if not run.text_digest:  # a stored run keeps its bytes
+            run = dataclasses.replace(run, text_digest=digest)
         run_store = home.run_store(run.run_id)
         note_shared_files(run_store, names)
         note_stamps(run_store, stamps)

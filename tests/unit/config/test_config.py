@@ -9,8 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.config import (
-    LATER_AVERAGING,
-    LATER_TRAIN,
     MAX_RUN_CONFIG_BYTES,
     AveragingConfig,
     DataConfig,
@@ -53,52 +51,11 @@ def refused(document, origin="run.yaml"):
 # --- the hash
 
 
-def test_explicit_default_keeps_the_run_id():
-    plain, said = (run_from_dict(changed(**parts), origin="test") for parts in ({}, {"pipeline__activation_bits": 8}))
-    assert plain == said and plain.run_id == said.run_id
-    four = run_from_dict(changed(pipeline__activation_bits=4), origin="test")
-    assert json.loads(canonical_json(four))["pipeline"] == {"activation_bits": 4}
-    assert run_from_json(canonical_json(four), run_id=four.run_id) == four != plain
-
-
 def test_the_run_id_is_the_name_and_a_hash_of_everything():
     run = run_from_dict(SMALLEST, origin="test")
     name, _, digest = run.run_id.rpartition("-")
     assert name == "demo"
     assert len(digest) == 12 and set(digest) <= set("0123456789abcdef")
-
-
-def test_the_hash_of_a_known_config_never_changes():
-    """A peer of an older version must find the same run: a new field with a default breaks this, on purpose."""
-    outer = {"outer_learning_rate": 0.7, "outer_momentum": 0.9}  # what it was where it was left open
-    run = run_from_dict({**SMALLEST, "averaging": outer}, origin="test")
-    document = dataclasses.asdict(
-        RunConfig(
-            name="demo", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
-            train=TrainConfig(betas=[0.9, 0.95]), averaging=AveragingConfig(**outer),
-        )
-    )  # fmt: skip
-    assert document.pop("pipeline") == {"activation_bits": 8}, "came later: spelt only where it says anything"
-    assert (document.pop("sources"), document.pop("phases")) == ({}, []), "so did these"
-    assert document.pop("base_digests") == [] and document["model"].pop("lora") is None, "these as well"
-    assert document["train"]["optimizer"] == "adamw" and document.pop("format") == 1, "and this"
-    assert document.pop("access") is None and document.pop("nonce") == document.pop("tokenizer_digest") == ""
-    assert (document["data"].pop("all_files"), document["data"].pop("eval_files")) == (False, [])
-    assert not document["data"].pop("encoding") and not document["data"].pop("commit")
-    assert not document["data"].pop("files_digest")
-    assert (document.pop("share_text"), document.pop("text_digest")) == (False, "")
-    assert (document.pop("extras_digest"), document.pop("extras_bytes")) == ("", 0)
-    assert document.pop("tokenizer_revision") == "" and document.pop("loop") is None
-    assert not document["model"].pop("from_scratch") and not document["model"].pop("new_rows")
-    for key in LATER_TRAIN:
-        del document["train"][key]
-    for key in LATER_AVERAGING:
-        del document["averaging"][key]
-    assert json.loads(canonical_json(run)) == document
-    assert run.run_id == "demo-b252d456f4d8"
-    assert canonical_json(run).isascii()
-    assert b" " not in canonical_json(run)
-    assert run_from_dict(SMALLEST, origin="test").run_id != run.run_id, "left open it is the number of rounds that says"
 
 
 def test_the_order_and_spelling_of_the_yaml_do_not_matter():

@@ -1,0 +1,45 @@
+"""Upgrades the stored config of a run to today's rules. It is the only code that knows earlier formats.
+
+A run's id is the hash of its stored bytes, and tickets, amendments and mailboxes are bound to that id. So the bytes
+never change. Each member computes the upgrade whenever it reads them, and needs no owner for it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from swarm.config.loop import DRAWN_SEED
+from swarm.config.reader import need, short_repr
+from swarm.errors import NewerFormat
+from swarm.version import VERSION
+
+FORMAT = 10
+"""The format in which new runs are stored"""
+
+
+def format_of(document: dict[str, Any], *, origin: str) -> int:
+    """Raises NewerFormat for a document of a later release, and ConfigError."""
+    number = document.get("format", 1)
+    need(type(number) is int and number >= 1, f"{origin}: format must be 1 to {FORMAT}", f"got {short_repr(number)}")
+    if number > FORMAT:
+        raise NewerFormat(
+            f"{origin} needs a newer version of swarm",
+            why=f"this is swarm {VERSION}, for which the format must be 1 to {FORMAT}",
+            do="update swarm by installing it again, as the invitation says; your runs are kept",
+        )
+    return int(number)
+
+
+def upgraded(document: dict[str, Any], *, origin: str) -> dict[str, Any]:
+    """The stored config `document` with the properties of its stored data, which its format has only implied."""
+    number = format_of(document, origin=origin)
+    implied: dict[str, Any] = {}
+    if number < 9:
+        implied["towers"] = "trained"
+    if number < 8:
+        implied["cuts"] = "memory"
+    if number < 6:
+        implied["held_out_by"] = "name" if number < 4 else "document"
+    if number < 5 and document.get("loop"):  # the seed of the script was not recorded
+        implied["seed"] = DRAWN_SEED
+    return document | implied
