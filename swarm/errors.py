@@ -57,7 +57,7 @@ class ConfigError(SwarmError):
 
 
 class NewerFormat(ConfigError):
-    """A run needs a later release."""
+    """A run needs a newer version of swarm."""
 
 
 class JoinError(SwarmError):

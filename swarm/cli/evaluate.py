@@ -32,18 +32,6 @@ from swarm.host.program import CommandParser, default_home, guarded, print_stder
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
-ADDED_OPTIONS = (
-    "eval_data",
-    "compare",
-    "reward",
-    "max_tokens",
-    "answers",
-    "prompt_field",
-    "text_field",
-    "encoding",
-    "labels",
-)
-"""Callers that build their own options may lack these"""
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
@@ -74,7 +62,6 @@ def run(options: argparse.Namespace) -> int:
     from swarm.config.data import check_encoding
     from swarm.inference.model_target import check_target
 
-    options = with_added_options(options)
     check_encoding(options.encoding or "")
     check_target(options.target)
     from swarm.evaluation.offline import evaluation_report
@@ -102,10 +89,6 @@ def run(options: argparse.Namespace) -> int:
     else:
         print("\n".join([f"{asked.what}, {found['seconds']} s", "", *evaluation_report.report_lines(found)]))
     return 0
-
-
-def with_added_options(options: argparse.Namespace) -> argparse.Namespace:
-    return argparse.Namespace(**{**dict.fromkeys(ADDED_OPTIONS), **vars(options)})
 
 
 def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple[OpenedModel, argparse.Namespace]:
@@ -170,7 +153,7 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     from swarm.errors import ConfigError
     from swarm.evaluation.offline import lm_eval_harness
 
-    options, began, report = with_added_options(options), time.monotonic(), progress_printer(options.interval)
+    began, report = time.monotonic(), progress_printer(options.interval)
     warnings: list[str] = []
     found: dict[str, Any] = dict(asked.metadata)
     has_text = asked.run is not None or options.data is not None or options.eval_data is not None
@@ -318,7 +301,6 @@ def open_reward(
 ) -> contextlib.AbstractContextManager[Reward | None]:
     """That of --reward, or the run's if it is built in. Code runs only if the user names it. Raises SwarmError."""
     from swarm.config.data import BUILTIN_REWARDS
-    from swarm.config.formats import rules_of_format
     from swarm.data.rewards.reward import Reward, RewardSource
 
     own = asked.run.all_phases()[0].reward if asked.run is not None else None
@@ -327,10 +309,7 @@ def open_reward(
         warn(f"answers were compared exactly. To use the run's reward, add --reward {own}")
     if name is None:
         return contextlib.nullcontext()
-    source = RewardSource.read(name)
-    if asked.run is not None and options.reward is None:
-        source = dataclasses.replace(source, any_script=rules_of_format(asked.run.format).rewards_any_script)
-    reward = Reward(source)
+    reward = Reward(RewardSource.read(name))
     reward.start()
     return contextlib.closing(reward)
 
@@ -395,16 +374,6 @@ def text_files(asked: OpenedModel, folder: str | None) -> LocalFiles:
         do = "name its folder: --data FOLDER; or measure without the run's text: --no-held-out, and no --tasks"
         raise ConfigError(problem.what, why=problem.why, do=do)
     return files
-
-
-def held_out_examples(
-    run: RunConfig, *, most: int, files: LocalFiles | None = None
-) -> dict[str, list[tuple[str, str]]]:
-    """Task source -> (prompt, correct answer) of examples that no peer trained on. Raises ConfigError."""
-    from swarm.data.stream.held_out_data import held_out_questions
-
-    found = held_out_questions(run, most=most, files=files)
-    return {name: [(one.prompt, one.answer) for one in questions] for name, questions in found.items()}
 
 
 def raft_notes(scores: Sequence[Any], questions: int | None) -> list[str]:

@@ -70,8 +70,7 @@ def run(options: argparse.Namespace) -> int:
             why="adapters cannot run without their base model",
             do="leave out --adapter, or evaluate the home folder with swarm evaluate",
         )
-    dtype = getattr(options, "dtype", "auto")  # callers may build their own options
-    if options.adapter and dtype != "auto":
+    if options.adapter and options.dtype != "auto":
         raise ConfigError("--dtype is for a whole model", why="adapters are always in fp32", do="leave it out")
     if options.best and options.initial_peers:
         raise ConfigError(
@@ -85,16 +84,15 @@ def run(options: argparse.Namespace) -> int:
     from swarm.host.hub.hub_client import prefer_cache
 
     with prefer_cache():
-        return _export(options, targets, dtype)
+        return _export(options, targets)
 
 
-def _export(options: argparse.Namespace, targets: GgufTargets | None, dtype: str) -> int:
+def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
     from swarm.inference import global_weights
     from swarm.model.export.hf_folder import check_replaceable
     from swarm.model.export.provenance import Provenance
 
-    choices = {key: getattr(options, key, None) for key in ("license", "language")}
-    Provenance().with_choices(**choices)  # a mistake is reported before any download
+    Provenance().with_choices(options.license, options.language)  # a mistake is reported before any download
     if options.out is not None:
         check_replaceable(options.out.expanduser().resolve())
     if options.initial_peers:
@@ -115,10 +113,12 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None, dtype: str
             say=say,
             which=chosen_checkpoint(options),
         )
-    found = replace(found, provenance=found.provenance.with_choices(**choices))
+    found = replace(found, provenance=found.provenance.with_choices(options.license, options.language))
     if targets is not None:
-        targets.prepare(found, _torch_dtype(dtype))
-    result = write(found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter, dtype=dtype)
+        targets.prepare(found, _torch_dtype(options.dtype))
+    result = write(
+        found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter, dtype=options.dtype
+    )
     if not options.json:
         which = " (the best checkpoint)" if found.is_best else ""
         what = f"{result['tokens']:,} tokens{which}"

@@ -54,7 +54,7 @@ def add_gguf_options(parser: argparse.ArgumentParser) -> None:
 
 def wants_gguf(options: argparse.Namespace) -> bool:
     """Callers may build their own options, which lack these."""
-    return any(getattr(options, name, None) is not None for name in ("gguf", "ollama"))
+    return options.gguf is not None or options.ollama is not None
 
 
 class GgufTargets:
@@ -65,7 +65,7 @@ class GgufTargets:
 
         if options.adapter:
             raise ConfigError("--gguf and --ollama are for a whole model", do="leave out --adapter")
-        self._options, self._bits = options, getattr(options, "quantize", None)
+        self._options, self._bits = options, options.quantize
         self._ollama = None if options.ollama is None else OllamaModel(options.ollama)
 
     def prepare(self, found: GlobalWeights, dtype: torch.dtype | None) -> None:

@@ -18,7 +18,7 @@ from swarm.config.data import TASK_FORMATS
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.libraries.installation import require
-from swarm.host.program import can_ask, print_stderr, start_words
+from swarm.host.program import print_stderr, start_words
 from swarm.host.saved_run import saved_run
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import find_run_file
@@ -66,7 +66,7 @@ def checked_raft_source(config: PeerConfig, source: str | None) -> str | None:
     print_stderr("reading RAFT, with which the run ends ...")
     if problem := _problem_of(source):
         do = f"name its files with --raft FOLDER, or skip the score: --raft {SKIP}"
-        if can_ask() and _is_new_run(config):
+        if _is_new_run(config):
             raise ConfigError("the run ends with RAFT, which cannot be read", why=problem, do=do)
         print_stderr(f"warning: the run ends with RAFT, which cannot be read: {problem}. To avoid that, {do}")
     return source

@@ -76,7 +76,7 @@ def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:
 
 def chosen_checkpoint(options: argparse.Namespace) -> Which:
     """The checkpoint that the options select. Callers may build their own options, which lack the newer ones."""
-    return "best" if getattr(options, "best", False) else "newest" if getattr(options, "newest", False) else "auto"
+    return "best" if options.best else "newest" if options.newest else "auto"
 
 
 def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:

@@ -53,8 +53,6 @@ from swarm.ui.status import validation_line
 Say = Callable[[str], None]
 Which = Literal["newest", "best", "auto"]
 """auto: the newest checkpoint, unless the run is complete and the best one is clearly better"""
-BEST_BY_DEFAULT_FORMAT = 3
-"""scripts rely on getting the newest checkpoint of a run in an older format"""
 OUTDATED_SHARE = 0.02
 OUTDATED_ROUNDS = 2
 """Fragments have separate rounds, so one is outdated only if it lacks both this share and this many rounds"""
@@ -402,14 +400,14 @@ def _result_of(
     result, record = load_result(store, run), read_validations(store)
     if result is not None and result.weights[0] == [state.digest for state in newest.states]:
         has_best, scores = bool(result.best), (result.best_score, result.final_score)
-    elif record is not None:  # the run is not complete, or an earlier release has completed it
+    elif record is not None:  # the run has no signed result
         result, has_best = None, is_best_the_result(store, record, newest.states)
         scores = record.best, record.newest
     else:
         return newest
     if not has_best:
         return newest
-    is_wanted = _progress_of(run, store, newest.states).is_complete and run.format >= BEST_BY_DEFAULT_FORMAT
+    is_wanted = _progress_of(run, store, newest.states).is_complete
     best = load_best() if is_wanted else None
     if best is not None and result is not None and result.weights[1] != [state.digest for state in best.states]:
         best = None

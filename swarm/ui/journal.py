@@ -63,7 +63,7 @@ class Journal:
             file.seek(-quarter, os.SEEK_END)
             file.readline()
             older_bytes, newest = file.tell(), file.read()
-            # a journal of an earlier version may have gigabytes, so it is read piece by piece
+            # a stored journal may be of any size, so it is read piece by piece
             file.seek(0)
             older: list[bytes] = []
             while file.tell() < older_bytes:

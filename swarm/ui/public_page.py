@@ -154,7 +154,7 @@ class PublicPage:
                 if not text:
                     return [], _Figures()
                 if stored := re.search(f'data-run="{self._run_hash}" data-samples="([^"]*)"', text):
-                    encoded = re.search('<template id="figures">([^<]*)', text)  # pages of release 0.6 have none
+                    encoded = re.search('<template id="figures">([^<]*)', text)
                     figures = _Figures.model_validate_json(base64.b64decode(encoded[1])) if encoded else _Figures()
                     return _SAMPLES.validate_json(stored[1]), figures
         raise ConfigError(

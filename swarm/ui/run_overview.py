@@ -104,7 +104,7 @@ class OverviewReader:
         self.newest: RunOverview | None = None
 
     def refresh(self, network: Network, credited: Collection[str]) -> None:
-        """Ask the owner, or else a peer that is invited or has contributed. Earlier releases do not answer."""
+        """Ask the owner, or else a peer that is invited or has contributed."""
         owner = self._run.access.owner if self._run.access is not None else None
         statuses = network.directory.alive()
         believed = [one for one in statuses if (self._run.trusts(one) or one in credited) and statuses[one].held()]

@@ -124,7 +124,7 @@ class ScoreExchange:
                     body = self._members[network.peer_id].model_dump_json().encode()
                     await network.endpoint.call(owner, "scores", {}, body, deadline_s=CALL_S)
                     sent = curve
-                except NetworkError:  # the owner is still starting, or has an earlier release
+                except NetworkError:  # the owner is still starting
                     await asyncio.sleep(RETRY_S)
             await asyncio.sleep(POLL_S)
 

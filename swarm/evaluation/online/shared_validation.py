@@ -51,7 +51,7 @@ class SharedValidation:
         """Later results are compared with this one, and have its rows"""
         self.newest: SharedResult | None = None
         self.newest_loss: SharedResult | None = None
-        """A result after `newest` that skipped the answers. Releases before 0.6 would take it for a complete one"""
+        """A result after `newest` that skipped the answers"""
         self.is_validating = True
         """Whether further results will come"""
         network.endpoint.register_handler("validation", self._on_request, rate=CALLS)
@@ -64,7 +64,7 @@ class SharedValidation:
         for peer_id in self._peers_before():
             timer = RemoteStallTimer(self._network.endpoint, peer_id, operations.SCORING, PATIENCE_S)
             waiting = operations.track(topic=operations.SCORING)
-            with waiting, contextlib.suppress(NetworkError, ValueError):  # it has left, or is of an earlier release
+            with waiting, contextlib.suppress(NetworkError, ValueError):  # it has left
                 while not self._network.run(timer.has_stalled()):
                     operations.advance()
                     between()
@@ -91,7 +91,7 @@ class SharedValidation:
     def ask(self, peer_id: str) -> tuple[SharedResult | None, bool]:
         """A peer's newest result on the same rows, and whether more will come. Raises NetworkError, ValueError."""
         network, digest = self._network, self.first.held_out if self.first else self.held_out
-        request = {"held_out": digest, "first": self.first is None, "loss_only": True}
+        request = {"held_out": digest, "first": self.first is None}
         header, body = network.run(
             network.endpoint.call(peer_id, "validation", request, deadline_s=CALL_S, max_answer=MAX_RESULT_BYTES)
         )
@@ -99,9 +99,8 @@ class SharedValidation:
         return found if found and found.result.held_out.startswith(digest or "") else None, bool(header.get("pending"))
 
     async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        is_validating, newest = self.is_validating, self.newest  # in this order, so that no last result is missed
-        if header.get("loss_only"):
-            newest = self.newest_loss or newest
+        # in this order, so that no last result is missed
+        is_validating, newest = self.is_validating, self.newest_loss or self.newest
         first = self.first if header.get("first") else None
         digest = self.first.held_out if self.first and not first else self.held_out
         if digest is not None and header.get("held_out") != digest:

@@ -73,9 +73,9 @@ def as_invitation(join: str) -> str:
     return join.replace("python -m swarm.peer --initial-peers", "swarm join --initial-peers", 1)
 
 
-def install_and_join(join: str, run: object = None) -> str:
+def install_and_join(join: str) -> str:
     """The join command for a machine without this program or Python. If the origin of this copy is unknown, the command
-    is meant to be run in the folder of a copy. `run` is ignored: callers of earlier releases pass it."""
+    is meant to be run in the folder of a copy."""
     command = as_invitation(join).replace("swarm join", "scripts/install join", 1)
     url = public_url()
     return f"git clone {url} my-swarm; my-swarm/{command}" if url else command

@@ -15,7 +15,6 @@ from pathlib import Path
 
 from swarm.config import RunConfig, canonical_json
 from swarm.config.describe import data_names
-from swarm.config.formats import rules_of_format
 from swarm.errors import ConfigError, HomeError
 from swarm.model.export.provenance import CARD_FILE, HISTORY_HEADING, PEOPLE_HEADING, Provenance
 from swarm.units import printable
@@ -263,11 +262,6 @@ def _sources(facts: ModelCardFacts) -> str:
         rows += [f"| {number} | {objective} | {source} | {tokens:,} |" for source, tokens in sources.items()]
     if len(begun) < len(facts.phases):
         rows += ["", f"These weights are from before phase {len(begun) + 1} of the run config."]
-    if len(begun) > 1 and not rules_of_format(facts.run.format).follows_pending_work:
-        rows += [
-            "",
-            "These are the planned tokens. Phases changed only between rounds, so later ones had fewer, or none.",
-        ]
     if any(len(sources) > 1 for _, _, sources in begun):
         rows += ["", "The tokens of a phase are divided among its sources by their shares of the mixture."]
     return "\n".join(rows)

@@ -1,6 +1,6 @@
 """What a model card takes over from the card of the model that its run started from.
 
-That card is the only source. So exports of any release have a history, and a name that was removed there stays removed.
+That card is the only source. So a name that was removed there stays removed.
 """
 
 from __future__ import annotations

@@ -106,12 +106,9 @@ def test_an_empty_table_of_tasks_is_refused_at_the_start(capsys, form):
 
 
 @pytest.mark.slow
-def test_unreadable_raft_refuses_a_new_run_on_a_terminal_and_warns_a_script(capsys, monkeypatch):
+def test_unreadable_raft_refuses_a_new_run():
     Path("raft").mkdir()
     config = parse("--set total_tokens=20k")
-    assert final_raft.checked_raft_source(config, "raft") == "raft"
-    assert "has no files of RAFT" in capsys.readouterr().err
-    monkeypatch.setattr(final_raft, "can_ask", lambda: True)
     with pytest.raises(ConfigError, match="RAFT, which cannot be read"):
         final_raft.checked_raft_source(config, "raft")
 
