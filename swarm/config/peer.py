@@ -302,5 +302,3 @@ class PeerConfig:
 OPTIONS = declared_options(PeerConfig)
 MODEL_OPTIONS = tuple(key for key, one in OPTIONS.items() if one.group == MODEL)
 SHARING_OPTIONS = tuple(key for key, one in OPTIONS.items() if one.group == SHARING)
-RECENT_OPTIONS = tuple(OPTIONS)[tuple(OPTIONS).index("duration") :]
-"""Those added after release 0.6. Older programs may use the names of their variables for something else"""

@@ -56,7 +56,6 @@ from swarm.train.holding.model_growth import with_grown_model
 from swarm.train.holding.plan.disk_needs import disk_needs, disk_shortage, free_disk_bytes, without_cached
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan, planner_of
 from swarm.train.holding.plan.planner import plan_chain, plan_holding
-from swarm.train.holding.run_warnings import new_cut_warnings, wrong_model_warnings
 from swarm.train.step.grpo import NO_SIGNAL_WARNING
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
 
@@ -114,8 +113,6 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
     run = previewed_run(run, config, given_file, files=files, emit=events.append)
     for event in events:
         yield from _item("warning" if isinstance(event, Warning) else event.name, event.text)
-    for warning in (*wrong_model_warnings(run), *new_cut_warnings(run, config.fragment_span)):
-        yield from _item("warning", warning)
     yield from _item("method", _describe_method(run))
     yield from _needs(run, config, sample, max(passes_by_source(run, text_tokens).values(), default=1.0))
     for warning in advice:

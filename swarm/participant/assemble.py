@@ -39,7 +39,6 @@ from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel, slow_base_note
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.holding.plan.memory_planner import HoldingPlan
-from swarm.train.holding.run_warnings import new_cut_warnings, wrong_model_warnings
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.checkpoint import Checkpoint, load_newest
 from swarm.version import VERSION
@@ -127,8 +126,6 @@ class PartBuilder:
     def build(self, plan: HoldingPlan, held: HeldModel | None, device: torch.device) -> tuple[HoldingPlan, HeldModel]:
         """Build the planned part, or the first fragment of it. `held`: the part that a new run has built already."""
         entry, network = self._entry, self._network
-        for warning in (*wrong_model_warnings(entry.run), *new_cut_warnings(entry.run, self._config.fragment_span)):
-            self._emit(Warning(warning))
         if plan.fragment_span[0] > 0 and has_own_text(entry.run, entry.files):
             self._emit(Warning(NOT_READ))
         if held is None:

@@ -22,7 +22,6 @@ from typing import Any
 import torch
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.state.rules import rules_of
 from swarm.config import PeerConfig
 from swarm.config.loop import own_loop_error
 from swarm.config.peer import TEXT_TIMEOUT_S
@@ -278,7 +277,7 @@ class Participant(BaseParticipant):
         role = self.role
         if self.averager is not None and isinstance(role, Providing):
             self._balance_texts(self.averager, role.inputs)
-            if rules_of(self.run).allows_rollback:
+            if not self.run.averaging.method.is_exact:
                 self._recovery = Recovery(self.averager, self.entry.folder, role.inputs.text.own_key())
         if isinstance(role, Ready):
             trainer, training = self._prepare_training(role)

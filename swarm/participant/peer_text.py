@@ -9,7 +9,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.texts.pacer import TextPacer
 from swarm.averaging.texts.plan import balances_texts
 from swarm.config import PeerConfig
@@ -65,12 +64,11 @@ class PeerText:
         self.rows: OwnRows | None = None
         self.cut_tokens = 0
         """As in `TextPace`"""
-        self._is_personal = rules_of(entry.run).has_personal_texts
         is_owner = entry.run.access is not None and entry.run.access.owner == self._reader
-        if config.finish_without_absent and self.pacer and not (self._is_personal and is_owner):
+        if config.finish_without_absent and self.pacer and not is_owner:
             raise ConfigError(
                 "--finish-without-absent cannot be used",
-                why="only the owner of a run of format 6 or later can choose that",
+                why="only the owner of the run can choose that",
                 do="leave it out; the owner can end a wait with swarm run without NAME",
             )
         self.shared: SharedText | None = None
@@ -177,13 +175,8 @@ class PeerText:
             if entry.run.train.epochs and not entry.run.is_private and has_own_text(entry.run, entry.files):
                 self._emit(Check("texts", NO_BALANCE, 0.0))
             return
-        if self._is_personal:
-            self.rows = self._read_rows()
-            self.declared = self.rows.declared if self.rows is not None else None
-        elif self.shared is not None:
-            self.declared = self.shared.declared_text()
-        else:
-            self.declared = DeclaredText(tokens=self._measure(), num_bytes=max(1, sum(entry.files.found().values())))
+        self.rows = self._read_rows()
+        self.declared = self.rows.declared if self.rows is not None else None
         if self.declared is not None and entry.mailbox is not None and entry.mailbox.is_working:
             self._emit(Check("texts", NO_TURNS, 0.0))
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable
-from dataclasses import replace
 
 import torch
 
 from swarm.config import PeerConfig, RunConfig
-from swarm.config.formats import rules_of_format
 from swarm.data.rewards.reward import Reward, RewardSource, reward_source
 from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.data.text.tokenizer import load_tokenizer
@@ -30,7 +28,7 @@ def find_reward(run: RunConfig, option: str | None) -> RewardSource | None:
     """The reward of a run; None if it has none. `option`: the value of --reward. Raises ConfigError."""
     phase = run.all_phases()[0]
     if phase.spec.samples_answers:
-        return replace(reward_source(phase, option), any_script=rules_of_format(run.format).rewards_any_script)
+        return reward_source(phase, option)
     if option is not None:
         raise ConfigError("--reward does not apply to this run", why="its objective is not grpo", do="leave it out")
     return None

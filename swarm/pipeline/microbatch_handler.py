@@ -115,8 +115,8 @@ class MicrobatchHandler:
         has that peer been heard recently, with or without a stage? `first_held(peer_id)`: the first fragment that a
         live trainer holds; None: that peer is not known as one. `is_ready(start, end, version)`: do these fragments
         have that version here (`sync` runs)? `is_caught(peer_id)`: was that peer's work wrong, so that this one does
-        not work with it? `max_in_flight`: microbatches that there is memory for. `adapts_bits`: all peers know the
-        rotated codec, so `bits` and `back_bits` are upper limits (bit_tuner.py).
+        not work with it? `max_in_flight`: microbatches that there is memory for. `adapts_bits`: `bits` and `back_bits`
+        are upper limits (bit_tuner.py).
 
         `first`, `end` and `max_in_flight` may be assigned between two messages. They apply to microbatches that begin
         afterwards."""

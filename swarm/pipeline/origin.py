@@ -239,7 +239,7 @@ class Origin:
         self._unjudged.add(number)
         while True:
             batch = self._padded(piece.batch)
-            counted = piece.counted_tokens if self._step else 0  # peers of format 1 refuse unknown keys
+            counted = piece.counted_tokens if self._step else 0  # 0: it is not cut, so all its tokens count
             try:
                 answer = await self._handler.run_own(
                     number, batch, version=version, step=self._step, counted_tokens=counted

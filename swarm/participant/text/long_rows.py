@@ -10,7 +10,6 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import replace
 
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.texts.plan import balances_texts
 from swarm.config import RunConfig
 from swarm.data.files.local_files import LocalFiles
@@ -30,7 +29,7 @@ LONGEST_OWN_ROW = 32_768
 
 def allows_long_rows(run: RunConfig, files: LocalFiles, peer_id: str) -> bool:
     """Whether this peer brings examples of its own that the run's settings were not chosen for."""
-    if not (rules_of(run).fits_all_texts and balances_texts(run) and has_own_text(run, files)):
+    if not (balances_texts(run) and has_own_text(run, files)):
         return False
     has_examples = any(source.format != "text" for source in run.named_sources().values())
     has_prefixes = any(phase.spec.has_prefix for phase in run.phases)

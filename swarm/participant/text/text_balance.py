@@ -12,7 +12,6 @@ from typing import Any, Protocol
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import RunText
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.texts.listing import TextPeer, text_of
 from swarm.averaging.texts.pacer import TextPacer
 from swarm.averaging.texts.states import TextState, TextView, is_in_force, paced_texts, view_texts
@@ -50,7 +49,6 @@ class OwnText(Protocol):
     declared: DeclaredText | None
     """None if the peer has no text of its own, or has not opened it"""
     rows: OwnRows | None
-    """Also None in format 5"""
 
 
 class TextBalance:
@@ -78,7 +76,6 @@ class TextBalance:
         self._status = status
         self._show_wait = show_wait
         self._finish_after_s = finish_after_s
-        self._is_personal = rules_of(context.run).has_personal_texts
         self._me = TextPeer(context.keypair.peer_id, "")
         self._owner = context.run.access.owner or ""
         self._lister = TextLister(averager, store, is_removed) if self._owner == self._me.peer_id else None
@@ -106,10 +103,8 @@ class TextBalance:
         """For the status of a peer that holds fragment 0."""
         return self._pacer.report().model_copy(update={"own": self._own.declared, "new_tokens": self._new_tokens})
 
-    def presence(self, *, is_unreadable: bool) -> TextPresence | None:
+    def presence(self, *, is_unreadable: bool) -> TextPresence:
         """For the status of any peer."""
-        if not self._is_personal:
-            return None
         self._book.announce(self._me, self._paused_until)  # this also ends the pause of an earlier process
         finishes = self._finish_after_s < math.inf
         return TextPresence(pauses=self._book.pauses, is_unreadable=is_unreadable, finishes_without_absent=finishes)
@@ -123,7 +118,7 @@ class TextBalance:
         if time.monotonic() - self._blocked_at < timeout_s:
             return None
         do = "the same command resumes; --text-timeout-s sets the limit"
-        if self._is_personal and self._lister is not None:
+        if self._lister is not None:
             do += ", and with --finish-without-absent the run goes on after it. swarm export writes the present model"
         what = f"this peer has waited {timeout_s:.0f} s for another member, and stops"
         return SwarmError(what, why=self._warning.problem, do=do)
@@ -148,11 +143,10 @@ class TextBalance:
         return {"texts": texts, "text_is_needed": self.sole_share() > 0}
 
     async def run_forever(self) -> None:
-        if self._is_personal:
-            self._context.endpoint.register_handler("pauses", self._on_pauses, rate=PAUSE_CALLS)
-            self._context.directory.subscribe(on_status=self._on_status)
-            for peer_id, status in self._context.directory.alive().items():
-                self._on_status(peer_id, status)
+        self._context.endpoint.register_handler("pauses", self._on_pauses, rate=PAUSE_CALLS)
+        self._context.directory.subscribe(on_status=self._on_status)
+        for peer_id, status in self._context.directory.alive().items():
+            self._on_status(peer_id, status)
         while True:
             try:
                 self._poll()
@@ -224,7 +218,7 @@ class TextBalance:
         texts = paced_texts(self.views, everyone)
         self._pacer.update(texts, reports, leaving)
         paced = [view for view in self.views if any(text.share and text.key == view.text.key for text in texts)]
-        if self._is_personal and len(self.views) > 1 and all(view.is_absent for view in paced):
+        if len(self.views) > 1 and all(view.is_absent for view in paced):
             return paced
         missing = self._pacer.missing(leaving)
         return [view for view in paced if view.text.key in missing]

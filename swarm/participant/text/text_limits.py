@@ -66,6 +66,6 @@ def _check_lists_texts(run: RunConfig) -> None:
     if not balances_texts(run):
         raise ConfigError(
             f"{run.run_id} does not list its members' texts",
-            why="only private, adaptive runs on files do, from format 5 on",
+            why="only private, adaptive runs on files do",
             do="start a new run with swarm start",
         )

@@ -7,9 +7,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import NO_CHANGES, RunText, sign_amendment
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.texts.listing import list_texts
-from swarm.averaging.texts.plan import TextPlan, default_limit, replan, tokens_per_epoch, with_declarations
+from swarm.averaging.texts.plan import TextPlan, default_limit, replan, tokens_per_epoch
 from swarm.averaging.texts.states import TextState, TextView
 from swarm.errors import HomeError
 from swarm.host.store.run_store import RunStore
@@ -51,18 +50,11 @@ class TextLister:
         if self._owner in owns:
             self._owner_tokens = owns[self._owner].tokens
         limit = default_limit(self._run, self._owner_tokens)
-        if rules_of(self._run).has_personal_texts:
-            return list_texts(listed, statuses, limit=limit, is_removed=self._is_removed)
-        declared = [
-            RunText(**own.model_dump(), holder=peer_id, name=statuses[peer_id].name, limit=limit)
-            for peer_id, own in owns.items()
-            if not own.is_shared
-        ]
-        return with_declarations(listed, declared, is_removed=self._is_removed)
+        return list_texts(listed, statuses, limit=limit, is_removed=self._is_removed)
 
     def _needs_plan(self, listed: list[RunText], texts: list[RunText]) -> bool:
         """The run's first length was chosen for the owner's text."""
-        if listed and rules_of(self._run).has_personal_texts:
+        if listed:
             return _amounts(texts) != _amounts(listed)
         return any(text.holder != self._owner for text in [*listed, *texts])
 

@@ -131,12 +131,7 @@ def list_checks(before: Sequence[RunText], texts: Sequence[RunText], me: TextPee
             lines.append(f"the text of {name} has changed: {text.new_tokens:,} of its {text.tokens:,} tokens are new")
         if text.holder == me.peer_id or not me.has_rows_of(text):
             continue
-        if not text.fingerprint:
-            lines.append(
-                f"yours has exactly the size of {name}'s, so it counts as a copy. If it is not one, add or remove a "
-                "row and start again"
-            )
-        elif text.key not in known and personal_text(texts, me) is not text:
+        if text.key not in known and personal_text(texts, me) is not text:
             lines.append(f"yours has the rows of {name}'s, so it counts as a copy")
     if len(texts) > 1:
         sizes = ", ".join(f"{printable(text.label)} {format_count(text.counted_tokens)}" for text in texts)

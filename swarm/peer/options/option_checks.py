@@ -22,19 +22,6 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         check(config, _Requirement(config, sources))
 
 
-def check_variable_applies(key: str, config: PeerConfig) -> None:
-    """Raises ConfigError for an option that the start would refuse later, when its source is no longer known."""
-    from swarm.new_run.new_model.request import is_new_model  # slow for --help
-
-    if key == "recipe" or (key in ("tasks", "recipe_form") and not config.recipe):
-        raise ConfigError("it needs --recipe on the command line")
-    planning = ("size",) if config.recipe else ("duration", "friends", "size")
-    if key in planning and not is_new_model(config.model):
-        raise ConfigError("it is only for a new model")
-    if key == "friends" and not config.duration:
-        raise ConfigError("it needs --duration")
-
-
 class _Requirement(NamedTuple):
     config: PeerConfig
     sources: dict[str, str]

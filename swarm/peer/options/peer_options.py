@@ -19,13 +19,13 @@ from typing import Any, NoReturn
 import configargparse
 
 from swarm.config import PeerConfig
-from swarm.config.peer import LIMITS, OPTIONS, RECENT_OPTIONS
+from swarm.config.peer import LIMITS, OPTIONS
 from swarm.config.reader import BoundedYaml, load_yaml
 from swarm.errors import ConfigError, did_you_mean
 from swarm.host.pasted import plain_addresses, plain_arguments, plain_word
-from swarm.host.program import command_name, print_stderr, typos
+from swarm.host.program import command_name, typos
 from swarm.peer.options.option_checks import EXAMPLE_PEER as EXAMPLE_PEER
-from swarm.peer.options.option_checks import PEER_LISTS, check_peer_options, check_variable_applies
+from swarm.peer.options.option_checks import PEER_LISTS, check_peer_options
 from swarm.peer.options.run_settings import RUN_KEYS, decided_by_the_swarm, refuse_run_settings
 from swarm.version import VERSION
 
@@ -40,14 +40,11 @@ def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str], *, comman
     refuse_run_settings(arguments)
     parser = make_parser()
     parser.prog = command_name(command)
-    variables, warnings = _usable_variables(parser, arguments, environ)
-    config, sources, prints_config = _parse(parser, arguments, variables)
+    config, sources, prints_config = _parse(parser, arguments, _settings_in(environ))
     if prints_config:  # before the check, so that a wrong value can be traced to its source
         for key in OPTIONS:
             print(f"{key.replace('_', '-')}: {json.dumps(getattr(config, key))}  # {sources[key]}")
     check_peer_options(config, sources)
-    for warning in warnings:
-        print_stderr(f"warning: {warning}")
     if prints_config:
         sys.exit(0)
     if sources["role"] == "default" and command != "follow":  # a follower's options are for runs to come
@@ -71,26 +68,6 @@ def _parse(
 
         values["data"] = find_example(values["data"])
     return PeerConfig(**values), _sources(parser, arguments), given.print_config
-
-
-def _usable_variables(
-    parser: configargparse.ArgumentParser, arguments: list[str], environ: Mapping[str, str]
-) -> tuple[dict[str, str], list[str]]:
-    """The variables to apply, and a warning for each of `RECENT_OPTIONS` whose variable does not suit this command."""
-    variables = _settings_in(environ)
-    recent = {key: variables.pop(_variable(key)) for key in RECENT_OPTIONS if _variable(key) in variables}
-    warnings = []
-    for key, value in recent.items():
-        extended = variables | {_variable(key): value}
-        try:
-            config, sources, _ = _parse(parser, arguments, extended)
-            check_variable_applies(key, config)
-            check_peer_options(config, sources)
-        except ConfigError as error:
-            warnings.append(f"{_variable(key)} is ignored: {error.what}")
-        else:
-            variables = extended
-    return variables, warnings
 
 
 def _variable(key: str) -> str:

@@ -5,7 +5,7 @@
     extras      {start}                  ->  some bytes of the extras file (model/support/extras.py)
 
 The run config has the digests of all three, so it does not matter who sends them. A file comes from one peer for as
-long as that sends, so that a wrong digest identifies the sender. Runs of format 1 share none of them.
+long as that sends, so that a wrong digest identifies the sender.
 """
 
 from __future__ import annotations

@@ -6,44 +6,12 @@ from collections.abc import Iterator
 
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
-from swarm.config.formats import rules_of_format
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.events import Check, Warning
-from swarm.model.architecture import architecture, checkpoint_config
+from swarm.model.architecture import checkpoint_config
 from swarm.model.export.exported_run import run_of_model
 from swarm.model.export.gguf_file import why_converter_is_needed
 from swarm.model.export.other_programs import CAUSAL_ONLY, may_ignore_lm_head
-from swarm.model.structure import structure_of
-
-WRONG_STAGES = "in stages and with offloading, releases before 0.9 repeat this model's multiplier of the embeddings"
-
-
-def wrong_model_warnings(run: RunConfig) -> Iterator[str]:
-    """Report a run that an earlier release has cut, although its stages did not compute the model."""
-    if run.fragments == 1 or rules_of_format(run.format).cuts_scaled_inputs:
-        return
-    structure = structure_of(architecture(run))
-    if not structure.has_stages:
-        yield (
-            f"this run has {run.fragments} fragments, but its model cannot be cut. A peer that holds a part of it or "
-            "offloads layers computes the wrong model. If there has been such a peer, start a new run"
-        )
-    elif structure.scales_inputs:
-        yield (
-            f"this run may have trained the wrong model: {WRONG_STAGES}. This peer computes the right one. If such a "
-            "release has held a part of the model or has taken turns, start a new run. Otherwise update all peers"
-        )
-
-
-def new_cut_warnings(run: RunConfig, span: tuple[int, int] | None) -> Iterator[str]:
-    """Report `--fragments 0:1` for a model that was a single fragment in earlier releases."""
-    if span != (0, 1) or run.fragments == 1 or not rules_of_format(run.format).cuts_scaled_inputs:
-        return
-    if structure_of(architecture(run)).scales_inputs:
-        yield (
-            f"since release 0.9 this model is cut into {run.fragments} fragments, so --fragments 0:1 is only a part of "
-            f"it. To hold all of it, use --fragments 0:{run.fragments} or leave the option out"
-        )
 
 
 def schedule_warnings(run: RunConfig) -> Iterator[str]:

@@ -7,7 +7,6 @@ peers with only the first fragments find the next stage.
 from __future__ import annotations
 
 import asyncio
-import functools
 import itertools
 import random
 import time
@@ -15,16 +14,11 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
-from swarm.config.formats import rules_of_format
 from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.events import Warning
 from swarm.model.architecture import max_positions
-from swarm.model.model_builder import CausalModel
-from swarm.model.structure import structure_of
 from swarm.network.network import Network
-from swarm.network.wire.records import Status
 from swarm.pipeline import transport
 from swarm.pipeline.answer_checks import AnswerChecks
 from swarm.pipeline.compute import StageCompute
@@ -37,14 +31,12 @@ from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.plan.memory_modes import NextMode
 from swarm.train.holding.plan.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.holding.plan.microbatches import microbatch_sequences
-from swarm.train.holding.run_warnings import WRONG_STAGES
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps, steps_class
 from swarm.train.loop.updates import Updates
 from swarm.train.optim.step_size import OwnStep
 from swarm.train.step.stage_in_turns import StageInTurns
 from swarm.train.step.training_step import TrainingStep
-from swarm.units import printable
 
 FORGET_EVERY_S = 10.0
 NUMBERS_A_MS = 1000
@@ -109,7 +101,6 @@ async def start_pipeline_service(
     averager.context.watch_writes(compute.before_write)
     link_calls = transport.LinkTransport(network.endpoint)
     config = step.stage.model.config.get_text_config()
-    correct = _CorrectStages(run, step.stage.model, warn)
     bits, back_bits = run.wire_bits
     updates = Updates(
         run,
@@ -132,10 +123,10 @@ async def start_pipeline_service(
         ),
         first=first,
         end=end,
-        holders=lambda: transport.stage_peers(correct.among(network.directory.alive())),
+        holders=lambda: transport.stage_peers(network.directory.alive()),
         bits=bits,
         back_bits=back_bits,
-        adapts_bits=rules_of(run).adapts_activation_bits,
+        adapts_bits=not run.averaging.method.is_exact,
         warn=warn,
         is_ready=steps.is_ready,
         is_alive=lambda peer_id: peer_id in network.directory.alive(),
@@ -174,24 +165,6 @@ async def start_pipeline_service(
     transport.register_handlers(chain, network.endpoint)
     averager.context.spawn(_forget_forever(chain))  # ends with the averager
     return service
-
-
-class _CorrectStages:
-    """Leaves out the peers whose release computes a later stage of this model wrongly."""
-
-    def __init__(self, run: RunConfig, model: CausalModel, warn: Callable[[str], None]) -> None:
-        self._are_all_correct = rules_of(run).cuts_scaled_inputs or not structure_of(model).scales_inputs
-        self._warn_once = functools.cache(warn)
-
-    def among(self, statuses: dict[str, Status]) -> dict[str, Status]:
-        return {peer_id: status for peer_id, status in statuses.items() if self._is_correct(status)}
-
-    def _is_correct(self, status: Status) -> bool:
-        if self._are_all_correct or status.serving is None or rules_of_format(status.formats[1]).cuts_scaled_inputs:
-            return True
-        name = printable(status.name) or "a peer"
-        self._warn_once(f"{name} gets no microbatches until it is updated: {WRONG_STAGES}")
-        return False
 
 
 def stage_compute(step: TrainingStep, *, keeps_parts: bool = False, uses_trees: bool = False) -> StageCompute:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 
 from swarm.config import RunConfig
-from swarm.config.formats import rules_of_format
 
 SMALL_TOKENS_PER_WIDTH = 8
 LARGE_TOKENS_PER_WIDTH = 48
@@ -26,8 +25,6 @@ def small_step_rows(run: RunConfig, width: int) -> int:
 
 
 def default_step_rows(run: RunConfig, width: int) -> int:
-    if not rules_of_format(run.format).grows_steps:
-        return small_step_rows(run, width)
     tokens = min(LARGE_TOKENS_PER_WIDTH * width, run.train.total_tokens // ENOUGH_STEPS)
     return max(small_step_rows(run, width), tokens // run.train.sequence_length)
 

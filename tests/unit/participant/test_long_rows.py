@@ -1,7 +1,5 @@
 """A member's examples that are longer than the run's rows."""
 
-from dataclasses import replace
-
 import pytest
 import torch
 
@@ -128,4 +126,3 @@ def test_the_owner_and_earlier_formats_keep_the_length_of_the_run(tmp_path):
     run = make_run(tmp_path)
     assert allows_long_rows(run, LocalFiles(), "ada")
     assert not allows_long_rows(run, LocalFiles(), OWNER)
-    assert not allows_long_rows(replace(run, format=5), LocalFiles(), "ada")

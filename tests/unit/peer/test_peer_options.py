@@ -429,16 +429,12 @@ def test_counts_and_rates_as_people_write_them():
     assert (config.until_tokens, config.max_upload) == (50_000_000, 1_000_000)
 
 
-@pytest.mark.slow_repeats
-@pytest.mark.parametrize("arguments", ["", "--new-swarm", "--new-swarm --model a/b --data text"])
-@pytest.mark.parametrize(
-    "setting", ["SIZE=4", "SIZE=large", "SIZE=1M", "DURATION=3600", "FRIENDS=3", "NO_COMPILE=1", "NO_COMPILE=some"]
-)
-def test_the_variable_of_a_recent_option_does_not_fail_another_command(arguments, setting, capsys):
+@pytest.mark.parametrize("setting", ["SIZE=4", "SIZE=large", "DURATION=3600", "FRIENDS=3", "NO_COMPILE=some"])
+def test_a_variable_that_does_not_suit_the_command_is_refused_by_name(setting):
     name, value = f"SWARM_{setting}".split("=")
-    words = [*arguments.split(), "--compile"]
-    assert parse_peer_config(words, {name: value}) == parse_peer_config(words, {})
-    assert f"{name} is ignored" in capsys.readouterr().err
+    with pytest.raises(ConfigError) as refusal:
+        parse_peer_config([], {name: value})
+    assert name in str(refusal.value)
 
 
 def test_the_variables_of_a_new_model_apply_to_it(capsys):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 
 from swarm.config import RunConfig
-from swarm.config.formats import rules_of_format
 
 MICROBATCHES_PER_STEP = 4
 MAX_IN_FLIGHT = 32
@@ -25,7 +24,7 @@ GPU_FORWARD_TOKENS = 4096
 
 def microbatch_sequences(run: RunConfig) -> int:
     sequences = run.train.batch_sequences // MICROBATCHES_PER_STEP
-    if run.averaging.method.is_long and rules_of_format(run.format).grows_steps:
+    if run.averaging.method.is_long:
         # A stage's memory and messages must not grow with the step.
         sequences = min(sequences, FORWARD_TOKENS // run.train.sequence_length)
     return max(1, sequences)

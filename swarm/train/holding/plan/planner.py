@@ -19,7 +19,6 @@ import torch
 
 from swarm.averaging.traffic import USUAL_UPLOAD_BYTES_PER_S
 from swarm.config import PeerConfig, RunConfig
-from swarm.config.formats import rules_of_format
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
 from swarm.host.hardware.memory import check_fits
@@ -185,9 +184,7 @@ def _choose_plan(
 
 def _does_not_fit(first_fragment: HoldingPlan) -> DoesNotFit:
     run = first_fragment.planner.run
-    structure = structure_of(architecture(run))
-    is_cut_by_format = rules_of_format(run.format).cuts_scaled_inputs or not structure.scales_inputs
-    can_be_cut = structure.has_stages and is_cut_by_format
+    can_be_cut = structure_of(architecture(run)).has_stages
     why = "not even one fragment of it" if can_be_cut or run.fragments > 1 else "this run cannot cut it into stages"
     do = "use a machine with more memory, or allow more (--max-memory)"
     if can_be_cut and any(size.num_blocks > 1 for size in first_fragment.planner.sizes):

@@ -21,14 +21,10 @@ from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.model.architecture import architecture
 from swarm.model.model_builder import embed_local_config
-from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Status
 from swarm.participant.entry.run_choice import as_started_here, choose_run, complete_run, draft_run
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.model_details import planned_run, with_model_details
-from swarm.train.holding.run_warnings import new_cut_warnings, wrong_model_warnings
-from swarm.train.loop.serving import _CorrectStages
 from swarm.train.optim.long_run_defaults import with_file_defaults
 
 SIZES = {
@@ -151,13 +147,11 @@ def stored_by_an_earlier_release(file: Path, fragments: int) -> RunConfig:
 @pytest.mark.slow
 @pytest.mark.parametrize("named", [{}, {"format": 8}])
 @pytest.mark.parametrize("fragments", [1, 2])
-def test_a_stored_granite_keeps_its_id_and_warns_if_it_was_cut(tmp_path: Path, fragments: int, named: Any) -> None:
+def test_a_stored_granite_keeps_its_id(tmp_path: Path, fragments: int, named: Any) -> None:
     file = write_run(tmp_path, GRANITE, **named)
     stored = stored_by_an_earlier_release(file, fragments)
     run = start(file)[0]
     assert run.run_id == stored.run_id
-    assert ["wrong model" in text for text in wrong_model_warnings(run)] == [True] * (fragments > 1)
-    assert not list(new_cut_warnings(run, (0, 1)))
 
 
 @pytest.mark.parametrize(("named", "fragments"), [({}, 2), ({"format": 9}, 2), ({"format": 8}, 1)])
@@ -165,22 +159,6 @@ def test_a_new_granite_is_cut_unless_earlier_releases_can_join(tmp_path: Path, n
     file = write_run(tmp_path, GRANITE, **named)
     run = start(file)[0]
     assert run.fragments == planned_run(draft_run(str(file)).run, file, len).fragments == fragments
-    assert not list(wrong_model_warnings(run))
-    assert ["--fragments 0:2" in text for text in new_cut_warnings(run, (0, 1))] == [True] * (fragments > 1)
-
-
-def test_an_earlier_release_gets_no_microbatches_of_a_granite() -> None:
-    run = RunConfig("tiny", ModelConfig(config=GRANITE), DataConfig(stdlib=True), format=8, fragments=2)
-    statuses = {
-        name: Status(run_id=run.run_id, name=name, role="trainer", serving=[1, 2], formats=[1, newest])
-        for name, newest in (("ada", 8), ("ben", 9))
-    }
-    warnings: list[str] = []
-    usable = _CorrectStages(run, build_skeleton(run), warnings.append).among
-    assert list(usable(statuses)) == list(usable(statuses)) == ["ben"]
-    assert len(warnings) == 1 and warnings[0].startswith("ada gets no microbatches")
-    llama = dataclasses.replace(run, model=ModelConfig(config={**SIZES, "model_type": "llama"}))
-    assert _CorrectStages(llama, build_skeleton(llama), warnings.append).among(statuses) == statuses
 
 
 def equal_head_rows(tensors: dict[str, torch.Tensor]) -> None:

@@ -12,19 +12,16 @@ GPT2 = {"model_type": "gpt2"}
 LLAMA = {"model_type": "llama", "hidden_size": 2048, "intermediate_size": 5632, "num_hidden_layers": 20}
 
 
-def long_run(tokens, config=GPT2, number=7):
+def long_run(tokens, config=GPT2):
     train = TrainConfig(sequence_length=1024, total_tokens=tokens)
-    run = RunConfig("x", ModelConfig(config=config), DataConfig(stdlib=True), format=number, fragments=4, train=train)
+    run = RunConfig("x", ModelConfig(config=config), DataConfig(stdlib=True), format=9, fragments=4, train=train)
     return with_long_run_defaults(run, (), is_pretrained=False)
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize(
-    ("tokens", "number", "rows"),
-    [(2 * 10**6, 7, 2), (10**8, 7, 6), (4 * 10**8, 7, 19), (10**10, 7, 36), (10**10, 6, 6)],
-)
-def test_step_grows_with_a_new_run_but_its_microbatches_stay_small(tokens, number, rows):
-    run = long_run(tokens, number=number)
+@pytest.mark.parametrize(("tokens", "rows"), [(2 * 10**6, 2), (10**8, 6), (4 * 10**8, 19), (10**10, 36)])
+def test_step_grows_with_a_new_run_but_its_microbatches_stay_small(tokens, rows):
+    run = long_run(tokens)
     assert run.train.batch_sequences == rows and microbatch_sequences(run) <= 2
 
 
@@ -50,9 +47,10 @@ def test_slow_peer_takes_a_part_of_the_step_at_a_lower_rate():
     assert step.scale == 0.5
 
 
-def test_stored_runs_and_chosen_batch_sizes_keep_whole_steps():
+def test_chosen_batch_sizes_keep_whole_steps():
     new = long_run(10**10)
-    for run in (long_run(10**10, number=6), replace(new, train=replace(new.train, batch_sequences=64))):
+    for rows in (6, 64):
+        run = replace(new, train=replace(new.train, batch_sequences=rows))
         step = OwnStep(run, 768)
         step.record(3600)
         assert (step.rows, step.scale) == (run.train.batch_sequences, 1)
