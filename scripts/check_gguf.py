@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from swarm._moved import renamed_arguments
 from swarm.errors import ConfigError
 from swarm.host.program import guarded, start
 
@@ -76,7 +75,6 @@ def run(options: argparse.Namespace) -> int:
     return int(served != wanted)
 
 
-@renamed_arguments(url="server")
 def answer_of_server(server: LlamaServer | str, messages: list[dict[str, str]]) -> dict[str, Any]:
     from swarm.inference.runtimes.llama_server import LlamaServer
 
@@ -102,12 +100,6 @@ def answers_of_transformers(folder: Path) -> list[dict[str, Any]]:
         is_cut = ids.shape[1] - len(prompt) == ANSWER_TOKENS and ids[0, -1].item() not in tokenizer.all_special_ids
         found.append({"prompt": prompt, "answer": answer, "finish": "length" if is_cut else "stop"})
     return found
-
-
-def __getattr__(name: str) -> object:
-    from _retired import retired_name
-
-    return retired_name("check_gguf", name)
 
 
 if __name__ == "__main__":

@@ -176,12 +176,6 @@ def render(name: str) -> str:
     return "\n\n".join([NOTICE, *PAGES[name]()]) + "\n"
 
 
-def __getattr__(name: str) -> object:
-    from _retired import retired_name
-
-    return retired_name("docs_tables", name)
-
-
 if __name__ == "__main__":
     for page in PAGES:
         (REFERENCE / page).write_text(render(page), encoding="utf-8")

@@ -441,11 +441,5 @@ Not tried, because the script has no tiny config that works for them: {named(UNT
 """
 
 
-def __getattr__(name: str) -> object:
-    from _retired import retired_name
-
-    return retired_name("families", name)
-
-
 if __name__ == "__main__":
     sys.exit(main())

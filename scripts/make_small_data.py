@@ -22,7 +22,6 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # for a Python outside of .venv
 
-from swarm._moved import renamed_arguments
 
 FOLDER = "data/gpt-jt-small"  # where the run looks for it
 SEED = 0
@@ -50,7 +49,6 @@ EOS = "<eos>"
 Pair = tuple[str, str]
 
 
-@renamed_arguments(dice="rng")
 def kind(rng: random.Random) -> Pair:
     word, answer = rng.choice([(word, "animal") for word in ANIMALS] + [(word, "food") for word in FOODS])
     asks = rng.choice(
@@ -66,7 +64,6 @@ def kind(rng: random.Random) -> Pair:
     return asks.format(word), answer
 
 
-@renamed_arguments(dice="rng")
 def review(rng: random.Random) -> Pair:
     is_good = rng.random() < 0.5
     word, thing = rng.choice(GOOD if is_good else BAD), rng.choice(THINGS)
@@ -80,7 +77,6 @@ def review(rng: random.Random) -> Pair:
     return asks.format(thing, word), "good" if is_good else "bad"
 
 
-@renamed_arguments(dice="rng")
 def opposite(rng: random.Random) -> Pair:
     """Cloze: the word that is left out."""
     first, second = rng.sample(rng.choice(OPPOSITES), 2)
@@ -97,26 +93,22 @@ def opposite(rng: random.Random) -> Pair:
     return asks.format(first), second
 
 
-@renamed_arguments(dice="rng")
 def verdict(rng: random.Random) -> Pair:
     is_good = rng.random() < 0.5
     word = rng.choice(GOOD if is_good else BAD)
     return f"the {rng.choice(THINGS)} was {word}", "positive" if is_good else "negative"
 
 
-@renamed_arguments(dice="rng")
 def parity(rng: random.Random) -> Pair:
     number = rng.randrange(300)
     return str(number), "odd" if number % 2 else "even"
 
 
-@renamed_arguments(dice="rng")
 def first_colour(rng: random.Random) -> Pair:
     colours = rng.sample(COLOURS, 3)
     return " ".join(colours), colours[0]
 
 
-@renamed_arguments(dice="rng")
 def sum_of_three(rng: random.Random) -> Pair:
     a, b, c = (rng.randint(1, 6) for _ in range(3))
     return f"{a} + {b} + {c} = ?", f"{a} + {b} = {a + b}. {a + b} + {c} = {a + b + c}. The answer is {a + b + c}"

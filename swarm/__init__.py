@@ -5,10 +5,8 @@
 """
 
 import importlib
-import sys
 from typing import TYPE_CHECKING, Any
 
-from swarm._moved import MovedModuleFinder
 from swarm.host.environment import restart_in_environment
 from swarm.host.libraries.torch_companions import hide_mismatched_companions
 from swarm.version import VERSION
@@ -32,7 +30,6 @@ _LAZY = {
 }
 
 restart_in_environment()
-sys.meta_path.insert(0, MovedModuleFinder())
 hide_mismatched_companions()
 
 if not TYPE_CHECKING:  # type checkers would accept every attribute

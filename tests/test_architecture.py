@@ -19,12 +19,12 @@ PACKAGE = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "sw
 
 # A part may import from the rows above it, and from the parts to its left.
 LAYERS = [
-    ["_moved", "version", "units", "errors", "events", "config"],
+    ["version", "units", "errors", "events", "config"],
     ["host", "codec", "placement", "network", "model", "data"],
     ["averaging", "pipeline"],
     ["train", "participant"],
     ["ui", "forecast", "observer", "new_run", "inference", "evaluation"],
-    ["peer", "api", "cli", "_retired", "__main__"],
+    ["peer", "api", "cli", "__main__"],
     ["testing"],
 ]
 # The same inside the packages that have subfolders. Files beside these may import from all of them.

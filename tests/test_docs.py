@@ -26,6 +26,13 @@ INLINE = re.compile(r"`((?:python -m swarm\.\w+|swarm [a-z]+ -|scripts/)[^`]*)`"
 LINK = re.compile(r"\]\(([^)]+)\)")
 PLACES = ["", "swarm", "swarm/averaging", "tests", "tests/unit"]
 """folders to which the paths of source files in the manual are relative"""
+PARSER_MODULES = {
+    "monitor": "swarm.cli.monitor",
+    "export": "swarm.cli.export",
+    "quickstart": "swarm.cli.demo",
+    "local_swarm": "swarm.peer.local_swarm",
+}
+"""programs whose parser is in another module"""
 
 
 def blocks(kind, pages=PAGES):
@@ -54,9 +61,7 @@ def parser_of(words):
             return parser_of(["swarm", name, *arguments]) if arguments else None
         if not arguments:
             return None
-        if name in ("monitor", "export", "quickstart", "local_swarm"):  # ways in to the package's own
-            name = {"quickstart": "swarm.demo", "local_swarm": "swarm.peer.local_swarm"}.get(name, f"swarm.{name}")
-    parser = module_parser("swarm.peer.options.peer_options" if name == "swarm.peer" else name)
+    parser = module_parser(PARSER_MODULES.get(name, name))
     return (parser, arguments) if parser else None
 
 
@@ -75,6 +80,17 @@ def test_every_command_parses(command):
             parser.parse_args(arguments)
         except SystemExit as end:
             assert end.code == 0, f"{command} is refused"
+
+
+def test_the_public_names_of_the_manual_exist():
+    public = TEXTS[ROOT / "docs" / "python-api.md"].partition("## Lower-level modules")[2]
+    modules = re.findall(r"`(swarm\.\w+)`", public)
+    imports = re.findall(r"(?m)^from (swarm[\w.]*) import (\w+)$", "".join(blocks("python")))
+    assert len(modules) == 5 and len(imports) >= 3
+    for module in [*modules, "swarm.testing.gpu"]:
+        importlib.import_module(module)
+    for module, name in [*imports, ("swarm.peer", "run"), ("swarm.peer", "main")]:
+        assert callable(getattr(importlib.import_module(module), name))
 
 
 def test_manual_has_commands_to_check():

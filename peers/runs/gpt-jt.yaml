@@ -1,7 +1,7 @@
 # GPT-JT's recipe (https://huggingface.co/togethercomputer/GPT-JT-6B-v1), for a swarm: GPT-J-6B goes on for 2.62 billion
 # tokens with the UL2 objective on the Pile, then for 0.92 billion on tasks and the Pile. 3.54 billion in all, 27,000
 # steps of 64 x 2048 tokens. What the card says is set as it says; what it leaves open has its options beside it.
-# What a peer needs for it: python -m swarm.plan --run peers/runs/gpt-jt.yaml
+# What a peer needs for it: swarm plan --run peers/runs/gpt-jt.yaml
 
 name: gpt-jt
 

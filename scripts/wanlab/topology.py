@@ -1,7 +1,7 @@
 """What a lab looks like: its hosts, their access links, and the paths between them.
 
 A topology is a YAML file (README.md has the format). swarm/forecast/topology.py reads its rates and latencies, as
-`python -m swarm.plan` does; here is what only the lab needs: queues, jitter, loss, NAT, addresses and sysctls.
+`swarm plan` does; here is what only the lab needs: queues, jitter, loss, NAT, addresses and sysctls.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import importlib
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
-
-from swarm._moved import moved_attribute
 
 COMMANDS = {
     "start": "fine-tune or pretrain a model on your data, or resume your run",
@@ -51,10 +48,3 @@ RARE_COMMANDS = tuple(command for group in COMMAND_GROUPS.values() for command i
 def command_module(command: str) -> ModuleType:
     """The module with the command's `main` and `make_parser`."""
     return importlib.import_module("swarm.peer" if command == "peer" else f"swarm.cli.{command}")
-
-
-if not TYPE_CHECKING:  # type checkers would accept every attribute
-
-    def __getattr__(name: str) -> Any:
-        """In release 0.1, `swarm.cli` was the module that parses a peer's options."""
-        return moved_attribute(__name__, name)

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from swarm.cli.model_options import add_options, add_system_option, at_least_zero, check_options, open_target, positive
 from swarm.errors import SwarmError
-from swarm.host.program import CommandParser, guarded, print_stderr, start
+from swarm.host.program import CommandParser, guarded, print_stderr
 from swarm.units import without_controls
 
 if TYPE_CHECKING:
@@ -220,7 +220,3 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="random seed for sampling (0)")
     parser.add_argument("--json", action="store_true", help="print each answer as one JSON object")
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

@@ -27,7 +27,7 @@ from swarm.errors import SwarmError
 from swarm.host.home import Home
 from swarm.host.libraries.installation import as_invitation
 from swarm.host.presets import run_file
-from swarm.host.program import CommandParser, default_home, guarded, import_quickly, start, start_words
+from swarm.host.program import CommandParser, default_home, guarded, import_quickly, start_words
 from swarm.host.system import refuse_on_windows
 from swarm.participant.reports.stage_map import describe_stages, format_stage
 from swarm.peer import demo_stages
@@ -393,7 +393,3 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--interval", type=float, default=10.0, metavar="S", help="seconds between updates (10)")
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.cli.model_options import add_options, check_options, chosen_checkpoint, positive
 from swarm.host.libraries.installation import require
-from swarm.host.program import CommandParser, default_home, guarded, print_stderr, start
+from swarm.host.program import CommandParser, default_home, guarded, print_stderr
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
@@ -469,7 +469,3 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
     parser.add_argument("--interval", type=float, default=3.0, metavar="S", help="seconds between progress reports (3)")
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

@@ -31,7 +31,6 @@ from swarm.host.program import (
     guarded,
     import_quickly,
     print_wrapped,
-    start,
 )
 from swarm.inference.model_target import enclosing_run_folder, home_with_run
 
@@ -303,7 +302,3 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--prompt", default="The ", metavar="TEXT", help="the text that the sample continues")
     parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.errors import BadMessage, ConfigError
-from swarm.host.program import CommandParser, guarded, start
+from swarm.host.program import CommandParser, guarded
 
 if TYPE_CHECKING:
     from swarm.network.access.tickets import Ticket
@@ -110,7 +110,3 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--force", action="store_true", help="replace the file, or the identity in the home folder")
     parser.add_home()
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

@@ -39,7 +39,6 @@ from swarm.host.program import (
     print_stderr,
     print_wrapped,
     runnable,
-    start,
 )
 from swarm.network.nat.relay_choice import relay_notice, store_relay, stored_relay
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
@@ -253,7 +252,3 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_home()
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import JoinError
-from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded, start
+from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded
 from swarm.host.system import clear_screen_code
 from swarm.participant.reports.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
 from swarm.ui.count_history import CountHistory
@@ -370,7 +370,3 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--interval", type=float, default=3.0, metavar="S", help="seconds between updates (3)")
     add_join_timeout(parser)
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

@@ -28,7 +28,7 @@ from swarm.errors import ConfigError
 from swarm.forecast.hardware import UTILISATION
 from swarm.forecast.report import DAY_S, format_plan
 from swarm.host.presets import run_file
-from swarm.host.program import CommandParser, guarded, print_wrapped, start
+from swarm.host.program import CommandParser, guarded, print_wrapped
 from swarm.units import format_bytes, parse_bytes, parse_count
 
 if TYPE_CHECKING:
@@ -436,7 +436,3 @@ def make_parser() -> argparse.ArgumentParser:
     add("--tables", action="store_true", help="show a breakdown of each peer's memory")
     add("--json", action="store_true", help="print everything as one JSON object")
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from swarm.errors import ConfigError, HomeError, SwarmError, did_you_mean
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable, start
+from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
@@ -156,7 +156,3 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_home()
     add_join_timeout(parser)
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

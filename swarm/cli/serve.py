@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 from swarm.cli.model_options import add_options, add_system_option, check_options, open_target, positive
 from swarm.errors import ConfigError
-from swarm.host.program import CommandParser, default_home, guarded, print_stderr, start
+from swarm.host.program import CommandParser, default_home, guarded, print_stderr
 from swarm.host.store.run_store import RunStore
 
 USUAL_CONTEXT_LENGTH = 8192
@@ -111,7 +111,3 @@ def make_parser() -> argparse.ArgumentParser:
         help=f"maximum tokens of prompt and answer together (the model's, up to {USUAL_CONTEXT_LENGTH})",
     )
     return parser
-
-
-if __name__ == "__main__":
-    start(main)

@@ -1,6 +1,6 @@
 """Compute speed and power draw of common GPUs, for plans.
 
-Peak rates are from data sheets; utilisation and watts are assumptions, which options of `swarm.plan` replace. The bf16
+Peak rates are from data sheets; utilisation and watts are assumptions, which options of `swarm plan` replace. The bf16
 rates are dense, on tensor cores, accumulated in fp32. For GeForce cards of the 30 and 40 series that is twice the fp32
 rate (NVIDIA's white papers of GA102 and AD102). Peers of exact runs compute at the fp32 rate.
 """

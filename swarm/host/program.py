@@ -59,7 +59,7 @@ class CommandParser(argparse.ArgumentParser):
     """The parser of one command. It suggests the intended option for a misspelt one."""
 
     def __init__(self, command: str, description: str | None) -> None:
-        super().__init__(prog=command_name(command), description=description, formatter_class=HelpFormatter)
+        super().__init__(prog=f"swarm {command}", description=description, formatter_class=HelpFormatter)
         self._typed: Sequence[str] = ()
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
@@ -122,7 +122,7 @@ def confirm(question: str, *, default: bool = False) -> bool:
 
 
 def command_name(command: str) -> str:
-    """`python -m swarm.chat` if the program was started that way, otherwise `swarm chat`."""
+    """`python -m swarm.peer` if the program was started that way, otherwise `swarm COMMAND`."""
     started = getattr(sys.modules["__main__"].__dict__.get("__spec__"), "name", "").removesuffix(".__main__")
     return f"python -m {started}" if started == f"swarm.{command}" else f"swarm {command}"
 

@@ -9,37 +9,38 @@ to stderr. Exit codes: 0 done, 1 error, 2 wrong usage, 77 not admitted to the ru
 
 from __future__ import annotations
 
+import argparse
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-from swarm._moved import moved_attribute
 from swarm.host.pasted import note_altered_line
-from swarm.host.program import guarded, quiet_libraries
+from swarm.host.program import guarded
 
 if TYPE_CHECKING:
-    from swarm.peer.options.peer_options import make_parser
-    from swarm.peer.process import ECHO_S, POLL_S, run, run_and_report, show_preview
-    from swarm.peer.process import run_and_report as live
-    from swarm.peer.supervision.peer_signals import CalledOff, Stop
+    from swarm.config import PeerConfig
 
-__all__ = [
-    "ECHO_S",
-    "POLL_S",
-    "CalledOff",
-    "Stop",
-    "live",
-    "main",
-    "make_parser",
-    "quiet_libraries",
-    "run",
-    "run_and_report",
-    "show_preview",
-]
+__all__ = ["main", "make_parser", "run"]
 
 
 def main(argv: list[str] | None = None) -> int:
+    """The command `swarm peer`. Prints errors, and returns the exit code."""
     return guarded(lambda: _start(sys.argv[1:] if argv is None else argv))
+
+
+def make_parser() -> argparse.ArgumentParser:
+    from swarm.peer.options import peer_options
+
+    return peer_options.make_parser()
+
+
+def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
+    """Run a peer on the main thread until it is done or told to stop, and return the exit code. `on_ready` is called
+    once the peer takes part in the swarm. Raises SwarmError."""
+    from swarm.peer import process  # not at the top, so that commands that only need the control socket start quickly
+
+    return process.run(config, on_ready)
 
 
 def _start(arguments: list[str]) -> int:
@@ -48,14 +49,3 @@ def _start(arguments: list[str]) -> int:
 
     note_altered_line(arguments)
     return launch(parse_peer_config(arguments, dict(os.environ)))
-
-
-if not TYPE_CHECKING:  # type checkers would accept every attribute
-
-    def __getattr__(name: str) -> Any:
-        """Import on first use, so that commands that only need the control socket start quickly."""
-        return moved_attribute(__name__, name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})

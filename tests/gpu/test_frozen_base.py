@@ -8,7 +8,7 @@ import json
 import pytest
 import torch
 
-from swarm import chat, evaluate
+from swarm.cli import chat, evaluate
 from swarm.data.base.batch import Batch
 from swarm.host.store.run_store import RunStore
 from swarm.inference import run_export

@@ -19,7 +19,7 @@ import torch
 import yaml
 
 from benches.large_base.bench import MODELS, UNLIMITED_BYTES
-from swarm import chat, export
+from swarm.cli import chat, export
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import SwarmError

@@ -17,19 +17,19 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from swarm.data.local_files import LocalFiles
-from swarm.network.keys import Keypair
-from swarm.train.life.first_part import plan_part
-from swarm.train.life.text import open_text
 
 from benches.throughput.worker import Turns
 from simulators import simulated_swarm
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import PeerConfig, RunConfig
+from swarm.data.files.local_files import LocalFiles
 from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
+from swarm.network.wire.keys import Keypair
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
+from swarm.participant.entry.first_part import plan_part
+from swarm.participant.text.training_text import open_text
 from swarm.train.holding.held_model import build_held_model
 
 CPU = torch.device("cpu")
@@ -71,7 +71,7 @@ def build_step(run: RunConfig, mode: Any) -> tuple[Any, Callable[[Any, float], o
         held = mode.build_model(run, CPU, with_states=not mode.retention.in_files)
         mode.prepare_model(held.model)
         return held, TrainingStep(held.stage, held.fragments, run, **mode.step_options(CPU)).train
-    from swarm.train.optim.inner import InnerOptimizer
+    from swarm.train.step.training_step import InnerOptimizer
 
     held = build_held_model(run)
     mode.prepare_model(held.model)

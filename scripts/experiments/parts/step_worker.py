@@ -16,20 +16,20 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from swarm.data.batch import Batch
-from swarm.train.holding.memory_modes import memory_modes  # the name that older commits have too
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import AutoModelForCausalLM
 
 from swarm.config import LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig, load_run
+from swarm.data.base.batch import Batch
 from swarm.host.presets import preset_path
 from swarm.model import split_bf16
 from swarm.model.architecture import architecture
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.plan.memory_modes import memory_modes  # the name that older commits have too
 
 WAYS = ("peer", "peer-compiled", "plain", "plain-compiled")
 RATE = 1e-4
@@ -118,11 +118,11 @@ def _single_step(case: Case, batch: Batch, device: torch.device, mode: Any, *, c
 def _step_before_release_0_8(
     case: Case, batch: Batch, device: torch.device, mode: Any, *, compiled: bool
 ) -> Callable[[], object]:
-    from swarm.train.optim.inner import InnerOptimizer
+    from swarm.train.step.training_step import InnerOptimizer
 
     run = case.run()
     if compiled:
-        from swarm.model.block_compiler import BlockCompiler
+        from swarm.model.compute.compile_trials import BlockCompiler
 
         mode = replace(mode, block_forward=BlockCompiler(warn=sys.exit))
     held, autocast = build_held_model(run, part=(0, 2) if case.stage else None), getattr(mode, "autocast", False)

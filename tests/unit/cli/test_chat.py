@@ -1,4 +1,4 @@
-"""python -m swarm.chat as people use it: one answer, a conversation, Ctrl+C, nonsense."""
+"""swarm chat as people use it: one answer, a conversation, Ctrl+C, nonsense."""
 
 from __future__ import annotations
 

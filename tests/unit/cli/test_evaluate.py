@@ -1,4 +1,4 @@
-"""python -m swarm.evaluate as people use it: on an export and on a home, with RAFT, with nonsense."""
+"""swarm evaluate as people use it: on an export and on a home, with RAFT, with nonsense."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_help_does_not_wait_for_torch() -> None:
     import subprocess
     import sys
 
-    program = "import sys, swarm.evaluate, swarm.chat; print([m for m in ('torch', 'yaml') if m in sys.modules])"
+    program = "import sys, swarm.cli.evaluate, swarm.cli.chat; print(sorted({'torch', 'yaml'} & set(sys.modules)))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
 

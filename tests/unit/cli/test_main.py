@@ -10,7 +10,7 @@ import pytest
 from swarm import __main__, __version__
 from swarm.__main__ import COMMANDS
 from swarm.errors import SwarmError
-from swarm.host.program import CommandParser, print_error, start_words
+from swarm.host.program import command_name, print_error, start_words
 from tests.systems import HEAVY_HIVEMIND
 
 HEAVY = {"torch", HEAVY_HIVEMIND, "transformers", "datasets", "numpy", "pydantic"}
@@ -89,10 +89,10 @@ def test_the_help_of_each_command_fits_a_terminal_and_loads_nothing_heavy():
 
 
 def test_usage_names_the_command_as_it_was_typed(monkeypatch):
-    monkeypatch.setattr(sys.modules["__main__"], "__spec__", ModuleSpec("swarm.chat", None))
-    assert CommandParser("chat", "").prog == "python -m swarm.chat"
+    monkeypatch.setattr(sys.modules["__main__"], "__spec__", ModuleSpec("swarm.peer.__main__", None))
+    assert command_name("peer") == "python -m swarm.peer"
     monkeypatch.setattr(sys.modules["__main__"], "__spec__", None)
-    assert CommandParser("chat", "").prog == "swarm chat"
+    assert command_name("peer") == "swarm peer"
 
 
 def test_libraries_do_not_warn_people_of_each_other():

@@ -1,4 +1,4 @@
-"""python -m swarm.plan: GPT-J on usual machines, with and without adapters, and what it says to nonsense."""
+"""swarm plan: GPT-J on usual machines, with and without adapters, and what it says to nonsense."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from swarm.peer import CalledOff, Stop
+from swarm.peer.supervision.peer_signals import CalledOff, Stop
 
 
 @pytest.fixture

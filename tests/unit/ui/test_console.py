@@ -60,7 +60,7 @@ def test_the_join_command_is_whole_and_alone_on_its_line(run):
 
 
 def test_private_run_shows_the_invite_command(run):
-    event = dataclasses.replace(run.ready(), invite="python -m swarm.invite --home /home/ada/.swarm")
+    event = dataclasses.replace(run.ready(), invite="swarm invite --home /home/ada/.swarm")
     lines = shown("plain", event).splitlines()
     assert f"  {event.invite}" in lines and "--initial-peers" not in "".join(lines) and "Only invited" in lines[1]
 

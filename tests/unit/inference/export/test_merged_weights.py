@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
-from swarm import export
+from swarm.cli import export
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from swarm.host.store.run_store import RunStore
