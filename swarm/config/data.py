@@ -14,7 +14,6 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from swarm.config.formats import FORMAT_RULES
 from swarm.config.objectives import OBJECTIVE_SPECS, ObjectiveSpec
 from swarm.config.reader import need
 from swarm.errors import ConfigError
@@ -62,10 +61,16 @@ COLUMN_PARTS = (
     "rejected", "label",
 )  # fmt: skip
 """The parts of a row whose column a source can name"""
-FORMAT_4_KEYS = ("eval_files", "columns", "system_prompt")
-"""The keys of a source that older peers do not know"""
-LAYOUT_KEYS = ("encoding", "documents")
-"""The keys of a source that need the rule `detects_layouts`"""
+HELD_OUT_BY = ("size", "document", "name")
+MARKS = {
+    "inner_splits": "splits in a column, on the hub, or joined to another word of a file's name",
+    "split_words": "splits that are a word in the name of a text file, as in tales-valid.txt",
+    "split_folders": "splits that a folder or an extension names",
+    "document_ends": "ends of documents other than a line <|endoftext|> in a .txt file",
+    "doc_tags": "<doc> tags, and the ends of documents in a file whose extension names a split",
+    "pdf_hyphens": "the hyphens of compounds at the line ends of a PDF",
+}
+"""What `ignored_marks` may list. A mark that a run noticed only midway would put trained text among the held-out."""
 REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"
 
 
@@ -94,15 +99,19 @@ class DataConfig:
     """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
     that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
     eval_files: list[str] = field(default_factory=list)
-    """Files, folders or glob patterns to [validate on](data.md#validation-data), in place of `held_out_percent`. Needs
-    format 4"""
+    """Files, folders or glob patterns to [validate on](data.md#validation-data), in place of `held_out_percent`"""
     commit: str = ""
-    """Commit of the hub data set that all peers read. Filled in by the peer that starts the run. Needs format 6"""
+    """Commit of the hub data set that all peers read. Filled in by the peer that starts the run"""
     encoding: str = ""
-    """[Encoding](data.md#encodings) of the local files that are not Unicode. Default: detected. Needs format 6"""
+    """[Encoding](data.md#encodings) of the local files that are not Unicode. Default: detected"""
     files_digest: str = ""
     """Identifies the files of a hub data set's conversion to parquet, whose `commit` the hub may delete. Filled in by
-    the peer that starts the run. Needs format 7"""
+    the peer that starts the run"""
+    held_out_by: str = "size"
+    """What `held_out_percent` counts: the `size` of the text, each whole `document`, or each `name` of a file or row"""
+    ignored_marks: list[str] = field(default_factory=list)
+    """Marks of splits and document ends that this run does not act on, so that its held-out documents stay the same.
+    Filled in when a stored run is upgraded"""
 
 
 @dataclass(frozen=True)
@@ -147,32 +156,31 @@ class SourceConfig:
     """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
     that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
     eval_files: list[str] = field(default_factory=list)
-    """Files, folders or glob patterns to [validate on](data.md#validation-data), in place of `held_out_percent`. Needs
-    format 4"""
+    """Files, folders or glob patterns to [validate on](data.md#validation-data), in place of `held_out_percent`"""
     columns: dict[str, str] = field(default_factory=dict)
     """The [column of each part](data.md#naming-columns) of a chat, pair or prompt whose name is not a usual one, such
-    as `{answer: meta.result}`. Needs format 4"""
+    as `{answer: meta.result}`"""
     system_prompt: str = ""
-    """System message for the chats, pairs and prompts that have none. Needs format 4"""
+    """System message for the chats, pairs and prompts that have none"""
     commit: str = ""
-    """Commit of the hub data set that all peers read. Filled in by the peer that starts the run. Needs format 6"""
+    """Commit of the hub data set that all peers read. Filled in by the peer that starts the run"""
     encoding: str = ""
-    """[Encoding](data.md#encodings) of the local files that are not Unicode. Default: detected. Needs format 6"""
+    """[Encoding](data.md#encodings) of the local files that are not Unicode. Default: detected"""
     documents: bool = False
-    """With `format: chat`: also learn the [plain text among its files](data.md#documents-beside-chats). Needs
-    format 6"""
+    """With `format: chat`: also learn the [plain text among its files](data.md#documents-beside-chats)"""
     files_digest: str = ""
     """Identifies the files of a hub data set's conversion to parquet, whose `commit` the hub may delete. Filled in by
-    the peer that starts the run. Needs format 7"""
+    the peer that starts the run"""
     fill_rows: bool = False
     """For tasks: draw them uniformly, [fill each row](run-config.md#rows-of-tasks) with examples of one task, and
-    learn many of its answers. `shots` then applies only to validation. Needs format 9"""
+    learn many of its answers. `shots` then applies only to validation"""
     classification_share: float = 0.0
     """With `fill_rows`: share of the rows that are drawn only among the tasks with few different answers"""
-
-    rules = FORMAT_RULES[max(FORMAT_RULES)]  # not a key: the reading rules, see `source_to_read`
-    is_legacy = False  # not a key: see `LegacySource`
-    is_before_format_5 = False  # not a key: see `Format4Source`
+    held_out_by: str = "size"
+    """What `held_out_percent` counts: the `size` of the text, each whole `document`, or each `name` of a file or row"""
+    ignored_marks: list[str] = field(default_factory=list)
+    """Marks of splits and document ends that this run does not act on, so that its held-out documents stay the same.
+    Filled in when a stored run is upgraded"""
 
     def __eq__(self, other: object) -> bool:
         """Sources are compared by their settings."""
@@ -183,78 +191,8 @@ class ConcatenatedSource(SourceConfig):
     """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
 
 
-class Format8Source(SourceConfig):
-    """A source of a run of format 8."""
-
-    rules = FORMAT_RULES[8]
-
-
-class Format8ConcatenatedSource(ConcatenatedSource, Format8Source):
-    pass
-
-
-class Format7Source(SourceConfig):
-    """A source of a run of format 7."""
-
-    rules = FORMAT_RULES[7]
-
-
-class Format7ConcatenatedSource(ConcatenatedSource, Format7Source):
-    pass
-
-
-class Format6Source(SourceConfig):
-    """A source of a run of format 6."""
-
-    rules = FORMAT_RULES[6]
-
-
-class Format6ConcatenatedSource(ConcatenatedSource, Format6Source):
-    pass
-
-
-class Format5Source(SourceConfig):
-    """A source of a run of format 5 or older, to which no later reading rule applies."""
-
-    rules = FORMAT_RULES[5]
-
-
-class Format5ConcatenatedSource(ConcatenatedSource, Format5Source):
-    pass
-
-
-class Format4Source(Format5Source):
-    """A source whose run is older than the rules that format 5 has added for splits, nested rows and column names."""
-
-    is_before_format_5 = True
-
-
-class Format4ConcatenatedSource(ConcatenatedSource, Format4Source):
-    pass
-
-
-class LegacySource(Format4Source):
-    """A source of a run before format 4. Its peers may run an earlier release, and its checkpoints hold positions in
-    the rows. So its rows are read and held out by the rules of that release."""
-
-    is_legacy = True
-
-
-class LegacyConcatenatedSource(ConcatenatedSource, LegacySource):
-    pass
-
-
-def source_to_read(source: DataConfig | SourceConfig, *, run_format: int, is_concatenated: bool) -> SourceConfig:
-    """The source as the class that tells readers which rules apply."""
-    kinds: dict[int, tuple[type[SourceConfig], type[SourceConfig]]] = {
-        3: (LegacySource, LegacyConcatenatedSource),
-        4: (Format4Source, Format4ConcatenatedSource),
-        5: (Format5Source, Format5ConcatenatedSource),
-        6: (Format6Source, Format6ConcatenatedSource),
-        7: (Format7Source, Format7ConcatenatedSource),
-        8: (Format8Source, Format8ConcatenatedSource),
-    }
-    return kinds.get(max(3, run_format), (SourceConfig, ConcatenatedSource))[is_concatenated](**vars(source))
+def source_to_read(source: DataConfig | SourceConfig, *, is_concatenated: bool, run_format: int = 0) -> SourceConfig:
+    return (ConcatenatedSource if is_concatenated else SourceConfig)(**vars(source))
 
 
 @dataclass(frozen=True)
@@ -296,14 +234,9 @@ def check_data(data: DataConfig) -> None:
 def check_later_keys(sources: dict[str, SourceConfig]) -> None:
     """`sources`: those of `RunConfig.named_sources`. Raises ConfigError that names the key."""
     for name, source in sources.items():
-        for key in FORMAT_4_KEYS:
-            need(not (source.is_legacy and getattr(source, key)), f"{key} of {name} needs format 4")
-        need(source.rules.divides_sources or not source.commit, f"commit of {name} needs format 6")
         need(re.fullmatch("([0-9a-f]{40})?", source.commit) is not None, f"commit of {name} must be 40 hex digits")
-        need(source.rules.reads_corpora or not source.files_digest, f"files_digest of {name} needs format 7")
-        for key in LAYOUT_KEYS:
-            need(source.rules.detects_layouts or not getattr(source, key), f"{key} of {name} needs format 6")
-        need(source.rules.fills_task_rows or not source.fill_rows, f"fill_rows of {name} needs format 9")
+        need(source.held_out_by in HELD_OUT_BY, f"held_out_by of {name} must be {one_of(HELD_OUT_BY)}")
+        need(MARKS.keys() >= {*source.ignored_marks}, f"ignored_marks of {name} can be {one_of(MARKS)}")
         need(source.format in TASK_FORMATS or not source.fill_rows, f"fill_rows of {name} needs a format of tasks")
         need(source.fill_rows or not source.classification_share, f"classification_share of {name} needs fill_rows")
         need(0 <= source.classification_share <= 1, f"classification_share of {name} must be 0 to 1")

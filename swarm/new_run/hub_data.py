@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from swarm.config import SPOKEN_FORMATS, SourceConfig
-from swarm.config.data import source_to_read
+from swarm.config import SourceConfig
 from swarm.data.sources import hub_files
 from swarm.data.sources.block_layout import FEWEST_SECTIONS, BlockLayout
 from swarm.data.sources.found_format import with_found_format
@@ -34,10 +33,8 @@ def hub_source(name: str, source: SourceConfig, given: Mapping[str, Any]) -> Sou
     chosen = {key.removeprefix("data."): value for key, value in given.items() if key.startswith("data.")}
     chosen.setdefault("hub", name)
     source = _pinned(replace(source, files=[], **chosen))
-    whole = replace(source, split="+".join(split_names(source)), streaming=True)
-    streamed = source_to_read(whole, run_format=given.get("format", SPOKEN_FORMATS[1]), is_concatenated=False)
-    if streamed.rules.reads_corpora:
-        source = replace(source, files_digest=hub_files.conversion_digest(source, source.commit))
+    streamed = replace(source, split="+".join(split_names(source)), streaming=True)
+    source = replace(source, files_digest=hub_files.conversion_digest(source, source.commit))
     try:
         listed = hub_files.list_files(streamed)
     except MissingSubset as error:

@@ -156,8 +156,7 @@ def _text(
         yield from _item("layout", finding)
     warnings: list[str] = []
     for source in run.named_sources().values():
-        shown = source if source.rules.reads_corpora else replace(source, streaming=True)
-        if shards := find_eval_shards(shown, files=files, warn=warnings.append):
+        if shards := find_eval_shards(source, files=files, warn=warnings.append):
             count = sum(bool(sample.text) for shard in shards for sample in shard.samples())
             names = ", ".join(shard.name for shard in shards[:MAX_SHOWN]) + (", ..." if shards[MAX_SHOWN:] else "")
             yield from _item(
@@ -228,7 +227,7 @@ def _findings(run: RunConfig, files: LocalFiles) -> list[str]:
     """Where documents end in the largest files of plain text."""
     found = []
     for source in run.named_sources().values():
-        if source.format == "text" and source.rules.reads_corpora:
+        if source.format == "text":
             with contextlib.suppress(NetworkError):  # the stream reports it
                 largest = sorted(find_shards(source, files=files), key=lambda shard: -shard.size)[:MAX_SHOWN]
                 found += [finding for shard in largest for finding in shard.findings()]

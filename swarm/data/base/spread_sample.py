@@ -12,9 +12,7 @@ EVEN_ITEMS = 256
 T = TypeVar("T")
 
 
-def spread_sample(
-    items: Iterable[T], budget: int, size: Callable[[T], int] = lambda item: 1, *, is_random: bool = True
-) -> list[T]:
+def spread_sample(items: Iterable[T], budget: int, size: Callable[[T], int] = lambda item: 1) -> list[T]:
     """The fewest items whose sizes reach `budget`, or all, in their order.
 
     Multiples of the golden ratio cover a sorted file more evenly than random numbers do. They get a new random
@@ -24,7 +22,7 @@ def spread_sample(
     chosen: list[tuple[float, int, T]] = []
     total = 0
     for index, item in enumerate(items):
-        if is_random and index % EVEN_ITEMS == 0:
+        if index % EVEN_ITEMS == 0:
             offset = rng.random()
         heapq.heappush(chosen, ((offset + index * GOLDEN_RATIO) % 1, index, item))
         total += size(item)

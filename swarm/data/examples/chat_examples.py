@@ -47,13 +47,12 @@ class ChatExamples:
         end: int,
         train_on_inputs: bool = False,
         warn: Callable[[str], None] = lambda text: None,
-        is_legacy: bool = False,
     ) -> None:
         """`tokenizer` must have a chat template. `length` is the row length and `end` the end-of-text token. With
-        `train_on_inputs`, all turns have a loss. With `is_legacy`, rendered rows are rendered again."""
+        `train_on_inputs`, all turns have a loss."""
         self._tokenizer, self._length, self._warn = tokenizer, length, warn
         self._template, self._completions = ChatTemplate(tokenizer, note=self._warn_once), AnswersObjective(length, end)
-        self._train_on_inputs, self._is_legacy = train_on_inputs, is_legacy
+        self._train_on_inputs = train_on_inputs
         self._rendered = RenderedRows(tokenizer, self._template, self._warn_once)
         self._warned: set[str] = set()
 
@@ -98,9 +97,9 @@ class ChatExamples:
         """Each chat, with the token ids of its prompt and completion if it has that form."""
         for start in range(0, len(groups), TOKENIZER_BATCH):
             chats = [json.loads(group.samples[-1].text) for group in groups[start : start + TOKENIZER_BATCH]]
-            chats = chats if self._is_legacy else [self._rendered.restore(chat) for chat in chats]
+            chats = [self._rendered.restore(chat) for chat in chats]
             pairs = [(chat["prompt"], chat["completion"]) for chat in chats if "completion" in chat]
-            prompts = tokenise_texts([prompt for prompt, _ in pairs], self._tokenizer, is_legacy=self._is_legacy)
+            prompts = tokenise_texts([prompt for prompt, _ in pairs], self._tokenizer)
             ids = zip(prompts, tokenise_answers(pairs, self._tokenizer), strict=True)
             for chat in chats:
                 yield chat, next(ids) if "completion" in chat else None

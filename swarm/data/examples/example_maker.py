@@ -37,21 +37,19 @@ class WordedExamples:
         length: int,
         end: int,
         warn: Callable[[str], None],
-        is_legacy: bool,
     ) -> None:
-        self._objective, self._tokenizer, self._length, self._is_legacy = objective, tokenizer, length, is_legacy
+        self._objective, self._tokenizer, self._length = objective, tokenizer, length
         self._warn, self._has_warned = warn, False
         self._end = str(tokenizer.convert_ids_to_tokens(end))
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
         """Warns once about tasks that are too long. Documents continue in further rows."""
         texts = [render_prompt_and_answer(group, rng) for group in groups]
-        if not self._is_legacy:
-            texts = [(asked, without_end(answer, self._tokenizer, self._end)) for asked, answer in texts]
+        texts = [(asked, without_end(answer, self._tokenizer, self._end)) for asked, answer in texts]
         # the prompt of a document is empty, and its text may begin with the start token
-        heads = [asked or ("" if self._is_legacy else answer) for asked, answer in texts]
+        heads = [asked or answer for asked, answer in texts]
         tails = [(asked, answer if head == asked else "") for (asked, answer), head in zip(texts, heads, strict=True)]
-        prompts = tokenise_texts(heads, self._tokenizer, is_legacy=self._is_legacy)
+        prompts = tokenise_texts(heads, self._tokenizer)
         answers, num_long = tokenise_answers(tails, self._tokenizer), 0
         for group, (asked, _), prompt, answer in zip(groups, texts, prompts, answers, strict=True):
             ids = np.concatenate([prompt, answer])
@@ -89,29 +87,24 @@ def make_example_maker(
     longest_row: int = 0,
     train_on_inputs: bool = False,
     warn: Callable[[str], None] = lambda text: None,
-    is_legacy: bool = False,
     fill_rows: bool = False,
 ) -> ExampleMaker:
-    """`length` is the row length; `is_legacy` and `fill_rows` are those of the source. With a larger `longest_row`,
+    """`length` is the row length; `fill_rows` is that of the source. With a larger `longest_row`,
     chats, pairs and tasks stay whole up to that length. Raises ConfigError if the length or the vocabulary does not
     suit the objective."""
     longest = length if format_name == "text" else max(length, longest_row)
     spec = OBJECTIVE_SPECS.get(objective)
     if spec and spec.compares_pairs:
-        return PairRows(tokenizer, length=length, longest_row=longest, end=special.end, warn=warn, is_legacy=is_legacy)
+        return PairRows(tokenizer, length=length, longest_row=longest, end=special.end, warn=warn)
     if spec and spec.samples_answers:
         return PromptRows(length=length, end=special.end)
     learnt = make_objective(objective, sequence_length=longest, special=special)
     if format_name in CHAT_FORMATS:
-        chats = ChatExamples(
-            tokenizer, length=longest, end=special.end, train_on_inputs=train_on_inputs, warn=warn, is_legacy=is_legacy
-        )
+        chats = ChatExamples(tokenizer, length=longest, end=special.end, train_on_inputs=train_on_inputs, warn=warn)
         end = document_separator(tokenizer)
         causal = CausalObjective(length, end)
-        return MixedExamples(
-            chats, WordedExamples(causal, tokenizer, length=length, end=end, warn=warn, is_legacy=False)
-        )
-    worded = WordedExamples(learnt, tokenizer, length=longest, end=special.end, warn=warn, is_legacy=is_legacy)
+        return MixedExamples(chats, WordedExamples(causal, tokenizer, length=length, end=end, warn=warn))
+    worded = WordedExamples(learnt, tokenizer, length=longest, end=special.end, warn=warn)
     if fill_rows:
         return MixedExamples(TaskRowExamples(learnt, tokenizer, length=length, end=special.end), worded)
     return worded

@@ -28,17 +28,10 @@ Pair = tuple[Continuation, Continuation]
 class AnswerEncoder:
     """Tokenises prompts and answers as they are in supervised training and at inference."""
 
-    def __init__(
-        self,
-        tokenizer: PreTrainedTokenizerBase,
-        *,
-        warn: Callable[[str], None] = lambda text: None,
-        is_legacy: bool = False,
-    ) -> None:
-        """With `is_legacy`, rendered rows are rendered again."""
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, *, warn: Callable[[str], None] = lambda text: None) -> None:
         self._tokenizer, self._warn, self._warned = tokenizer, warn, set[str]()
         self.template = ChatTemplate(tokenizer, note=self.warn_once)
-        self._rendered, self._is_legacy = RenderedRows(tokenizer, self.template, self.warn_once), is_legacy
+        self._rendered = RenderedRows(tokenizer, self.template, self.warn_once)
 
     def warn_once(self, text: str) -> None:
         if text not in self._warned:
@@ -67,9 +60,9 @@ class AnswerEncoder:
 
     def _encode(self, chat: dict[str, Any], *, given: int) -> Continuation | None:
         """`given`: the number of messages that belong to the prompt."""
-        chat = chat if self._is_legacy else self._rendered.restore(chat)
+        chat = self._rendered.restore(chat)
         if "completion" in chat:
-            (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer, is_legacy=self._is_legacy)
+            (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer)
             (answer,) = tokenise_answers([(chat["prompt"], chat["completion"])], self._tokenizer)
             ids, start = [*prompt.tolist(), *answer.tolist(), self._tokenizer.eos_token_id], len(prompt)
         else:
@@ -97,14 +90,13 @@ class PairRows:
         length: int,
         end: int,
         warn: Callable[[str], None],
-        is_legacy: bool = False,
         longest_row: int = 0,
     ) -> None:
-        self._encoder = AnswerEncoder(tokenizer, warn=warn, is_legacy=is_legacy)
+        self._encoder = AnswerEncoder(tokenizer, warn=warn)
         self._usual_length = length
         self._length = max(length, longest_row)
         self._pad = end
-        self._is_legacy, self._has_warned = is_legacy, False
+        self._has_warned = False
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[PackedRow]:
         """Raises ConfigError if none of these pairs can be learnt."""
@@ -135,7 +127,7 @@ class PairRows:
         if packed_length(pair) <= self._length:
             return pair
         (prompt, chosen), (_, rejected) = pair
-        shared = 0 if self._is_legacy else len(os.path.commonprefix([chosen[:-1], rejected[:-1]]))  # noqa: RUF071
+        shared = len(os.path.commonprefix([chosen[:-1], rejected[:-1]]))  # noqa: RUF071
         prompt, chosen, rejected = prompt + chosen[:shared], chosen[shared:], rejected[shared:]
         kept = max(self._length // 2, self._length - 1 - len(chosen) - len(rejected))
         if len(prompt) > kept:

@@ -1,16 +1,15 @@
-"""Reads the documents of a text file. Runs before format 7 use `read_documents` in text_documents.py instead."""
+"""Reads the documents of a text file."""
 
 from __future__ import annotations
 
 import io
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import chain
 from pathlib import Path
 
-from swarm.config.formats import FormatRules
 from swarm.data.base.sample import Sample
-from swarm.data.files.document_ends import DOC_TAGS, Boundary, text_boundary
+from swarm.data.files.document_ends import DOC_TAGS, ONLY_OWN_LINE, Boundary, text_boundary
 from swarm.data.files.file_content import ending, not_utf8, open_utf8
 from swarm.data.files.named_splits import SPLIT_ENDINGS, TEXTS
 from swarm.data.files.text_documents import LONGEST_PART, check_is_plain, has_zeros, split_text
@@ -23,10 +22,11 @@ MOST_ZEROS_SHARE = 0.001
 _BAD_BYTE = re.compile(r"[\0\udc80-\udcff]")
 _LINE = re.compile(r"[^\r\n]{0,10000}(?:\r\n?|\n)?")
 """Its length is limited, since some corpora are a single line."""
+Marks = Collection[str]
 _OPEN_TOKEN = re.compile(r"<[\w|/]{0,16}\Z")
 
 
-def read_text(path: Path, name: str, encoding: str, note: Note, rules: FormatRules) -> Iterator[Sample | ConfigError]:
+def read_text(path: Path, name: str, encoding: str, note: Note, ignored_marks: Marks) -> Iterator[Sample | ConfigError]:
     """The documents of a file, or what is wrong with one. A single one has the file's name; several are numbered.
     The parts of a long one have the same name. Line ends stay as they are, so that all systems see the same text.
 
@@ -36,7 +36,7 @@ def read_text(path: Path, name: str, encoding: str, note: Note, rules: FormatRul
         if stream.peek().count(0) > 1 + MOST_ZEROS_SHARE * len(stream.peek()):
             raise has_zeros(str(path))
         text = io.TextIOWrapper(stream, "utf-8", "surrogateescape", newline="")
-        for suffix, document in _documents(_blocks(text), ending(path), note, rules):
+        for suffix, document in _documents(_blocks(text), ending(path), note, ignored_marks):
             yield _without_bad_lines(Sample(name + suffix, document), path, note)
 
 
@@ -51,19 +51,21 @@ def _blocks(text: io.TextIOWrapper) -> Iterator[str]:
     yield rest
 
 
-def _boundary(start: str, kind: str, rules: FormatRules) -> Boundary | None:
+def _boundary(start: str, kind: str, ignored_marks: Marks) -> Boundary | None:
     """None if a file with this start and extension is one document."""
-    if rules.reads_more_layouts and DOC_TAGS.pattern.match(start.lstrip()):
+    if "document_ends" in ignored_marks:
+        return ONLY_OWN_LINE if kind == ".txt" else None
+    if "doc_tags" not in ignored_marks and DOC_TAGS.pattern.match(start.lstrip()):
         return DOC_TAGS
-    if kind in TEXTS or (rules.reads_more_layouts and kind in SPLIT_ENDINGS):
+    if kind in TEXTS or ("doc_tags" not in ignored_marks and kind in SPLIT_ENDINGS):
         return text_boundary(start, is_complete=len(start) < CHARS_AT_ONCE)
     return None
 
 
-def _documents(blocks: Iterator[str], kind: str, note: Note, rules: FormatRules) -> Iterator[tuple[str, str]]:
+def _documents(blocks: Iterator[str], kind: str, note: Note, ignored_marks: Marks) -> Iterator[tuple[str, str]]:
     """(suffix of the name, text) of each document or part."""
     start = next(blocks)
-    boundary = _boundary(start, kind, rules)
+    boundary = _boundary(start, kind, ignored_marks)
     number = 0
     held = ""
     for block in chain([start], blocks):

@@ -11,7 +11,6 @@ from itertools import chain, dropwhile, islice
 from pathlib import Path
 
 from swarm.data.files.file_content import MAX_ROW_BYTES, ending, not_utf8, open_utf8, too_large
-from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header, numbered_header
 from swarm.errors import ConfigError
 
@@ -26,17 +25,8 @@ _QUOTED_CELL = re.compile(r'"[^"]*(?:""[^"]*)*"')
 csv.field_size_limit(MAX_ROW_BYTES)  # the module's own is 128 KB, and texts are longer
 
 
-def read_csv(
-    path: Path,
-    pick: Pick,
-    position: FilePosition,
-    *,
-    is_always_quoted: bool = False,
-    encoding: str = "",
-    is_numbered: bool = False,
-) -> Iterator[Row]:
-    """Read the rows, always from the start of the file. `is_always_quoted`: quotes have their meaning in CSV even
-    between tabs. `is_numbered`: the table has no header.
+def read_csv(path: Path, pick: Pick, *, encoding: str = "", is_numbered: bool = False) -> Iterator[Row]:
+    """`is_numbered`: the table has no header.
 
     Raises ConfigError if the header lacks the columns that `pick` selects, and the errors of `open_utf8`."""
     with _open_text(path, encoding) as text:
@@ -51,7 +41,7 @@ def read_csv(
         else:
             skipped, delimiter = _find_header_line(first, path, pick)
             header = []
-        is_quoted = is_always_quoted or delimiter != "\t" or _has_quoted_cells(path, encoding, skipped, len(header))
+        is_quoted = delimiter != "\t" or _has_quoted_cells(path, encoding, skipped, len(header))
         rows = csv.reader(
             chain(["\n"] * skipped, first[skipped:], lines),
             delimiter=delimiter,

@@ -27,6 +27,7 @@ class Boundary(NamedTuple):
 
 SEPARATOR = Boundary("at each end-of-text token", re.compile(_TOKEN))
 SEPARATOR_LINE = Boundary("at each line that is an end-of-text token", re.compile(_OWN_LINE.format(f"{_TOKEN}|</s>")))
+ONLY_OWN_LINE = Boundary("at each line <|endoftext|>", re.compile(_OWN_LINE.format(r"<\|endoftext\|>")))
 TITLE = Boundary("before each line '= Title ='", re.compile(r"(?<![^\r\n])(?= = [^=\r\n]{1,300} = (?![^\r\n]))"))
 DOC_TAGS = Boundary("at each </doc>, and the tags are left out", re.compile(_OWN_LINE.format(r"<doc id=.*?>|</doc>")))
 """As WikiExtractor writes them"""

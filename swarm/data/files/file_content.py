@@ -13,9 +13,7 @@ from typing import IO, Any
 from swarm.errors import ConfigError, one_line
 from swarm.host.libraries.installation import require
 
-FORMAT_6_PACKED = {".gz": "gzip", ".zst": "zstd"}
-"""Before format 7, these extensions decide how a file is decompressed."""
-PACKED = (*FORMAT_6_PACKED, ".gzip", ".zstd", ".xz", ".bz2")
+PACKED = (".gz", ".zst", ".gzip", ".zstd", ".xz", ".bz2")
 _SIGNATURE = re.compile(
     rb"(?P<gzip>\x1f\x8b\x08)|(?P<zstd>\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18)|(?P<xz>\xfd7zXZ\0)"
     rb"|(?P<bz2>BZh[1-9](?:1AY&SY|\x17rE8P\x90))"
@@ -39,29 +37,9 @@ LARGEST_WINDOW_BYTES = 2**31
 PADDING = b"\0\r\n"
 
 
-class Format7Path:
-    """Stands for the path of a compressed file in a run before format 8. All its peers must find the same samples at
-    the same offsets, so the file is read with the decompressors of those releases, which may end early."""
-
-    def __init__(self, path: Path, on_early_end: Callable[[], None]) -> None:
-        self._path = path
-        self.on_early_end = on_early_end
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._path, name)
-
-    def __str__(self) -> str:
-        return str(self._path)
-
-
 def ending(path: Path) -> str:
     """The lower-case extension without that of the compression: "a.B.jsonl.ZST" -> ".jsonl"."""
     return Path(path.stem if path.suffix.lower() in PACKED else path.name).suffix.lower()
-
-
-def has_later_suffix(path: Path) -> bool:
-    """Whether it ends with the extension of a compression that runs before format 7 do not know."""
-    return path.suffix.lower() in PACKED and path.suffix.lower() not in FORMAT_6_PACKED
 
 
 def compression_of(path: Path) -> str | None:
@@ -110,16 +88,8 @@ def _open_raw(path: Path, file: Any, block_bytes: int) -> Any:
 def _decompressor(file: Any, codec: str, path: Path) -> tuple[Any, type[Exception]]:
     """A stream, and the error that it raises for damage. Python can be built without lzma and bz2."""
     try:
-        if codec != "gzip" and not isinstance(path, Format7Path):
+        if codec != "gzip":
             return io.BufferedReader(_Streams(file, codec), SMALL_BLOCK), EOFError
-        if codec == "xz":
-            import lzma
-
-            return lzma.LZMAFile(file), lzma.LZMAError
-        if codec == "bz2":
-            import bz2
-
-            return bz2.BZ2File(file), EOFError
     except ImportError:
         raise ConfigError(f"cannot read {path}", why=f"this Python lacks {codec}", do="decompress the file") from None
     require("pyarrow", path.name)
@@ -179,8 +149,6 @@ class _Unpacked(_Blocks):
             block: bytes = self._content.read(self._block_bytes)
         except (EOFError, self._damage) as error:
             raise OSError(one_line(error)) from None
-        if not block and isinstance(self._path, Format7Path) and self._source.tell() < self._path.stat().st_size:
-            self._path.on_early_end()
         self._size += len(block)
         if self._size > self._limit:
             raise too_large(f"the unpacked content of {self._path}", self._limit, do="if that is intended, unpack it")

@@ -19,7 +19,6 @@ from swarm.data.files.file_content import (
     read_whole,
     too_large,
 )
-from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.ranged_file import RangedFile
 from swarm.data.text.cell_values import without_nulls
 from swarm.data.text.row_formats import MissingColumn, OtherFormat
@@ -44,16 +43,14 @@ HEADER_LINES = 20
 """Number of leading lines that are searched for the header."""
 
 
-def read_tables(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
+def read_tables(path: Path, pick: Pick) -> Iterator[Row]:
     """Raises OSError, and ConfigError if the table is damaged or lacks the columns that `pick` selects."""
     require("pyarrow", path.name)
     from pyarrow import ArrowException
 
-    span = range(position.row, 2**62)
+    span = range(2**62)
     try:
-        for row in _numbered_rows(_batches(path, pick, span), path, span):
-            position.row = row[1] + 1
-            yield row
+        yield from _numbered_rows(_batches(path, pick, span), path, span)
     except ArrowException as error:
         raise explain(path, error) from None
 

@@ -8,14 +8,13 @@ import io
 import json
 import re
 import statistics
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, count, islice
 from pathlib import Path
 from typing import Any
 
-from swarm.data.files.file_content import MAX_ROW_BYTES, not_utf8, open_lines, open_utf8, too_large
-from swarm.data.files.file_offsets import FilePosition
+from swarm.data.files.file_content import MAX_ROW_BYTES, not_utf8, open_lines, too_large
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.named_splits import split_named
 from swarm.data.files.ranged_file import RangedFile
@@ -38,36 +37,20 @@ _SPREAD = re.compile(rb'(```\w*\s*)?(\[|\{\s*("[^"]*":\s*[\[{]\s*)?\n)')
 _Values = Iterator[tuple[str, int, Any]]
 
 
-def read_json(
-    path: Path,
-    pick: Pick,
-    position: FilePosition,
-    *,
-    is_before_format_5: bool = False,
-    encoding: str = "",
-    allows_cr: bool = True,
-    reads_more_layouts: bool = True,
-    has_named_columns: bool = False,
-) -> Iterator[Row]:
+def read_json(path: Path, pick: Pick, *, encoding: str = "", has_named_columns: bool = False) -> Iterator[Row]:
     """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
     and the errors of `open_utf8`."""
     pick = _only_if_new(pick)
-    rows_inside = partial(_rows_inside, pick=pick, is_before_format_5=is_before_format_5)
-    open_text = open_lines if allows_cr else open_utf8
-    with open_text(path, encoding) as lines:
-        start = lines.peek().lstrip()
-        is_spread = bool(_SPREAD.match(start))
-        if reads_more_layouts and is_spread:
-            with open_text(path, encoding) as probe:
-                is_spread = not _has_array_rows(probe)
+    with open_lines(path, encoding) as lines:
+        is_spread = bool(_SPREAD.match(lines.peek().lstrip()))
         if is_spread:
-            values = _read_list(path, lines, allows_several=reads_more_layouts)
-        else:
-            values = _read_lines(path, lines, position)
-        if reads_more_layouts and not has_named_columns:
-            values = _with_chats(values if position.row else _unwrap_file(values, path, pick, position))
-        for where, number, value in values if position.row else _unwrap(values, path, rows_inside, position):
-            yield where, number, _as_row(value if is_before_format_5 else _with_keys(value), pick, where)
+            with open_lines(path, encoding) as probe:
+                is_spread = not _has_array_rows(probe)
+        values = _read_list(path, lines) if is_spread else _read_lines(path, lines)
+        if not has_named_columns:
+            values = _with_chats(_unwrap_file(values, path, pick))
+        for where, number, value in _unwrap(values, path, pick):
+            yield where, number, _as_row(_with_keys(value), pick, where)
 
 
 def first_line_bytes(file: RangedFile, pick: Pick) -> int:
@@ -76,7 +59,7 @@ def first_line_bytes(file: RangedFile, pick: Pick) -> int:
         is_object = lines.peek().removeprefix(codecs.BOM_UTF8).startswith(b"{")
         line = lines.readline(MAX_ROW_BYTES) if is_object else b""
     value = _parse_line(line, "")
-    is_row = isinstance(value, dict) and _rows_inside(value, pick, False) is None and _is_row(value, pick)
+    is_row = isinstance(value, dict) and _rows_inside(value, pick) is None and _is_row(value, pick)
     return len(line) if is_row else 0
 
 
@@ -139,20 +122,18 @@ def _with_chats(values: _Values) -> _Values:
         yield where, number, {"messages": value} if _is_chat(value) else value
 
 
-def _unwrap_file(values: _Values, path: Path, pick: Pick, position: FilePosition) -> _Values:
+def _unwrap_file(values: _Values, path: Path, pick: Pick) -> _Values:
     """The values, unless all of them are the messages of one chat, or the only one maps names to documents."""
     head = list(islice(values, 1))
     first = head[0][2] if head else None
     # A further key could tell several chats apart.
     if isinstance(first, dict) and len(first) == 2 and is_message(first) and not _is_row(first, pick):
         messages = [value for _, _, value in islice(chain(head, values), MAX_MESSAGES + 1)]
-        position.reset()
         yield str(path), 0, next((one for one in messages if isinstance(one, ConfigError)), messages)
         return
     if isinstance(first, dict) and _are_documents(list(first.values())) and not _is_row(first, pick):
         head += islice(values, 1)
         if len(head) == 1:
-            position.reset()
             head = [(f"{path}, row {number}", number, {"text": text}) for number, text in enumerate(first.values())]
     yield from chain(head, values)
 
@@ -163,20 +144,19 @@ def _are_documents(cells: list[Any]) -> bool:
     return statistics.median(map(len, cells)) >= DOCUMENT_CHARS
 
 
-def _unwrap(values: _Values, path: Path, rows_inside: Callable[[Any], Any], position: FilePosition) -> _Values:
+def _unwrap(values: _Values, path: Path, pick: Pick) -> _Values:
     """The values, or the rows inside the first one where that is a whole table."""
     first = list(islice(values, 1))
-    rows = rows_inside(first[0][2]) if first and isinstance(first[0][2], dict) else None
+    rows = _rows_inside(first[0][2], pick) if first and isinstance(first[0][2], dict) else None
     if rows is None:
         yield from chain(first, values)
         return
-    others = (rows_inside(value) or [value] if isinstance(value, dict) else [value] for _, _, value in values)
+    others = (_rows_inside(value, pick) or [value] if isinstance(value, dict) else [value] for _, _, value in values)
     for number, row in enumerate(chain(rows, chain.from_iterable(others))):
-        position.reset()
         yield f"{path}, row {number}", number, row
 
 
-def _rows_inside(table: dict[str, Any], pick: Pick, is_before_format_5: bool) -> list[Any] | None:
+def _rows_inside(table: dict[str, Any], pick: Pick) -> list[Any] | None:
     """The rows of {"data": [row, ..]}, {id: row}, or pandas' default {column: {index: value}}; otherwise None."""
     columns = list(table.values())
     are_objects = bool(columns) and all(isinstance(column, dict) and column for column in columns)
@@ -189,7 +169,7 @@ def _rows_inside(table: dict[str, Any], pick: Pick, is_before_format_5: bool) ->
     if isinstance(table.get("columns"), list) and isinstance(table.get("data"), list):  # pandas' orient="split"
         names = [str(name) for name in table["columns"]]
         return [dict(zip(names, row, strict=False)) if isinstance(row, list) else row for row in table["data"]]
-    if not is_before_format_5 and (rows := _listed_rows(table, pick)):
+    if rows := _listed_rows(table, pick):
         return rows
     lists = [column for column in columns if isinstance(column, list) and column and isinstance(column[0], dict)]
     if len(lists) == 1 and _is_row(lists[0][0], pick):
@@ -235,16 +215,12 @@ def _is_row(value: dict[str, Any], pick: Pick) -> bool:
     return True
 
 
-def _read_lines(path: Path, lines: io.BufferedReader, position: FilePosition) -> _Values:
-    position.skip_to(lines)
-    while True:
-        number = position.row
+def _read_lines(path: Path, lines: io.BufferedReader) -> _Values:
+    for number in count():
         where = f"{path}, line {number + 1}"
         size, values = _next_line(lines, where)
         if not size:
             return
-        position.row += 1
-        position.offset += size
         for value in values:
             yield where, number, value
 
@@ -269,7 +245,7 @@ def _parse_line(line: bytes, where: str) -> Any:
         return ConfigError(f"{where} is not JSON", why=str(error), do=DO)
 
 
-def _read_list(path: Path, stream: io.BufferedReader, *, allows_several: bool) -> _Values:
+def _read_list(path: Path, stream: io.BufferedReader) -> _Values:
     """Read a list of objects, or consecutive objects that span several lines. Rows before any damage are yielded."""
     text = _JsonText(stream)
     number = 0
@@ -281,7 +257,7 @@ def _read_list(path: Path, stream: io.BufferedReader, *, allows_several: bool) -
             value = text.next_value(where)
             yield where, number, value
             number += 1
-        may_continue = allows_several and not is_message(value)  # two chats must not become one
+        may_continue = not is_message(value)  # two chats must not become one
         if has_brackets != text.take("]") or text.next_character() not in (("", "[") if may_continue else ("",)):
             raise ConfigError(f"{path} is not one complete JSON list", why=f"it is damaged after row {number}", do=DO)
 

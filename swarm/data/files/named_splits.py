@@ -9,8 +9,7 @@ from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
 
-from swarm.config import SourceConfig
-from swarm.data.files.file_content import ending, has_later_suffix
+from swarm.data.files.file_content import ending
 from swarm.data.files.saved_datasets import keep_data_files, splits_of
 
 VALIDATION_NAMES = ("validation", "valid", "val", "validate", "eval", "evaluation", "dev")
@@ -32,7 +31,6 @@ ABOUT_THE_DATA = re.compile(r"(readme|licen[cs]e|notice|changelog|citation|datas
 INCIDENTAL_BYTES = 2**14
 INCIDENTAL_SHARE = 0.1
 """Files that are below both limits together have the names of splits by chance, as requirements/dev.txt has."""
-_NEW_SOURCE = SourceConfig()
 
 NamedPath = tuple[str, Path]
 
@@ -43,9 +41,8 @@ class SplitFiles(NamedTuple):
     test: list[NamedPath]
 
 
-def divide_files(found: Sequence[NamedPath], split: str = "train", source: SourceConfig = _NEW_SOURCE) -> SplitFiles:
-    """Divide the files that one pattern matches, by the rules of `source`. `split`: the one to train on, of a saved
-    data set.
+def divide_files(found: Sequence[NamedPath], split: str = "train", ignored_marks: Sequence[str] = ()) -> SplitFiles:
+    """Divide the files that one pattern matches. `split`: the one to train on, of a saved data set.
 
     A name such as dev_notes.csv marks a split only beside a file that is named as the training split. Files that are
     all of one split were chosen on purpose, and are trained on. Raises the errors of `keep_data_files`."""
@@ -54,14 +51,11 @@ def divide_files(found: Sequence[NamedPath], split: str = "train", source: Sourc
         names = [name for name in VALIDATION_NAMES if name in saved and name != split]
         others = [file for name in names[:1] for file in keep_data_files(found, name)]
         return SplitFiles(rows, sorted({*others} - {*rows}), [])
-    names = [name if source.is_before_format_5 else _separate_words(name) for name, _ in rows]
-    if source.rules.reads_corpora:
-        marks = _weighed_marks(names, [path for _, path in rows])
-        if source.rules.reads_more_layouts:
-            marks = _with_places(marks, names, [path for _, path in rows])
-    else:
-        names = ["" if has_later_suffix(Path(name)) else name for name in names]
-        marks = [_split_of(name) for name in names]
+    names = [name if "inner_splits" in ignored_marks else _separate_words(name) for name, _ in rows]
+    paths = [path for _, path in rows]
+    marks = [*map(_split_of, names)] if "split_words" in ignored_marks else _weighed_marks(names, paths)
+    if "split_folders" not in ignored_marks:
+        marks = _with_places(marks, names, paths)
     if "train" not in marks:
         marks = [_split_of(name) if _WHOLE_NAME.fullmatch(name.lower()) else "" for name in names]
         if not any(ending(Path(name)) in TABLES + TEXTS for mark, name in zip(marks, names, strict=True) if not mark):

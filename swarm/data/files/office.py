@@ -6,7 +6,6 @@ import contextlib
 import datetime
 import functools
 import json
-import logging
 import re
 import threading
 import warnings
@@ -17,10 +16,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from swarm.config import SourceConfig
-from swarm.config.formats import FormatRules
 from swarm.data.files.file_content import MAX_WHOLE_BYTES, ending, explain, open_utf8, read_whole, too_large
-from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header, numbered_header
 from swarm.data.files.text_cache import stamp_of
 from swarm.data.files.word_parts import note_texts, parts_left_out, with_breaks_and_formulas
@@ -52,8 +48,8 @@ _PDFIUM_LOCK = threading.Lock()
 """PDFium is not thread-safe, even for different documents."""
 
 
-def read_workbook(path: Path, pick: Pick, position: FilePosition, *, is_numbered: bool = False) -> Iterator[Row]:
-    """The rows of every sheet, always from the beginning. A sheet without the wanted columns is one bad row."""
+def read_workbook(path: Path, pick: Pick, *, is_numbered: bool = False) -> Iterator[Row]:
+    """The rows of every sheet. A sheet without the wanted columns is one bad row."""
     require("openpyxl", path.name)
     import openpyxl
 
@@ -103,28 +99,19 @@ class Extracted(NamedTuple):
     """A remark on each kind of content that the text lacks."""
 
 
-def extract_text(
-    path: Path, note: Note = ignore_note, *, is_legacy: bool = False, rules: FormatRules = SourceConfig.rules
-) -> str:
-    """The text of a file whose type is in `EXTRACTORS`. `is_legacy`: without Word's line breaks, formulas and notes.
-    Raises ConfigError and OSError."""
-    text, left_out = _extract(path, stamp_of(path), is_legacy, rules)
+def extract_text(path: Path, note: Note = ignore_note) -> str:
+    """The text of a file whose type is in `EXTRACTORS`. Raises ConfigError and OSError."""
+    text, left_out = _extract(path, stamp_of(path))
     for remark in left_out:
         note(remark)
     return text
 
 
 @functools.lru_cache(CACHED_DOCUMENTS)
-def _extract(path: Path, stamp: str, is_legacy: bool, rules: FormatRules) -> Extracted:
+def _extract(path: Path, stamp: str) -> Extracted:
     """Cached, because a start reads its files several times and a PDF can take seconds."""
     with _library_errors(path):
-        kind = ending(path)
-        if kind == ".docx":
-            text, left_out = _docx_text(path, is_legacy)
-        elif kind == ".pdf":
-            text, left_out = _pdf_text(path, rules)
-        else:
-            text, left_out = EXTRACTORS[kind](path)
+        text, left_out = EXTRACTORS[ending(path)](path)
         return Extracted(text.encode("utf-8", "replace").decode().replace("\0", ""), left_out)
 
 
@@ -136,20 +123,20 @@ def _notebook_text(path: Path) -> Extracted:
     return Extracted("\n\n".join(filter(None, sources)), ("the outputs of notebooks are left out",) * has_outputs)
 
 
-def _docx_text(path: Path, is_legacy: bool = False) -> Extracted:
+def _docx_text(path: Path) -> Extracted:
     require("mammoth", path.name)
     import mammoth
 
     content = _read_zip(path, MAX_DOCX_XML_BYTES)
     with zipfile.ZipFile(content) as archive:
-        kinds = parts_left_out(archive, with_formulas_and_notes=not is_legacy)
-        notes = "" if is_legacy else note_texts(archive)
-        text = mammoth.extract_raw_text(content if is_legacy else with_breaks_and_formulas(archive) or content).value
+        kinds = parts_left_out(archive)
+        notes = note_texts(archive)
+        text = mammoth.extract_raw_text(with_breaks_and_formulas(archive) or content).value
     return Extracted(f"{text}{notes}".strip(), tuple(f"the {kind} of Word documents are left out" for kind in kinds))
 
 
-def _pdf_text(path: Path, rules: FormatRules = SourceConfig.rules) -> Extracted:
-    pages = pdfium_pages(path, keeps_compounds=rules.reads_corpora) if rules.detects_layouts else pypdf_pages(path)
+def _pdf_text(path: Path) -> Extracted:
+    pages = pdfium_pages(path)
     if not any(pages):
         raise ConfigError(f"{path} has no text", why="its pages may be scans", do="add it, for example with ocrmypdf")
     text = "\n\n".join(pages).strip()
@@ -181,7 +168,7 @@ def _library_errors(path: Path) -> Iterator[None]:
         raise explain(path, error) from None
 
 
-def pdfium_pages(path: Path, *, keeps_compounds: bool = True) -> list[str]:
+def pdfium_pages(path: Path) -> list[str]:
     require("pypdfium2", path.name)
     import pypdfium2
 
@@ -191,15 +178,13 @@ def pdfium_pages(path: Path, *, keeps_compounds: bool = True) -> list[str]:
             document = pypdfium2.PdfDocument(read_whole(path))
         except pypdfium2.PdfiumError as error:
             if error.err_code == pypdfium2.raw.FPDF_ERR_PASSWORD:
-                raise _protected(path) from None
+                raise ConfigError(f"{path} is protected by a password", do="save a copy without one") from None
             raise
         with contextlib.closing(document):
             for page in document:
                 with contextlib.closing(page), contextlib.closing(page.get_textpage()) as text:
                     pages.append(text.get_text_range())
-    if keeps_compounds:
-        pages = restore_hyphens(pages)
-    return [page.replace("\r\n", "\n").replace("\ufffe", "").strip() for page in pages]
+    return [page.replace("\r\n", "\n").replace("\ufffe", "").strip() for page in restore_hyphens(pages)]
 
 
 def restore_hyphens(pages: list[str]) -> list[str]:
@@ -220,25 +205,9 @@ def restore_hyphens(pages: list[str]) -> list[str]:
     return [_BROKEN_WORD.sub(lambda word: word[1] + "-" * is_compound(word[1], word[2]), page) for page in pages]
 
 
-def pypdf_pages(path: Path) -> list[str]:
-    """As runs before format 6 read them."""
-    require("pypdf", path.name)
-    import pypdf
-
-    logging.getLogger("pypdf").setLevel(logging.CRITICAL)  # it logs each irregularity that it works around
-    reader = pypdf.PdfReader(BytesIO(read_whole(path)))
-    if reader.is_encrypted and not reader.decrypt(""):
-        raise _protected(path)
-    return [page.extract_text().strip() for page in reader.pages]
-
-
 def why_implausible(text: str) -> str:
     """Empty if the text looks like language."""
     for symptom, (pattern, share) in _SYMPTOMS.items():
         if len(text) >= SHORTEST_JUDGED_CHARS and sum(map(len, re.findall(pattern, text))) > share * len(text):
             return symptom
     return ""
-
-
-def _protected(path: Path) -> ConfigError:
-    return ConfigError(f"{path} is protected by a password", do="save a copy without one")

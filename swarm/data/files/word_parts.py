@@ -44,7 +44,7 @@ def note_texts(archive: zipfile.ZipFile) -> str:
     return "\n\n".join(filter(None, (_written(note).strip() for note in notes)))
 
 
-def parts_left_out(archive: zipfile.ZipFile, *, with_formulas_and_notes: bool) -> list[str]:
+def parts_left_out(archive: zipfile.ZipFile) -> list[str]:
     """The kinds of content that the document has and its text lacks."""
 
     def has_text(pattern: str) -> bool:
@@ -56,8 +56,6 @@ def parts_left_out(archive: zipfile.ZipFile, *, with_formulas_and_notes: bool) -
         ),
         "comments": has_text(r"word/comments\.xml"),
         "headers and footers": has_text(r"word/(header|footer)\d*\.xml"),
-        "formulas": not with_formulas_and_notes and _has_formulas(archive),
-        "footnotes": not with_formulas_and_notes and has_text("|".join(_NOTES)),
     }
     return [kind for kind, is_there in found.items() if is_there]
 

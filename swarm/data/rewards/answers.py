@@ -9,12 +9,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from itertools import repeat
 from typing import Any
 
-from swarm.data.rewards.answer_rules import ANY_SCRIPT, LETTER, AnswerRules
+from swarm.data.rewards.answer_rules import ANSWER_LINE, CHOICE, ENCLOSED, LETTER, composed, folded
 from swarm.data.rewards.math_answers import find_math, is_same_math, parse_number
-from swarm.data.rewards.unicode_forms import with_decimal_points, with_plain_magnitudes
+from swarm.data.rewards.unicode_forms import plain_form, with_decimal_points, with_plain_magnitudes
 
 THOUGHT_TOKENS = 1_024
 """Room for the thought of a reasoning model, beyond that for its answer"""
@@ -44,11 +43,11 @@ def may_think(prompt: str, template: str) -> bool:
     return opens_thought(prompt) or (_THOUGHT_END.search(template) is not None and not is_switched_off)
 
 
-def marked_answer(text: str, rules: AnswerRules = ANY_SCRIPT) -> str | None:
+def marked_answer(text: str) -> str | None:
     """The last answer in `<answer>` tags, in `\\boxed{}`, after `####` or after "the answer is"; None without one."""
     if tagged := _ANSWER_TAGS.findall(text):
         inner: str = tagged[-1][1].strip()
-        return marked_answer(inner, rules) or inner
+        return marked_answer(inner) or inner
     for box in reversed([*_BOX.finditer(text)][-2:]):  # the last one may have been cut off
         depth = 1
         for brace in re.finditer(r"(?<!\\)[{}]", text[box.end() :]):
@@ -56,33 +55,33 @@ def marked_answer(text: str, rules: AnswerRules = ANY_SCRIPT) -> str | None:
             if not depth:
                 return text[box.end() : box.end() + brace.start()].strip()
     found = None
-    while lines := rules.answer_line.findall(text):
+    while lines := ANSWER_LINE.findall(text):
         found = text = "".join(lines[-1]).strip()
     return found
 
 
-def final_answer(text: str, rules: AnswerRules = ANY_SCRIPT) -> str:
+def final_answer(text: str) -> str:
     """The marked answer of a text, or else all that follows its thought."""
     reply = without_thought(text)
-    return marked_answer(reply, rules) or reply
+    return marked_answer(reply) or reply
 
 
-def normalize(text: str, rules: AnswerRules = ANY_SCRIPT) -> str:
+def normalize(text: str) -> str:
     """The text without differences in Unicode form, case, spacing, enclosing quotes or emphasis, and a final period."""
-    text = rules.folded(text)
-    while match := rules.enclosed.fullmatch(text):
+    text = folded(text)
+    while match := ENCLOSED.fullmatch(text):
         text = match[match.lastindex or 0].strip()
     return text.replace("\u2019", "'")
 
 
-def exact_reward(completion: str, answer: str, rules: AnswerRules = ANY_SCRIPT) -> float:
+def exact_reward(completion: str, answer: str) -> float:
     """1 if the final answers are the same text, the same letter of a choice, or the same plain number."""
-    found = final_answer(rules.plain(completion), rules)
-    wanted = final_answer(rules.plain(answer), rules)
-    if re.fullmatch(LETTER, normalize(wanted, rules).upper()) and (choice := rules.choice.fullmatch(found)):
+    found = final_answer(plain_form(completion))
+    wanted = final_answer(plain_form(answer))
+    if re.fullmatch(LETTER, normalize(wanted).upper()) and (choice := CHOICE.fullmatch(found)):
         found = choice[1]
-    found = normalize(found, rules)
-    wanted = normalize(wanted, rules)
+    found = normalize(found)
+    wanted = normalize(wanted)
     if found == wanted:
         return float(found != "")
     number = parse_number(wanted)
@@ -90,33 +89,29 @@ def exact_reward(completion: str, answer: str, rules: AnswerRules = ANY_SCRIPT) 
     return float(number is not None and not is_code and number == parse_number(found))
 
 
-def number_reward(completion: str, answer: str, rules: AnswerRules = ANY_SCRIPT) -> float:
+def number_reward(completion: str, answer: str) -> float:
     """1 if the final numbers or formulas have the same value."""
-    if not rules.reads_local_numbers:
-        return _math_reward(completion, answer, rules)
-    completion = with_plain_magnitudes(rules.plain(completion))
-    answer = with_plain_magnitudes(rules.plain(answer))
-    wanted = _final_math(with_decimal_points(answer), rules)
+    completion = with_plain_magnitudes(plain_form(completion))
+    answer = with_plain_magnitudes(plain_form(answer))
+    wanted = _final_math(with_decimal_points(answer))
     if not (wanted and parse_number(wanted)):
-        return _math_reward(completion, answer, rules)
-    may_be_list = _final_math(answer, rules) == wanted.replace(".", ",") != wanted  # such as the solutions 1,2
-    reward = _math_reward(with_decimal_points(completion), with_decimal_points(answer), rules)
-    return _math_reward(completion, answer, rules) if may_be_list and not reward else reward
+        return _math_reward(completion, answer)
+    may_be_list = _final_math(answer) == wanted.replace(".", ",") != wanted  # such as the solutions 1,2
+    reward = _math_reward(with_decimal_points(completion), with_decimal_points(answer))
+    return _math_reward(completion, answer) if may_be_list and not reward else reward
 
 
-def _math_reward(completion: str, answer: str, rules: AnswerRules) -> float:
-    found = _final_math(completion, rules)
-    wanted = _final_math(answer, rules)
+def _math_reward(completion: str, answer: str) -> float:
+    found = _final_math(completion)
+    wanted = _final_math(answer)
     if wanted is None:
         raise ValueError("contains no number or formula")
-    return float(
-        found is not None and (is_same_math(found, wanted) or normalize(found, rules) == normalize(wanted, rules))
-    )
+    return float(found is not None and (is_same_math(found, wanted) or normalize(found) == normalize(wanted)))
 
 
-def _final_math(text: str, rules: AnswerRules) -> str | None:
+def _final_math(text: str) -> str | None:
     reply = without_thought(text)
-    marked = marked_answer(reply, rules)
+    marked = marked_answer(reply)
     if marked is None:
         return find_math(reply, is_marked=False)
     if not marked.strip("$\\[( "):  # a displayed formula, which continues in the next lines
@@ -124,31 +119,31 @@ def _final_math(text: str, rules: AnswerRules) -> str | None:
     return find_math(marked, is_marked=True) or (marked if _BOX.search(reply) else None)
 
 
-def regex_reward(completion: str, answer: str, rules: AnswerRules = ANY_SCRIPT) -> float:
+def regex_reward(completion: str, answer: str) -> float:
     """1 if the whole completion, with or without its thought, matches the answer, which is a regular expression."""
     try:
-        pattern = re.compile(rules.composed(answer), re.DOTALL)
+        pattern = re.compile(composed(answer), re.DOTALL)
     except (re.error, OverflowError, RecursionError) as error:
         raise ValueError(f"is not a regular expression: {error}") from None
     texts = (completion.strip(), without_thought(completion))
-    return float(any(pattern.fullmatch(text) or pattern.fullmatch(rules.composed(text)) for text in texts))
+    return float(any(pattern.fullmatch(text) or pattern.fullmatch(composed(text)) for text in texts))
 
 
-def json_reward(completion: str, answer: str, rules: AnswerRules = ANY_SCRIPT) -> float:
+def json_reward(completion: str, answer: str) -> float:
     """The share of fields, of either object, that are equal in both. Other JSON values must be equal as a whole."""
-    wanted = _read_json(answer, rules)
+    wanted = _read_json(answer)
     try:
-        found = _read_json(completion, rules)
+        found = _read_json(completion)
     except ValueError:
         return 0.0
     if not (wanted and isinstance(wanted, dict) and isinstance(found, dict)):
-        return float(_is_same_json(found, wanted, rules))
-    return sum(key in found and _is_same_json(found[key], wanted[key], rules) for key in wanted) / len(wanted | found)
+        return float(_is_same_json(found, wanted))
+    return sum(key in found and _is_same_json(found[key], wanted[key]) for key in wanted) / len(wanted | found)
 
 
-def _read_json(text: str, rules: AnswerRules) -> Any:
+def _read_json(text: str) -> Any:
     reply = without_thought(text)
-    for candidate in (text, reply, *_CODE_BLOCK.findall(reply)[-1:], marked_answer(reply, rules) or ""):
+    for candidate in (text, reply, *_CODE_BLOCK.findall(reply)[-1:], marked_answer(reply) or ""):
         try:
             return json.loads(candidate)
         except (ValueError, RecursionError):
@@ -156,30 +151,30 @@ def _read_json(text: str, rules: AnswerRules) -> Any:
     raise ValueError("is not JSON")
 
 
-def _is_same_json(found: Any, wanted: Any, rules: AnswerRules) -> bool:
+def _is_same_json(found: Any, wanted: Any) -> bool:
     """Unlike in Python, `true` is not 1."""
     if isinstance(found, dict) and isinstance(wanted, dict):
-        return found.keys() == wanted.keys() and all(_is_same_json(found[key], wanted[key], rules) for key in wanted)
+        return found.keys() == wanted.keys() and all(_is_same_json(found[key], wanted[key]) for key in wanted)
     if isinstance(found, list) and isinstance(wanted, list):
-        return len(found) == len(wanted) and all(map(_is_same_json, found, wanted, repeat(rules)))
+        return len(found) == len(wanted) and all(map(_is_same_json, found, wanted))
     if isinstance(found, str) and isinstance(wanted, str):
-        return rules.composed(found) == rules.composed(wanted)
+        return composed(found) == composed(wanted)
     return bool(found == wanted) and isinstance(found, bool) == isinstance(wanted, bool)
 
 
-BUILTIN_FUNCTIONS: dict[str, Callable[..., float]] = {
+BUILTIN_FUNCTIONS: dict[str, Callable[[str, str], float]] = {
     "exact": exact_reward,
     "number": number_reward,
     "regex": regex_reward,
     "json": json_reward,
 }
-"""Each takes (completion, answer, rules), and raises ValueError for an answer that it cannot use"""
+"""Each takes (completion, answer), and raises ValueError for an answer that it cannot use"""
 
 
-def reference_problem(reward: str, answer: str, rules: AnswerRules = ANY_SCRIPT) -> str:
+def reference_problem(reward: str, answer: str) -> str:
     """Why a built-in reward cannot use a row's answer, as in "is not JSON". Empty if it can."""
     try:
-        BUILTIN_FUNCTIONS[reward]("", answer, rules)
+        BUILTIN_FUNCTIONS[reward]("", answer)
     except ValueError as error:
         return str(error)
     return ""

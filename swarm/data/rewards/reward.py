@@ -22,7 +22,6 @@ import psutil
 
 from swarm.config import PhaseConfig
 from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
-from swarm.data.rewards.answer_rules import ANY_SCRIPT, ENGLISH
 from swarm.data.rewards.answers import reference_problem
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.processes import OWN_GROUP
@@ -49,8 +48,6 @@ class RewardSource:
     function: str
     path: Path | None = None
     code: bytes = b""
-    any_script: bool = True
-    """whether a built-in function reads more than English (answer_rules.py)"""
 
     @classmethod
     def read(cls, option: str) -> RewardSource:
@@ -117,7 +114,6 @@ class Reward:
 
     def __init__(self, source: RewardSource, *, timeout_s: float = REWARD_TIMEOUT_S) -> None:
         self.source, self._timeout_s = source, timeout_s
-        self._rules = ANY_SCRIPT if source.any_script else ENGLISH
         self._process: subprocess.Popen[bytes] | None = None
         self._lock, self._is_closed = threading.Lock(), False
 
@@ -140,7 +136,6 @@ class Reward:
                 name=name,
                 path=path and str(path),
                 source=code,
-                any_script=self.source.any_script,
             )
         except RewardRaised as error:
             raise self._failure("failed", error.why) from None
@@ -153,7 +148,7 @@ class Reward:
             return "it has no answer"
         if self._references(record):
             return ""
-        problem = reference_problem(self.source.function, record["answer"], self._rules)
+        problem = reference_problem(self.source.function, record["answer"])
         return problem and f"its answer {record['answer'][:40]!r} {problem}"
 
     def score(self, completions: Sequence[Completion], *, step: int = 0, steps: int = 1) -> list[float | None]:
@@ -171,7 +166,7 @@ class Reward:
             listed = json.loads(record["answer"]) if name in ("exact", "number") else None
             if listed and isinstance(listed, list) and all(isinstance(one, str) for one in listed):
                 answers = listed + answers if name == "exact" else listed
-        return [answer for answer in answers if not reference_problem(name, answer, self._rules)]
+        return [answer for answer in answers if not reference_problem(name, answer)]
 
     def _compare(self, completion: Completion) -> float | None:
         name, answers = self.source.function, self._references(completion.record)

@@ -53,8 +53,7 @@ class RolloutSampler:
         swarm_tokens: Callable[[], int] = lambda: 0,
     ) -> None:
         self._phase, self._tokenizer, self.reward = run.all_phases()[0], tokenizer, Reward(source)
-        is_legacy = any(one.is_legacy for one in run.named_sources().values())
-        self._encoder = AnswerEncoder(tokenizer, warn=warn, is_legacy=is_legacy)
+        self._encoder = AnswerEncoder(tokenizer, warn=warn)
         self.longest_row = run.train.sequence_length
         """Most tokens of a prompt and its answer"""
         self._train, self._swarm_tokens = run.train, swarm_tokens

@@ -23,15 +23,12 @@ from typing import Any
 Function = Callable[..., Any]
 
 
-def _load_builtin(name: str, any_script: bool) -> Function:
+def _load_builtin(name: str) -> Function:
     sys.path[0] = str(Path(__file__).parents[3])
-    from swarm.data.rewards.answer_rules import ANY_SCRIPT, ENGLISH
     from swarm.data.rewards.answers import BUILTIN_FUNCTIONS
 
-    rules = ANY_SCRIPT if any_script else ENGLISH
-
     def score(completions: list[str], answers: list[str]) -> list[float]:
-        return [max(BUILTIN_FUNCTIONS[name](text, answer, rules) for answer in answers) for text in completions]
+        return [max(BUILTIN_FUNCTIONS[name](text, answer) for answer in answers) for text in completions]
 
     return score
 
@@ -103,7 +100,7 @@ def main() -> None:
             if not functions:
                 name, path = request["name"], request["path"]
                 if path is None:
-                    functions = [_load_builtin(name, request["any_script"])]
+                    functions = [_load_builtin(name)]
                 else:
                     functions = _load_file(name, path, request["source"])
                 reply: dict[str, Any] = {"rewards": []}

@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from swarm.config import RunConfig
-from swarm.config.formats import rules_of_format
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.text_stream import invalid_position
 from swarm.data.shared.manifest import file_sources
@@ -32,7 +31,7 @@ def divides_text(run: RunConfig) -> bool:
     `data` is not divided in the mode `sync`, whose steps one process can reproduce."""
     is_reproducible = run.averaging.method.is_exact and not run.is_mixture
     has_unshared = not run.share_text or file_sources(run) != run.named_sources()
-    return rules_of_format(run.format).divides_sources and has_unshared and not is_reproducible
+    return has_unshared and not is_reproducible
 
 
 class Division:
@@ -91,9 +90,10 @@ class Division:
     def load_state(self, state: dict[str, Any]) -> None:
         """Places must be opened again afterwards. Raises StateError, and then changes nothing."""
         try:
-            read = {key: [(int(first), int(end)) for first, end in ranges] for key, ranges in state[READ_KEY].items()}
+            saved = state.get(READ_KEY, {})
+            read = {key: [(int(first), int(end)) for first, end in ranges] for key, ranges in saved.items()}
             next_slots = {key: int(slot) for key, slot in state.get(NEXT_KEY, {}).items()}
-        except (KeyError, TypeError, ValueError, AttributeError) as error:
+        except (TypeError, ValueError, AttributeError) as error:
             raise invalid_position(f"{type(error).__name__}: {error}") from None
         self._saved_read = read
         self._saved_next = next_slots

@@ -31,7 +31,6 @@ MOST_SECTIONS = 2**17
 BUNDLE_SECTIONS = 16
 FEWEST_SECTIONS = 8
 """However large they are, since each file may have a single topic"""
-FORMAT_6_TEXT_SECTIONS = 4
 USUAL_BUNDLES = 32
 """Bundles of plain text get fewer sections until there are this many, so that each peer can have its own. A file of
 tasks or chats often holds a single task, so those are always mixed widely"""
@@ -73,10 +72,7 @@ class BlockLayout:
         self.block_bytes = block_bytes
         self.file_sizes = [file.size for file in files]
         self.num_sections = len(sections)
-        if shards[0].rules.reads_corpora:
-            self.bundles = _bundles(sections, _bundle_width(sections, block_bytes, is_text, is_sample), key)
-        else:
-            self.bundles = _format_6_bundles(sections, block_bytes, is_text, key)
+        self.bundles = _bundles(sections, _bundle_width(sections, block_bytes, is_text, is_sample), key)
         self.steps = [max(1, round(_size(bundle) / block_bytes)) for bundle in self.bundles]
         self.num_blocks = sum(self.steps)
         self._key = key
@@ -97,7 +93,7 @@ class BlockLayout:
 
     def is_costly_to_enter(self, block: Block) -> bool:
         """Whether a peer that begins at this block must first read past more than `LARGEST_BUNDLE_BYTES`."""
-        return self.shards[0].rules.reads_corpora and block.step * self.block_bytes > LARGEST_BUNDLE_BYTES
+        return block.step * self.block_bytes > LARGEST_BUNDLE_BYTES
 
     def _order(self, pass_number: int) -> _PassOrder:
         orders = self._orders
@@ -225,17 +221,6 @@ def _bundles(sections: list[_Member], width: float, key: str) -> list[list[_Memb
         for member, index in zip(sections[start : start + count], rng.permutation(count), strict=False):
             bundles[index].append(member)
     return bundles
-
-
-def _format_6_bundles(sections: list[_Member], block_bytes: int, is_text: bool, key: str) -> list[list[_Member]]:
-    sections = [sections[index] for index in seeded_rng(key).permutation(len(sections))]
-    mean_size = max(1.0, _size(sections) / len(sections))
-    width: float = BUNDLE_SECTIONS
-    if is_text:
-        width = min(width, max(FORMAT_6_TEXT_SECTIONS, len(sections) / USUAL_BUNDLES))
-    width = min(max(width, block_bytes / mean_size), MOST_BUNDLE_SECTIONS, LARGEST_BUNDLE_BYTES / mean_size)
-    count = max(1, round(len(sections) / max(1, width)))
-    return [sections[first::count] for first in range(count)]
 
 
 def _size(sections: list[_Member]) -> int:

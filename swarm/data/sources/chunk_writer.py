@@ -107,14 +107,10 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
         new = [shard.samples for shard in found if file_digest(shard.samples()) not in copies]
         key = f"{run.seed}/{name}"
         source = run.named_sources()[name]
-        # before format 5 nothing is held out, and stored positions depend on that
-        eval_shards: list[Shard] | None = [] if source.is_before_format_5 else None
-        rule = HeldOutRule(
-            source.held_out_percent,
-            eval_shards=eval_shards,
-            by_size=source.rules.holds_out_by_size,
-            is_mixed=source.documents,
-        )
+        # a run that ignores the splits inside of texts has trained on all that its members added
+        eval_shards: list[Shard] | None = [] if "inner_splits" in source.ignored_marks else None
+        by_size = source.held_out_by == "size"
+        rule = HeldOutRule(source.held_out_percent, eval_shards=eval_shards, by_size=by_size, is_mixed=source.documents)
         with SampleSpool(folder) as train, SampleSpool(folder) as held_out:
             for sample, is_held_out, _ in split_samples([partial(_without, known, read) for read in new], rule):
                 (held_out if is_held_out else train).add(sample)

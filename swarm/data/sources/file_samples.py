@@ -7,36 +7,25 @@ import csv
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
-from typing import cast
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.files.corpus_text import read_text
 from swarm.data.files.csv_rows import read_csv
-from swarm.data.files.file_content import (
-    BLOCK,
-    FORMAT_6_PACKED,
-    Format7Path,
-    begins_with,
-    compression_of,
-    ending,
-    explain,
-    open_unpacked,
-)
-from swarm.data.files.file_offsets import FilePosition
+from swarm.data.files.file_content import BLOCK, begins_with, ending, explain
 from swarm.data.files.file_rows import Pick, Row, read_tables
 from swarm.data.files.json_rows import read_json
 from swarm.data.files.office import EXTRACTORS, extract_text, read_workbook
 from swarm.data.files.task_files import JSON_READERS
-from swarm.data.files.text_documents import CONVERTERS, read_documents
+from swarm.data.files.text_documents import CONVERTERS
 from swarm.data.files.text_encoding import SEARCHED_BYTES, find_encoding
 from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note, ignore_note
 from swarm.errors import ConfigError
 
-ReadRows = Callable[[Path, Pick, FilePosition], Iterator[Row]]
+ReadRows = Callable[[Path, Pick], Iterator[Row]]
 JSON, JSON_LINES = ".json", ".jsonl"
 ROW_READERS: dict[str, ReadRows] = {
     JSON_LINES: read_json, ".ndjson": read_json, JSON: read_json, ".csv": read_csv, ".tsv": read_csv,
@@ -49,15 +38,13 @@ BINARY = {".parquet", ".arrow", ".xlsx", *EXTRACTORS, *CONVERTERS}
 
 
 def read_samples(
-    path: Path, name: str, source: SourceConfig, position: FilePosition | None = None, note: Note = ignore_note
+    path: Path, name: str, source: SourceConfig, note: Note = ignore_note
 ) -> Iterator[Sample | ConfigError]:
-    """Yield each sample of a file from `position` on, or an error for a bad one. Samples are named after `name`. `note`
-    receives a remark for each part of a row that is not learnt.
+    """Each sample of a file, or an error for a bad one. Samples are named after `name`. `note` receives
+    a remark for each part of a row that is not learnt.
 
     Raises ConfigError if the file cannot be read to its end."""
-    position = position or FilePosition()
     try:
-        path = _path_to_read(path, source, note)
         kind = ending(path)
         if not kind and begins_with(path, b'{"'):
             kind = JSON_LINES
@@ -66,15 +53,11 @@ def read_samples(
         if kind == JSON and source.format in JSON_READERS and _is_own_structure(path, source):
             yield from JSON_READERS[source.format](path)
         elif kind in ROW_READERS:
-            yield from _read_rows(ROW_READERS[kind], path, name, source, position, note)
+            yield from _read_rows(ROW_READERS[kind], path, name, source, note)
         elif source.format == "text" and kind in EXTRACTORS:
-            text = extract_text(path, note, is_legacy=source.is_legacy, rules=source.rules)
-            yield Sample(name, text)
-        elif source.format == "text" and source.rules.reads_corpora:
-            yield from read_text(path, name, encoding_of(path, source, note), note, source.rules)
+            yield Sample(name, extract_text(path, note))
         elif source.format == "text":
-            encoding = encoding_of(path, source, note)
-            yield from read_documents(path, name, position, is_streamed=source.streaming, encoding=encoding)
+            yield from read_text(path, name, encoding_of(path, source, note), note, source.ignored_marks)
         else:
             raise ConfigError(
                 f"{path} has no rows",
@@ -87,34 +70,12 @@ def read_samples(
         raise explain(path, error) from None
 
 
-def _path_to_read(path: Path, source: SourceConfig, note: Note) -> Path:
-    """The path, which for an older run selects the decompressor of its release."""
-    _check_compression(path, source)
-    if source.rules.reads_all_streams or compression_of(path) in (None, "gzip"):
-        return path
-    remark = f"the rest of {path.name} is left out, after padding or damage; test the file, and compress it again"
-    return cast(Path, Format7Path(path, cache(lambda: note(remark))))
-
-
-def _check_compression(path: Path, source: SourceConfig) -> None:
-    """Peers of earlier releases go by the extension, and all peers of a run must leave out the same files."""
-    if source.rules.reads_corpora or not path.stat().st_size:
-        return
-    if (codec := compression_of(path)) != FORMAT_6_PACKED.get(path.suffix.lower()):
-        open_unpacked(path).close()  # recognizes a Git LFS pointer
-        if codec is None:
-            raise OSError("it is not compressed")
-        why = "runs before format 7 read only gzip as .gz and zstd as .zst"
-        raise ConfigError(f"{path} is compressed with {codec}", why=why, do="decompress it")
-
-
 def encoding_of(path: Path, source: SourceConfig, note: Note = ignore_note) -> str:
     """See `find_encoding`. `note` receives the name of a detected encoding."""
-    is_detected = source.rules.reads_corpora or (source.rules.detects_layouts and source.hub is None)
-    if not is_detected or ending(path) in BINARY:
+    if ending(path) in BINARY:
         return ""
     searched = BLOCK if source.streaming else SEARCHED_BYTES
-    encoding = find_encoding(path, source.encoding, searched_bytes=searched, all_eras=source.rules.reads_corpora)
+    encoding = find_encoding(path, source.encoding, searched_bytes=searched)
     if encoding and not source.encoding:
         note(f"text that is not UTF-8 is read as {encoding}; if that is wrong, use --encoding")
     return encoding
@@ -139,9 +100,8 @@ def is_text_table(path: Path, source: SourceConfig) -> bool:
 def has_validation_rows(path: Path, source: SourceConfig) -> bool:
     """Whether a table has a validation split beside the split of `source`."""
     with contextlib.suppress(OSError, UnicodeError, csv.Error, ConfigError):  # reading the samples reports it
-        path = _path_to_read(path, source, ignore_note)
         read = _with_options(ROW_READERS[ending(path)], path, source, ignore_note)
-        reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
+        reader = RowReader(source, partial(read, path))
         return "validation" in reader.splits
     return False
 
@@ -152,24 +112,19 @@ def _is_own_structure(path: Path, source: SourceConfig) -> bool:
         return False
     if source.format == "cot":
         with contextlib.suppress(ConfigError):
-            rows = _read_rows(read_json, path, path.name, source, FilePosition(), ignore_note)
+            rows = _read_rows(read_json, path, path.name, source, ignore_note)
             return not isinstance(next(rows, None), Sample)
     return True
 
 
 def _read_rows(
-    read: ReadRows,
-    path: Path,
-    name: str,
-    source: SourceConfig,
-    position: FilePosition,
-    note: Note,
+    read: ReadRows, path: Path, name: str, source: SourceConfig, note: Note
 ) -> Iterator[Sample | ConfigError]:
     about_all_rows: list[str] = []
     read = _with_options(read, path, source, about_all_rows.append)
-    reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
-    rows = reader.with_joined_lines(read(path, reader.pick, position))
-    for sample in reader.samples(rows, name, note, on_joined=position.reset):
+    reader = RowReader(source, partial(read, path))
+    rows = reader.with_joined_lines(read(path, reader.pick))
+    for sample in reader.samples(rows, name, note):
         for remark in about_all_rows:  # warnings say how many rows they concern
             note(remark)
         yield sample
@@ -181,17 +136,10 @@ def _with_options(read: ReadRows, path: Path, source: SourceConfig, note: Note) 
     encoding = encoding_of(path, source, note)
     named = {source.text_field, source.prompt_field or "", *source.columns.values()} - {"", "text"}
     if read is read_json:
-        return partial(
-            read_json,
-            is_before_format_5=source.is_before_format_5,
-            encoding=encoding,
-            allows_cr=source.rules.reads_corpora,
-            reads_more_layouts=source.rules.reads_more_layouts,
-            has_named_columns=bool(named),
-        )
-    is_numbered = source.rules.detects_layouts and bool(named) and all(map(_COLUMN_NUMBER.fullmatch, named))
+        return partial(read_json, encoding=encoding, has_named_columns=bool(named))
+    is_numbered = bool(named) and all(map(_COLUMN_NUMBER.fullmatch, named))
     if is_numbered:
         note("columns are named by number, so the table is read without a header")
     if read is read_csv:
-        return partial(read_csv, is_always_quoted=source.is_legacy, encoding=encoding, is_numbered=is_numbered)
+        return partial(read_csv, encoding=encoding, is_numbered=is_numbered)
     return partial(read_workbook, is_numbered=is_numbered)

@@ -18,9 +18,8 @@ from itertools import accumulate, chain, groupby, takewhile
 from typing import Any, NamedTuple, Protocol
 
 from swarm.config import SourceConfig
-from swarm.config.formats import FormatRules
 from swarm.data.base.sample import Sample
-from swarm.data.files.file_content import PACKED, ending, explain, has_later_suffix, read_prefix
+from swarm.data.files.file_content import PACKED, ending, explain, read_prefix
 from swarm.data.files.file_rows import (
     PARQUET_ENDING,
     Pick,
@@ -56,9 +55,6 @@ LARGEST_SKIPPED_BYTES = 2**23
 ReadAll = Callable[[Note], Iterable[Sample | ConfigError]]
 KeepGood = Callable[[ReadAll], Iterator[Sample]]
 """Skips and reports bad rows, as `LeftOut.keep_good` does."""
-FIRST_ROWS, FIRST_PARTS = 4_096, 16
-"""A streamed shard is read from a random row below the first limit, so that peers that start with the same shard read
-different parts. The second limit is for one long document, whose rows have megabytes."""
 
 
 class Section(NamedTuple):
@@ -99,10 +95,8 @@ class Divisible(Protocol):
         and their share of the file. For estimates only, since a document may be cut off. Raises NetworkError."""
 
 
-def content_size(file: RangedFile, source: SourceConfig) -> int:
+def content_size(file: RangedFile) -> int:
     """See `Divisible.size`."""
-    if has_later_suffix(file.as_path()) and not source.rules.reads_corpora:
-        return file.size
     return file.size * COMPRESSION_RATIOS.get(file.suffix.lower(), 1)
 
 
@@ -303,14 +297,9 @@ class Shard(NamedTuple):
     sample, and NetworkError if content is unreachable."""
     stamp: str = ""
     """Changes with the content; empty if unknown."""
-    samples_near: Callable[[int], tuple[int, Iterator[Sample]]] | None = None
-    """`samples_near(n)` returns (k, the samples after the first k), with the largest k <= n at which reading can start.
-    None if reading can only start at the first sample."""
-    first_rows: int = FIRST_ROWS
     file: Divisible | None = None
     read_section: Callable[[Section], Iterator[tuple[int, Sample]]] | None = None
-    """`file.read` without the bad rows. Both are only for streamed sources that peers divide."""
-    rules: FormatRules = SourceConfig.rules
+    """`file.read` without the bad rows. Both are only for streamed sources."""
     size: int = 0
     """See `Divisible.size`; 0 if unknown."""
     sample: Callable[[Sequence[float], int], tuple[list[Sample], float]] | None = None

@@ -89,7 +89,7 @@ def with_found_format(source: SourceConfig) -> SourceConfig:
         return source
     found = source if reading is None else replace(source, format=reading[0], text_field=reading[1])
     # the only column may hold messages
-    return found if found.text_field == source.text_field or source.is_legacy else with_found_format(found)
+    return found if found.text_field == source.text_field else with_found_format(found)
 
 
 def _reading_on_hub(source: SourceConfig) -> _Reading | None:
@@ -110,13 +110,13 @@ def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None
     del votes[None]
     if votes.keys() - {("text", source.text_field)}:
         documents = sizes.keys() - {*tables}
-        votes["text", source.text_field] += sum(sizes[path] for path in documents if _is_text(path, source))
+        votes["text", source.text_field] += sum(sizes[path] for path in documents if _is_text(path))
     return max(votes, key=votes.__getitem__, default=None)
 
 
-def _is_text(path: Path, source: SourceConfig) -> bool:
+def _is_text(path: Path) -> bool:
     """Images next to a table are ignored too."""
-    if source.rules.reads_corpora and ending(path) in PROSE and path.suffix.lower() in PACKED:
+    if ending(path) in PROSE and path.suffix.lower() in PACKED:
         return True
     with path.open("rb") as file:
         return b"\0" not in file.read(1024)

@@ -21,7 +21,7 @@ from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.file_sections import Shard
-from swarm.data.sources.shards import find_eval_shards
+from swarm.data.sources.shards import find_eval_shards, knows_held_out
 
 HELD_OUT_PIECES, SHORTEST_PIECE_CHARS = 32, 500
 """The most pieces that are held out of a split document, and their minimum length."""
@@ -39,6 +39,11 @@ SHORT_ANSWER_CHARS = 100
 UNEVEN_ROWS, UNEVEN_FACTOR = 20, 2
 """Chance alone does not hold out this many rows more than this multiple of the wanted share."""
 UNEVEN_CHARS = 2**15
+
+UNKNOWN_HELD_OUT = (
+    "nothing is held out, because the documents that this run has trained on cannot be told from the others. To "
+    "measure the model, use new text: swarm evaluate --data FILE"
+)
 
 ReadSamples = Callable[[], Iterable[Sample]]
 TOLERANCE = 1.4
@@ -152,7 +157,7 @@ class HeldOutRule:
 
     percent: float
     by_name: bool = False
-    """For legacy sources, and for the standard library, whose files differ a little between versions of Python."""
+    """Always for the standard library, whose files differ a little between versions of Python."""
     eval_shards: Sequence[Shard] | None = None
     """The validation files. If there are any, they take the place of `percent`."""
     by_size: bool = False
@@ -173,9 +178,12 @@ class HeldOutRule:
     ) -> HeldOutRule:
         """Raises the errors of `find_eval_shards`."""
         shards = find_eval_shards(source, cache=cache, files=files, warn=warn)
-        by_size = source.rules.holds_out_by_size and not source.stdlib and shards is None
-        by_name = source.is_legacy or source.stdlib
-        on_copies = warn if source.rules.reads_corpora and shards else None
+        if shards is None and not knows_held_out(source, files):
+            warn(UNKNOWN_HELD_OUT)
+            shards = []
+        by_size = source.held_out_by == "size" and not source.stdlib and shards is None
+        by_name = source.held_out_by == "name" or source.stdlib
+        on_copies = warn if shards else None
         return cls(source.held_out_percent, by_name, shards, by_size, source.documents, on_copies)
 
     def pieces(self, sample: Sample) -> list[tuple[Sample, bool]]:

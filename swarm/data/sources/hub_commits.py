@@ -33,7 +33,7 @@ def current_commits(run: RunConfig, *, renew: bool = False) -> dict[str, Pin]:
             name_on_hub = source.hub
             source = hub_files.with_readable_branch(source)
             if not hub.is_local(name_on_hub) and (commit := hub_files.find_commit(name_on_hub, source.revision)):
-                digest = hub_files.conversion_digest(source, commit) if source.rules.reads_corpora else ""
+                digest = hub_files.conversion_digest(source, commit)
                 is_unchanged = source.commit and digest and digest == source.files_digest
                 commits[name] = Pin(source.commit if is_unchanged else commit, digest, source.revision)
     return commits

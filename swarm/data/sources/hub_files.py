@@ -22,7 +22,7 @@ from huggingface_hub.errors import RemoteEntryNotFoundError, RevisionNotFoundErr
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
-from swarm.data.files.file_content import ending, has_later_suffix
+from swarm.data.files.file_content import ending
 from swarm.data.files.named_splits import TEXTS, split_named
 from swarm.data.files.ranged_file import LEAST_READ_AHEAD, RangedFile
 from swarm.data.sources import hub
@@ -164,7 +164,7 @@ def list_files(source: SourceConfig, cache: Path | None = None) -> ListedFiles:
 def with_readable_branch(source: SourceConfig) -> SourceConfig:
     """A source that states no revision is read from `main`, which its authors maintain. If that lacks its files or
     needs a loading script, the result names the hub's conversion to parquet."""
-    is_undecided = source.rules.prefers_main and source.revision is None and not source.commit
+    is_undecided = source.revision is None and not source.commit
     if not is_undecided or constants.HF_HUB_OFFLINE or hub.is_local(str(source.hub)):
         return source
     converted = replace(source, revision=hub.PARQUET)
@@ -181,8 +181,8 @@ def _is_listed(source: SourceConfig) -> bool:
 
 
 def _is_readable(path: Path, source: SourceConfig) -> bool:
-    if not source.rules.reads_corpora:
-        return ending(path) in ROW_READERS and not has_later_suffix(path)
+    if "document_ends" in source.ignored_marks:  # `datasets` makes each line of a text file a document
+        return ending(path) in ROW_READERS
     return ending(path) in (*ROW_READERS, *TEXTS) or (path.suffix.lower() == ZIP and not source.streaming)
 
 
@@ -290,7 +290,7 @@ def own_part(file: RangedFile, name: str, source: SourceConfig) -> HubPart:
     def read(note: Note) -> Iterator[Sample | ConfigError]:
         return read_samples(file.copy().as_path(), name, source, note=note)
 
-    size = content_size(file, source)
+    size = content_size(file)
     return HubPart(name, read, size, str(file), file=FileSections(file, name, size, lambda: source))
 
 

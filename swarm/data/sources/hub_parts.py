@@ -31,15 +31,16 @@ def validation_split(source: SourceConfig, cache: Path | None) -> str | None:
 
 
 def _find_parts(source: SourceConfig, cache: Path | None) -> list[HubPart]:
-    if source.streaming and source.rules.divides_sources:
+    if source.streaming:
         return hub_files.find_streamed_parts(source, cache)
-    if source.rules.reads_corpora and (parts := find_downloaded_parts(source, cache)) is not None:
+    # `datasets` numbers the rows through all files, and those numbers are their names
+    if source.held_out_by != "name" and (parts := find_downloaded_parts(source, cache)) is not None:
         return parts
     return [HubPart(name, read, stamp=stamp) for name, stamp, read in hub.find_parts(source, cache)]
 
 
 def _validation_split(source: SourceConfig, cache: Path | None) -> str | None:
-    if source.rules.reads_corpora and not source.streaming:
+    if not source.streaming:
         stored = download_split(replace(source, split=split_names(source)[0]), cache)
         if stored is not None:
             return stored.validation

@@ -1,7 +1,7 @@
 """Skips and counts the bad rows of a source, such as truncated lines, and the files that cannot be read.
 
 One bad row among millions must not stop training. Which rows are bad depends only on the files, so positions in them
-(sample_reader.py) stay exact. A source that is not streamed is read completely at the start, when the user can correct
+(file_sections.py) stay exact. A source that is not streamed is read completely at the start, when the user can correct
 it, so there many bad rows are an error."""
 
 from __future__ import annotations

@@ -62,13 +62,10 @@ class RowReader:
                 prompt_field=source.prompt_field,
                 named=named,
                 system_prompt=source.system_prompt,
-                is_legacy=source.is_legacy,
-                is_before_format_5=source.is_before_format_5,
-                finds_task_columns=source.rules.finds_task_columns,
             )
 
         self._columns = find()
-        label = "" if self._columns.chat is None or source.is_legacy or "label" in named else self._columns.chat.verdict
+        label = "" if self._columns.chat is None or "label" in named else self._columns.chat.verdict
         if normalise_key(label) in LABELS and not self._holds_verdicts(label):
             named = {**named, "label": ""}
             self._columns = find()
@@ -78,7 +75,7 @@ class RowReader:
     def splits(self) -> set[str]:
         """The splits that a column of a local file names. Empty if all its rows are read: as with the names of files,
         a split counts only beside a training split."""
-        if self._source.is_before_format_5 or self._source.hub is not None:
+        if self._source.hub is not None or "inner_splits" in self._source.ignored_marks:
             return set()
         if not list(self._cells(is_split_column, 1)):  # most files need not be read further
             return set()
@@ -88,7 +85,7 @@ class RowReader:
     def detect_lines(self) -> None:
         """Set `boundary` from the first cells of the picked column."""
         is_plain = self._source.format == "text" and self._num_fields <= MOST_LINE_COLUMNS and not self._split_column
-        if self._source.rules.reads_corpora and is_plain and self._columns is not None:
+        if is_plain and self._columns is not None and "document_ends" not in self._source.ignored_marks:
             cells = self._cells(self._columns.text.__eq__, SAMPLED_ROWS)
             self.boundary = row_boundary(cells, is_only_column=self._num_fields == 1)
 
@@ -107,20 +104,16 @@ class RowReader:
                 self.detect_lines()
                 yield from self.join_lines(chain([first], rows))
 
-    def samples(
-        self, rows: Iterable[Row], name: str, note: Note, *, on_joined: Callable[[], None] = lambda: None
-    ) -> Iterator[Sample | ConfigError]:
-        """`rows`: from a reader that calls `pick`. `on_joined` is called if all rows had to be read before the first
-        sample, so that reading cannot resume in between."""
-        for where, number, row in self._with_joined_trees(iter(rows), on_joined):
+    def samples(self, rows: Iterable[Row], name: str, note: Note) -> Iterator[Sample | ConfigError]:
+        """`rows`: from a reader that calls `pick`."""
+        for where, number, row in self._with_joined_trees(iter(rows)):
             if isinstance(row, ConfigError):
                 yield row
                 continue
             assert self._columns is not None
             if self.boundary is not None:
                 note(f"the rows look like lines, and are joined into documents that end {self.boundary.description}")
-            if self._source.rules.detects_layouts:
-                row = with_usual_cells(self._columns, row, note)
+            row = with_usual_cells(self._columns, row, note)
             sample: Sample | ConfigError
             try:
                 sample = to_sample(self._columns, row, where, name=f"{name}#{number}", task=name, note=note)
@@ -139,7 +132,7 @@ class RowReader:
             note(f"rows outside the {wanted} split are left out")
         return found == wanted
 
-    def _with_joined_trees(self, rows: Iterator[Row], on_joined: Callable[[], None]) -> Iterator[Row]:
+    def _with_joined_trees(self, rows: Iterator[Row]) -> Iterator[Row]:
         for first in rows:
             columns = self._columns
             if columns is None or not columns.joins_rows or isinstance(first[2], ConfigError):
@@ -147,7 +140,6 @@ class RowReader:
                 continue
             table = list(chain([first], rows))
             self._columns = columns
-            on_joined()
             yield from (entry for entry in table if isinstance(entry[2], ConfigError))
             for number, tree in enumerate(join_trees(row for _, _, row in table if isinstance(row, dict))):
                 yield f"{first[0].rpartition(',')[0]}, message {cell_text(tree.get('message_id'))[:40]}", number, tree

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,10 +16,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarm.config import SourceConfig
-from swarm.config.data import FORMAT_4_KEYS, LAYOUT_KEYS, ConcatenatedSource
+from swarm.config.data import ConcatenatedSource
 from swarm.data.base.sample import Sample
-from swarm.data.files.file_content import ending, has_later_suffix
-from swarm.data.files.file_offsets import FilePosition, KnownOffsets
+from swarm.data.files.file_content import ending
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.named_splits import (
     ABOUT_THE_DATA,
@@ -35,33 +33,28 @@ from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.saved_datasets import keep_data_files
 from swarm.data.files.stdlib import standard_library
 from swarm.data.files.task_files import task_paths
-from swarm.data.files.text_cache import TextCache, stamp_of
-from swarm.data.files.text_documents import is_long_document
+from swarm.data.files.text_cache import stamp_of
 from swarm.data.sources.block_layout import sample_blocks
 from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples
-from swarm.data.sources.file_sections import (
-    FIRST_PARTS,
-    FIRST_ROWS,
-    Divisible,
-    FileSections,
-    Section,
-    Shard,
-    content_size,
-)
+from swarm.data.sources.file_sections import Divisible, FileSections, ReadAll, Section, Shard, content_size
 from swarm.data.sources.left_out import MAX_SHOWN, LeftOut, Weight
 from swarm.data.text.cell_values import Note
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError
 from swarm.host.libraries.installation import require
 
-SEARCHED_FILES, STREAMED_EVAL_ROWS = 8, 2_500
-"""Limits on the tables that are searched for validation rows, and on the files and rows of a streamed validation
-split, which is read before training begins."""
+SEARCHED_FILES = 8
+"""Limit on the tables that are searched for validation rows."""
 STREAMED_EVAL_BLOCKS = 8
-"""From format 7 on, such a split is sampled in blocks."""
+"""Limit on a streamed validation split, which is read before training begins."""
 PROBED_ROWS = 20
+_RARE_KEYS = (
+    "commit", "files_digest", "fill_rows", "classification_share", "encoding", "documents", "held_out_by",
+    "ignored_marks",
+)  # fmt: skip
+_CACHE_SALT = {"run_format": 8}
+"""The names of stored caches are hashes that include this."""
 _ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".lz4")
-_TEST_SPLIT = re.compile(r"(^|[/_.-])(test|valid|validation|dev|eval)[/_.-]")
 
 
 class ShardFile(NamedTuple):
@@ -69,15 +62,9 @@ class ShardFile(NamedTuple):
 
     name: str
     stamp: str
-    read: Callable[[FilePosition, Note], Iterator[Sample | ConfigError]]
-    first_rows: int = FIRST_ROWS
+    read: ReadAll
     file: Divisible | None = None
     size: int = 0
-
-
-def is_read_in_blocks(source: SourceConfig) -> bool:
-    """Whether its shards can be cut into blocks (block_layout.py)."""
-    return source.streaming and source.rules.divides_sources
 
 
 def find_shards(
@@ -103,11 +90,11 @@ def find_shards(
         if not files.may_replace_hub:
             hub.check_leads_to_hub(source)
         found = [
-            ShardFile(part.name, part.stamp, partial(_from_beginning, part.read), file=part.file, size=part.size)
+            ShardFile(part.name, part.stamp, part.read, file=part.file, size=part.size)
             for part in hub_parts.find_parts(source, cache, warn)
         ]
-        return _as_shards(found, source, cache=None, warn=warn, max_tried=hub.MAX_TRIED)
-    return _as_shards(_local_files(find_paths(source, files, warn), source, files), source, cache=cache, warn=warn)
+        return _as_shards(found, source, warn=warn, max_tried=hub.MAX_TRIED)
+    return _as_shards(_local_files(find_paths(source, files, warn), source, files), source, warn=warn)
 
 
 def find_eval_shards(
@@ -119,10 +106,11 @@ def find_eval_shards(
 ) -> list[Shard] | None:
     """The validation data of a source: its `eval_files`, or else the files, rows or hub split that are named so. None
     if it holds out a part of its own samples instead. Arguments and errors are those of `find_shards`."""
-    if source.is_legacy or source.stdlib:
+    if source.held_out_by == "name" or source.stdlib:
         return None
     files = files or LocalFiles()
-    finds_split = not source.is_before_format_5 and "validation" not in map(split_named, source.split.split("+"))
+    is_validation = "validation" in map(split_named, source.split.split("+"))
+    finds_split = not is_validation and "inner_splits" not in source.ignored_marks
     if source.hub is not None:
         return _hub_eval_shards(source, cache, warn, files) if finds_split and not source.files else None
     paths = _eval_paths(source, files)
@@ -130,12 +118,11 @@ def find_eval_shards(
         splits = _divided_files(source, files)
         paths = [file for split in splits for file in split.validation]
         tables = [file for split in splits for file in split.train if finds_split and ending(file[1]) in ROW_READERS]
-        tables = [file for file in tables if source.rules.reads_corpora or not has_later_suffix(file[1])]
         if not (paths := paths or [file for file in tables[:SEARCHED_FILES] if has_validation_rows(file[1], source)]):
             return None
     source = replace(source, streaming=False, split="validation")
     found = _local_files(paths, source, files)
-    return _as_shards(found, source, cache=None, warn=lambda text: warn(f"validation: {text}"))
+    return _as_shards(found, source, warn=lambda text: warn(f"validation: {text}"))
 
 
 def _hub_eval_shards(
@@ -149,9 +136,9 @@ def _hub_eval_shards(
     if (split := hub_parts.validation_split(source, cache)) is None:
         return None
     shards = find_shards(replace(source, split=split), cache=cache, warn=lambda text: warn(f"validation: {text}"))
-    if source.streaming and source.rules.reads_corpora:
+    if source.streaming:
         return [_sampled(shards, hub.part_names(replace(source, split=split), 1)[0])]
-    return [*map(_beginning, shards[:SEARCHED_FILES])] if source.streaming else shards
+    return shards
 
 
 def _sampled(shards: list[Shard], name: str) -> Shard:
@@ -162,10 +149,6 @@ def _sampled(shards: list[Shard], name: str) -> Shard:
     return Shard(name, lambda: iter(read()))
 
 
-def _beginning(shard: Shard) -> Shard:
-    return Shard(shard.name, lambda: islice(shard.samples(), STREAMED_EVAL_ROWS))
-
-
 def _local_files(paths: list[NamedPath], source: SourceConfig, files: LocalFiles) -> list[ShardFile]:
     readings = files.readings(source)
     first = readings[0]
@@ -173,20 +156,16 @@ def _local_files(paths: list[NamedPath], source: SourceConfig, files: LocalFiles
     found = []
     for name, path in paths:
         ranged = RangedFile.local(path)
-        size = content_size(ranged, source)
+        size = content_size(ranged)
         file = ShardFile(name, stamp_of(path) + columns, partial(_read_file, path, name, readings), size=size)
-        if is_read_in_blocks(source):
-            reading = partial(_reading_of, path, name, readings)
-            found.append(file._replace(file=FileSections(ranged, name, size, reading)))
-        else:
-            found.append(file._replace(first_rows=_first_rows(path, source)))
+        if source.streaming:
+            file = file._replace(file=FileSections(ranged, name, size, partial(_reading_of, path, name, readings)))
+        found.append(file)
     return found
 
 
-def _read_file(
-    path: Path, name: str, readings: list[SourceConfig], position: FilePosition, note: Note
-) -> Iterator[Sample | ConfigError]:
-    return read_samples(path, name, _reading_of(path, name, readings), position, note)
+def _read_file(path: Path, name: str, readings: list[SourceConfig], note: Note) -> Iterator[Sample | ConfigError]:
+    return read_samples(path, name, _reading_of(path, name, readings), note)
 
 
 def _reading_of(path: Path, name: str, readings: list[SourceConfig]) -> SourceConfig:
@@ -199,28 +178,11 @@ def _reading_of(path: Path, name: str, readings: list[SourceConfig]) -> SourceCo
 
 
 def _as_shards(
-    found: list[ShardFile],
-    source: SourceConfig,
-    *,
-    cache: Path | None,
-    warn: Callable[[str], None],
-    max_tried: int | None = None,
+    found: list[ShardFile], source: SourceConfig, *, warn: Callable[[str], None], max_tried: int | None = None
 ) -> list[Shard]:
     names = [file.name for file in found]
-    weights = [_weight_of(file, source) for file in found if source.rules.reads_corpora]
+    weights = [_weight_of(file, source) for file in found]
     left_out = LeftOut(names, is_streamed=source.streaming, warn=warn, max_tried=max_tried, weights=weights)
-    store = None
-    if source.streaming and cache is not None:
-        store = TextCache(cache, settings=[cache_settings(source)], content=[file.stamp for file in found])
-    offsets = KnownOffsets(store)
-
-    def samples_near(index: int, count: int) -> tuple[int, Iterator[Sample]]:
-        passed, position = offsets.last_before(index, count)
-        samples = left_out.keep_good(index, partial(found[index].read, position), passed=passed)
-        return passed, offsets.watch(index, samples, position, passed)
-
-    def all_samples(index: int) -> Iterator[Sample]:
-        return samples_near(index, 0)[1]
 
     def read_section(index: int, file: Divisible, section: Section) -> Iterator[tuple[int, Sample]]:
         # a section that has only bad rows does not make its file a bad one
@@ -233,16 +195,13 @@ def _as_shards(
     return [
         Shard(
             file.name,
-            partial(all_samples, index),
+            partial(left_out.keep_good, index, file.read),
             file.stamp,
-            partial(samples_near, index),
-            file.first_rows,
             file.file,
             None if file.file is None else partial(read_section, index, file.file),
-            source.rules,
             file.size,
             None if file.file is None else partial(sample, index, file.file),
-            partial(_read_unfiltered, file),
+            file.read,
         )
         for index, file in enumerate(found)
     ]
@@ -259,26 +218,23 @@ def _weight_of(file: ShardFile, source: SourceConfig) -> Weight:
     return Weight(file.size, file.size if is_data else int(ending(path) in _ARCHIVES))
 
 
-def _read_unfiltered(file: ShardFile, note: Note) -> Iterator[Sample | ConfigError]:
-    return file.read(FilePosition(), note)
-
-
 def cache_settings(source: SourceConfig) -> dict[str, object]:
-    """What the caches of a source depend on. Those of an older run keep their names, since they can be large."""
-    settings = {key: value for key, value in vars(source).items() if not (source.is_legacy and key in FORMAT_4_KEYS)}
-    optional = ("commit", "files_digest", "fill_rows", "classification_share", *LAYOUT_KEYS)
-    settings = {key: value for key, value in settings.items() if value or key not in optional}
-    if source.is_before_format_5:
-        return settings
-    if source.rules.reads_corpora:
-        return settings | {"run_format": 8 if source.rules.reads_more_layouts else 7}
-    return settings | {"run_format": 6 if source.rules.holds_out_by_size else 5}
+    """What the caches of a source depend on. They can be large, so a key that is not in use changes no name."""
+    unused = {key for key in _RARE_KEYS if getattr(source, key) == getattr(SourceConfig(), key)}
+    return {key: value for key, value in vars(source).items() if key not in unused} | _CACHE_SALT
 
 
-def _from_beginning(
-    read: Callable[[Note], Iterator[Sample | ConfigError]], position: FilePosition, note: Note
-) -> Iterator[Sample | ConfigError]:
-    return read(note)
+def knows_held_out(source: SourceConfig, files: LocalFiles | None = None) -> bool:
+    """Whether the readers yield the documents by which the run has chosen its held-out share. Streaming names rows by
+    their offsets and cuts text files into pieces, and a PDF with other hyphens has another hash."""
+    if source.held_out_by == "name":
+        return not source.streaming
+    changed = {".pdf"} if "pdf_hyphens" in source.ignored_marks else set()
+    is_cut = source.streaming and source.held_out_by == "document"
+    if source.hub is not None or source.stdlib or not (changed or is_cut):
+        return True
+    kinds = {ending(path) for _, path in find_paths(source, files or LocalFiles())}
+    return kinds.isdisjoint(changed) and not (is_cut and kinds - ROW_READERS.keys())
 
 
 def find_paths(
@@ -299,10 +255,6 @@ def find_paths(
         unused += [name for split in splits for name, path in split.validation if path.resolve() not in validation]
     if unused := [name for name in unused if not any(path.match(name) for path in validation)]:
         warn(f"not trained on, and kept for `swarm evaluate --data`: {_some(unused)}")
-    tables = [name for name, path in found if ending(path) in ROW_READERS] if source.is_legacy else []
-    tests = [name for name in tables if _TEST_SPLIT.search(name)]
-    if tests and any("train" in name for name in tables):
-        warn(f"{tests[0]} is trained on as well: to keep it for testing, name only the training files")
     return list(dict.fromkeys(found))
 
 
@@ -312,19 +264,19 @@ def _divided_files(
     splits = []
     for patterns in [source.files] if isinstance(source, ConcatenatedSource) else [[one] for one in source.files]:
         folder = files.find_folder(patterns[0]) if source.format == "natural-instructions" else None
-        if folder is not None and ((folder / "tasks").is_dir() or not source.rules.finds_task_columns):
+        if folder is not None and (folder / "tasks").is_dir():
             tasks = task_paths(folder, files.may_read)
             files.count(tasks)
             splits.append(SplitFiles([(path.stem, path) for path in tasks], [], []))
             continue
         matches = files.find(patterns, all_files=source.all_files, warn=warn)
         matches = [match for match in matches if source.format != "p3" or not is_scored_task(match[0])]
-        if source.is_legacy or len(matches) == len(patterns):  # files that are named one by one are all meant
+        # files that are named one by one are all meant
+        if len(matches) == len(patterns) or source.held_out_by == "name":
             splits.append(SplitFiles(keep_data_files(matches, source.split), [], []))
         else:
-            splits.append(divide_files(matches, source.split, source))
-            is_checked = source.rules.reads_corpora and not source.eval_files
-            if is_checked and (doubtful := doubtful_files([name for name, _ in splits[-1].train])):
+            splits.append(divide_files(matches, source.split, source.ignored_marks))
+            if not source.eval_files and (doubtful := doubtful_files([name for name, _ in splits[-1].train])):
                 warn(f"trained on, although named like a split: {_some(doubtful)}. --eval-data validates on a file")
     return splits
 
@@ -334,15 +286,10 @@ def _eval_paths(source: SourceConfig, files: LocalFiles) -> list[NamedPath]:
     if not source.eval_files:
         return []
     found = files.find_eval(source.eval_files, all_files=source.all_files)
-    split = divide_files(found, source=source)
+    split = divide_files(found, ignored_marks=source.ignored_marks)
     is_each_named = len(found) == len(source.eval_files)
     return found if is_each_named else split.validation or split.test or split.train
 
 
 def _some(names: list[str]) -> str:
     return ", ".join(names[:MAX_SHOWN]) + (f" and {len(names) - MAX_SHOWN:,} more" if len(names) > MAX_SHOWN else "")
-
-
-def _first_rows(path: Path, source: SourceConfig) -> int:
-    is_text = source.streaming and ending(path) not in ("", *ROW_READERS)
-    return FIRST_PARTS if is_text and is_long_document(path) else FIRST_ROWS

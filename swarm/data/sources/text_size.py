@@ -13,12 +13,11 @@ from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig, SourceConfig
-from swarm.config.formats import rules_of_format
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.base.spread_sample import spread_sample
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.block_layout import sample_source
-from swarm.data.sources.shards import find_shards, is_read_in_blocks
+from swarm.data.sources.shards import find_shards
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.tokenizer import start_ids, tokenise_texts
 
@@ -55,7 +54,6 @@ def measure_text(
 
     Raises ConfigError for text that cannot be read, and NetworkError."""
     sources = [source for source in run.named_sources().values() if with_hub or source.hub is None]
-    is_random = rules_of_format(run.format).reads_corpora  # older runs may identify a text by its estimate
     count = 0.0
     total = 0.0
     longest = 0
@@ -74,9 +72,9 @@ def measure_text(
                     if sample.prompt or not source.documents:  # documents continue in further rows
                         longest = max(longest, size)
                         needs.append(_kept_together(sample, size) if source.format == "chat" else size)
-                    yield from [sample] if sample.prompt and is_random else _excerpts(sample)
+                    yield from [sample] if sample.prompt else _excerpts(sample)
 
-    excerpts = spread_sample(read(), SAMPLE_CHARS, size=_chars, is_random=is_random)
+    excerpts = spread_sample(read(), SAMPLE_CHARS, size=_chars)
     documents = round(count)
     if run.objective.samples_answers:  # each prompt counts as one row
         return TextSize(documents, documents * run.train.sequence_length, run.train.sequence_length)
@@ -85,7 +83,7 @@ def measure_text(
     ratio = sum(one.tokens for one in measured) / max(1, sum(one.size for one in measured))
     ratio += documents * markers / max(1, total)
     # A minority of examples, as in a second language, can have many more tokens per byte than the rest
-    examples = [one for one in measured if one.excerpt.prompt and is_random]
+    examples = [one for one in measured if one.excerpt.prompt]
     usual = _usual([_kept_together(one.excerpt, one.tokens + markers) for one in examples])
     longest = max([round(longest * ratio), *(one.tokens + markers for one in examples)])
     return TextSize(documents, round(total * ratio), longest, max(round(_usual(needs) * ratio), usual))
@@ -99,7 +97,7 @@ def measure_longest(source: SourceConfig, tokenizer: PreTrainedTokenizerBase, fi
         return (sample for sample in typical_samples(source, files, reads_all_local=True)[0] if sample.prompt)
 
     chosen = heapq.nlargest(MEASURED_EXAMPLES, examples(), key=lambda one: utf8_size(one.prompt + one.text))
-    if source.rules.reads_corpora and len(chosen) == MEASURED_EXAMPLES:
+    if len(chosen) == MEASURED_EXAMPLES:
         chosen += spread_sample(examples(), RANDOM_EXAMPLES)
     longest = 0
     for sample in chosen:
@@ -112,8 +110,7 @@ def typical_samples(
 ) -> tuple[Iterator[Sample], float]:
     """Samples, and their share of the source: all of it, unless it is large and streamed."""
     shards = find_shards(source, files=files)
-    may_sample = source.hub is not None or (source.rules.reads_corpora and not reads_all_local)
-    if not (may_sample and is_read_in_blocks(source)):
+    if not source.streaming or (source.hub is None and reads_all_local):
         return (sample for shard in shards for sample in shard.samples()), 1.0
     samples, share = sample_source(shards)
     return iter(samples), share

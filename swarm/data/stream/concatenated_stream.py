@@ -1,7 +1,7 @@
 """The token stream of a run with `data`: concatenated documents, cut into shuffled windows.
 
-Peers with the same text divide each pass over it (`DividedWindows`). In runs before format 6 and in the mode `sync`,
-each has an order of its own, which depends only on (seed, reader, epoch).
+Peers with the same text divide each pass over it (`DividedWindows`). In the mode `sync`, each has an order of its own,
+which depends only on (seed, reader, epoch).
 """
 
 from __future__ import annotations
@@ -80,8 +80,7 @@ def tokenise_parts(
     """Yield the token ids of the documents, each followed by the separator, in blocks of uint16 or int32.
 
     Each of `parts` is (text, whether it starts a document). A document that has its start or end token gets no second
-    one, except in a legacy `source`."""
-    is_legacy = source is not None and source.is_legacy
+    one."""
     separator = document_separator(tokenizer, source)
     separator_name = str(tokenizer.convert_ids_to_tokens(separator))
     dtype = np.uint16 if token_dtype(tokenizer) == torch.uint16 else np.int32
@@ -94,10 +93,10 @@ def tokenise_parts(
         for ids, (text, is_first) in zip(found, batch, strict=True):
             if is_first and needs_end:
                 block.append(end)
-            if is_first and (is_legacy or ids[:1].tolist() != start.tolist()):
+            if is_first and ids[:1].tolist() != start.tolist():
                 block.append(start)
             block.append(ids.astype(dtype))
-            needs_end = is_legacy or not has_end(text, tokenizer, separator_name)
+            needs_end = not has_end(text, tokenizer, separator_name)
         yield np.concatenate(block)
     if needs_end:
         yield end

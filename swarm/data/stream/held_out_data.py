@@ -30,22 +30,17 @@ from swarm.data.files.text_documents import split_text
 from swarm.data.sources.block_layout import sample_blocks
 from swarm.data.sources.chunk_writer import sample_content
 from swarm.data.sources.held_out_split import SplitSample
-from swarm.data.sources.shards import is_read_in_blocks
 from swarm.data.stream.concatenated_stream import read_split
 from swarm.data.stream.row_source import SampleSource, make_read_settings, pack_rows
 from swarm.data.text.special_tokens import SpecialTokens
 
 MAX_ROWS_PER_SOURCE = 64
-STREAMED_SHARDS, STREAMED_SAMPLES = 8, 2_500
-"""Before format 6: how many shards of a streamed source, and how many leading samples of each, are searched"""
 SEARCHED_SHARE = 0.02
 FEWEST_HELD_CHARS = 2**16
 MOST_SEARCHED_BLOCKS = 32
 """Every peer fetches the searched blocks of a streamed source, so they are a small share of it"""
 SEARCHED_CHARS = 2**29
 """Of a longer source, only so much is searched for held-out samples: about ten seconds of reading"""
-LEGACY_SCANNED_CHATS = 10_000
-"""Limits a scan in the formats to which `SEARCHED_CHARS` does not apply"""
 PIECE_CHARS = 2**13
 """A long document is sampled in pieces, so that it cannot fill a measurement alone"""
 
@@ -86,14 +81,13 @@ def held_out_rows(
         wanted = objective or [phase.objective for phase in run.all_phases() if name in phase.mixture][-1]
         rng, settings = seeded_rng(f"{run.seed}/held out/{name}/{wanted}"), make_read_settings(run, source, tokenizer)
         enough = 2 * sequences * settings.room_chars  # a row may be padded, and a document longer than one
-        downloads = cache if source.hub is not None else None  # places in streamed files belong to the trainer
-        stock = SampleSource(name, source, cache=downloads, files=files)
+        stock = SampleSource(name, source, cache=cache, files=files)
         held = sample_held_out(stock, count=sequences + 1, chars=enough + 1, without="" if with_chats else "chat")
         samples = [found.sample for found in held]
         chosen = group_samples(samples, rng, shots=source.shots, room_chars=settings.room_chars)
         length = run.train.sequence_length
         tokens = special.for_source(source, tokenizer)
-        maker = make_example_maker(source.format, wanted, tokenizer, tokens, length=length, is_legacy=source.is_legacy)
+        maker = make_example_maker(source.format, wanted, tokenizer, tokens, length=length)
         rows = pack_rows(maker.make(chosen, rng), length=length, pad=special.end)
         if rows:
             found[name] = to_batch([rows[index] for index in sorted(rng.permutation(len(rows))[:sequences])])
@@ -143,15 +137,14 @@ def scan_held_out_chats(
     """Map each chat source to an iterator over its held-out chats, which need not fit into memory together."""
 
     def scan(one: SampleSource) -> Iterator[dict[str, Any]]:
-        held = islice(_held(one), LEGACY_SCANNED_CHATS if one.source.is_legacy else None)
-        return (json.loads(found.sample.text) for found in held if found.sample.kind != "text")
+        return (json.loads(found.sample.text) for found in _held(one) if found.sample.kind != "text")
 
     return {one.name: scan(one) for one in _chat_sources(run, files, cache)}
 
 
 def _chat_sources(run: RunConfig, files: LocalFiles | None, cache: Path | None) -> list[SampleSource]:
     return [
-        SampleSource(name, source, files=files, cache=cache if source.hub is not None else None)
+        SampleSource(name, source, files=files, cache=cache)
         for name, source in run.named_sources().items()
         if source.format in CHAT_FORMATS
     ]
@@ -161,23 +154,8 @@ def sample_held_out(source: SampleSource, *, count: int = 0, chars: float = 0, w
     """A random sample of the held-out set, in the order of its files: the fewest samples that are at least `count` and
     have at least `chars` characters, or all. Exact copies count once, and samples of the kind `without` not at all.
     Raises the errors of `SampleSource.shards`."""
-    if source.source.is_legacy:  # so that the results of its run stay comparable
-        return _first_samples(_held(source), count, chars)
     held = (found for found in _held(source) if found.sample.kind != without)
     return _lowest_hashes(_in_pieces(held), count, chars)
-
-
-def _first_samples(samples: Iterable[SplitSample], count: int, chars: float) -> list[SplitSample]:
-    if not count and not chars:
-        return []
-    chosen = []
-    size = 0
-    for found in samples:
-        chosen.append(found)
-        size += _chars(found)
-        if len(chosen) >= count and size >= chars:
-            break
-    return chosen
 
 
 def _lowest_hashes(samples: Iterable[SplitSample], count: int, chars: float) -> list[SplitSample]:
@@ -220,17 +198,10 @@ def _held(samples: SampleSource) -> Iterator[SplitSample]:
             if found.is_held_out:
                 yield found
             searched += _chars(found)
-            if searched > SEARCHED_CHARS and found.is_held_out and not source.is_legacy:
+            if searched > SEARCHED_CHARS and found.is_held_out:
                 return
-    elif is_read_in_blocks(source):
-        yield from _held_in_blocks(samples)
     else:
-        shards = samples.shards()
-        step = 1 if source.is_legacy else max(1, len(shards) // STREAMED_SHARDS)
-        for shard in shards[::step][:STREAMED_SHARDS]:
-            for sample in islice(shard.samples(), STREAMED_SAMPLES):
-                if sample.text and samples.rule().excludes(sample):
-                    yield SplitSample(sample, True, True)
+        yield from _held_in_blocks(samples)
 
 
 def _held_in_blocks(samples: SampleSource) -> list[SplitSample]:

@@ -3,8 +3,8 @@
 Each row holds text of one source. The next row comes from the source that is furthest behind its share, so the shares
 are always exact to a row or two. Padding does not count.
 
-Peers divide each pass over a source (divided_feed.py). In runs before format 6, each reads in an order of its own
-(prefetcher.py). A checkpoint stores only each source's position and the tokens drawn from it.
+Peers divide each pass over a source (divided_feed.py). A checkpoint stores only each source's position and the tokens
+drawn from it.
 
 If a source stalls, training continues with the others. When it recovers, it makes up for the missing tokens, while the
 others keep half of their share. Training waits only if all sources stall. Each phase (config/data.py) starts at its
@@ -16,7 +16,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Container, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -28,11 +28,9 @@ from swarm.data.base.text_stream import TextClosed, invalid_position
 from swarm.data.examples.row_packing import PackedRow, draw_batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.division import Division
-from swarm.data.sources.shards import is_read_in_blocks
 from swarm.data.stream.divided_feed import DividedFeed
-from swarm.data.stream.prefetcher import ChunkSource, Feed, Pause, Prefetcher, RowCursor, reason
+from swarm.data.stream.prefetcher import Feed, Pause, reason
 from swarm.data.stream.row_source import RowSource, SampleSource
-from swarm.data.stream.sample_reader import ChunkCursor
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.errors import ConfigError, SwarmError
 
@@ -47,7 +45,6 @@ STALL_CHECK_S = 1.0
 class PhaseProgress:
     """What has been drawn from each source in one phase."""
 
-    cursors: dict[str, RowCursor]
     tokens: dict[str, int]
     rows: int = 0
     """drawn from all sources together"""
@@ -86,7 +83,8 @@ class Mixture:
     def __init__(
         self,
         phases: list[PhaseConfig],
-        sources: Callable[[int, str], ChunkSource],
+        sources: Callable[[int, str], RowSource],
+        division: Division,
         *,
         sequence_length: int,
         swarm_tokens: Callable[[], int],
@@ -94,7 +92,6 @@ class Mixture:
         warn: Callable[[str], None] = lambda text: None,
         clock: Callable[[], float] = time.monotonic,
         pause: Pause = threading.Event.wait,
-        division: Division | None = None,
     ) -> None:
         """`sources(phase number, source name)` gives the rows of a source, `phase_at(swarm tokens)` the number of the
         phase. `open_mixture` makes one for a run."""
@@ -127,8 +124,7 @@ class Mixture:
     def next_batch(self, num_sequences: int) -> Batch:
         tokens = self._swarm_tokens()
         number = self._phase_at(tokens)
-        if self._division is not None:
-            self._division.learn()
+        self._division.learn()
         with self._changed:
             phase = self._activate(number)
             self._change_phases(number, tokens)
@@ -136,31 +132,19 @@ class Mixture:
 
     def state(self) -> dict[str, Any]:
         with self._changed:
-            divided = self._division.state() if self._division is not None else {}
-            return divided | {
-                "phases": {
-                    str(number): {
-                        "places": {
-                            name: [*cursor.chunk, cursor.rows_taken] for name, cursor in progress.cursors.items()
-                        },
-                        "tokens": dict(progress.tokens),
-                        "rows": progress.rows,
-                    }
-                    for number, progress in self._progress.items()
-                }
-            }
+            phases = {str(number): asdict(progress) for number, progress in self._progress.items()}
+            return self._division.state() | {"phases": phases}
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Can be called before `start` and after it; rows that are ready are then dropped."""
         try:
             # a state from a mailbox says only what others have read
-            phases = state["phases"] if self._division is None else state.get("phases", {})
+            phases = state.get("phases", {})
             found = {int(number): self._progress_from(int(number), saved) for number, saved in phases.items()}
         except (KeyError, TypeError, ValueError, AttributeError, IndexError) as error:
             raise invalid_position(f"{type(error).__name__}: {error}") from None
         with self._changed:
-            if self._division is not None:
-                self._division.load_state(state)
+            self._division.load_state(state)
             self._stop_prefetchers()
             self._progress = found
 
@@ -176,8 +160,7 @@ class Mixture:
             for name in sorted(self._phases[number].mixture.keys() - checked):
                 checked.add(name)
                 try:
-                    if isinstance(source := self._sources(number, name), RowSource):
-                        source.check_first_sample()
+                    self._sources(number, name).check_first_sample()
                 except SwarmError as error:
                     self._warn(f"phase {number + 1} needs the source {name!r}, which cannot be read: {reason(error)}")
 
@@ -194,8 +177,6 @@ class Mixture:
             self._changed.wait(STALL_CHECK_S)
         row = prefetcher.next_row()
         progress = phase.progress
-        if isinstance(prefetcher, Prefetcher):
-            progress.cursors[prefetcher.name] = prefetcher.cursor
         progress.rows += 1
         progress.tokens[prefetcher.name] += sum(size for prefix, size in row.segments if prefix < size)
         return row
@@ -220,7 +201,7 @@ class Mixture:
                 raise TextClosed
             shares = self._phases[number].mixture
             if number not in self._progress:
-                self._progress[number] = PhaseProgress(dict.fromkeys(shares, RowCursor()), dict.fromkeys(shares, 0))
+                self._progress[number] = PhaseProgress(dict.fromkeys(shares, 0))
             phase = self._active[number] = ActivePhase(shares, self._progress[number])
             for name in shares:
                 phase.prefetchers[name] = self._make_feed(number, name)
@@ -230,10 +211,9 @@ class Mixture:
 
     def _make_feed(self, number: int, name: str) -> Feed:
         source = self._sources(number, name)
-        common: dict[str, Any] = {"clock": self._clock, "changed": self._changed, "pause": self._pause}
-        if self._division is not None and isinstance(source, RowSource):
-            return DividedFeed(source, self._division, phase=number, **common)
-        return Prefetcher(source, self._progress[number].cursors[name], **common)
+        return DividedFeed(
+            source, self._division, phase=number, clock=self._clock, changed=self._changed, pause=self._pause
+        )
 
     def _change_phases(self, number: int, tokens: int) -> None:
         """Close finished phases, and open the next one ahead of time."""
@@ -253,12 +233,10 @@ class Mixture:
 
     def _progress_from(self, number: int, saved: dict[str, Any]) -> PhaseProgress:
         names = self._phases[number].mixture.keys() if number >= 0 else set()
-        numbers = {name: [*map(_count, place)] for name, place in saved["places"].items()}
         tokens = {name: _count(count) for name, count in saved["tokens"].items()}
-        if not names == numbers.keys() == tokens.keys() or not all(len(found) == 4 for found in numbers.values()):
+        if names != tokens.keys():
             raise ValueError(f"phase {number} mixes other sources")
-        cursors = {name: RowCursor(ChunkCursor(*found[:3]), found[3]) for name, found in numbers.items()}
-        return PhaseProgress(cursors, tokens, _count(saved["rows"]))
+        return PhaseProgress(tokens, _count(saved["rows"]))
 
 
 def _count(value: object) -> int:
@@ -290,9 +268,9 @@ def open_mixture(
 ) -> Mixture:
     """The mixture of a run for one peer. Call `load_state`, if there is a state, and then `start`.
 
-    `vocabulary`: rows of the model's embedding; `reader`: the peer's name, so that each peer reads in an order of its
-    own; `cache`: folder for downloads from the hub; `files`: those of this machine that may be read (default: all);
-    `without`: names of sources that are read elsewhere; `division`: for a peer that divides the sources with others;
+    `vocabulary`: rows of the model's embedding; `reader`: the peer's id;
+    `cache`: folder for downloads from the hub; `files`: those of this machine that may be read (default: all);
+    `without`: names of sources that are read elsewhere; `division`: by default, it reads alone;
     `longest_row`: as in `make_example_maker`.
     Raises ConfigError for missing files, wrong columns, or an objective that needs a larger vocabulary.
     """
@@ -305,9 +283,6 @@ def open_mixture(
     for found in samples.values():
         if found.source.hub is None:
             found.check_first_sample()  # also of later phases, so that a mistake shows at the start
-    order = reader if division is None else "divided"
-    if division is None and any(is_read_in_blocks(found.source) for found in samples.values()):
-        division = Division(reader)
     sources = {
         (number, name): RowSource(
             samples[name],
@@ -315,7 +290,7 @@ def open_mixture(
             run,
             tokenizer,
             special,
-            key=f"{run.seed}/{order}/{name}/{number}",
+            key=f"{run.seed}/divided/{name}/{number}",
             longest_row=longest_row,
         )
         for number, phase in enumerate(phases)
@@ -324,9 +299,9 @@ def open_mixture(
     return Mixture(
         phases,
         lambda number, name: sources[number, name],
+        division or Division(reader),
         sequence_length=run.train.sequence_length,
         swarm_tokens=swarm_tokens,
         phase_at=run.phase_at,
         warn=warn,
-        division=division,
     )

@@ -16,11 +16,8 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
 
-from swarm.data.base.text_stream import empty_source
 from swarm.data.examples.row_packing import PackedRow
-from swarm.data.stream.sample_reader import ChunkCursor
 from swarm.errors import SwarmError, one_line
 
 BACKOFF_S, MAX_BACKOFF_S = 1.0, 300.0
@@ -36,23 +33,6 @@ END_S = 5.0
 
 Pause = Callable[[threading.Event, float], object]
 """Waits for the event, with a timeout in seconds"""
-
-
-class RowCursor(NamedTuple):
-    """A position in a source."""
-
-    chunk: ChunkCursor = ChunkCursor()
-    rows_taken: int = 0
-    """rows of that chunk that have been used"""
-
-
-class ChunkSource(Protocol):
-    """What a prefetcher reads, such as row_source.py's RowSource."""
-
-    name: str
-
-    def read_chunk(self, cursor: ChunkCursor) -> tuple[list[PackedRow], ChunkCursor]:
-        """The rows of the chunk at `cursor`, and the cursor after it."""
 
 
 class Feed(abc.ABC):
@@ -122,63 +102,6 @@ class Feed(abc.ABC):
                     self._changed.notify_all()
                 self._pause(self._stop, wait_s)
                 wait_s = min(MAX_BACKOFF_S, 2 * wait_s)
-
-
-class Prefetcher(Feed):
-    """Reads the chunks of a source in this peer's own order."""
-
-    def __init__(
-        self,
-        source: ChunkSource,
-        cursor: RowCursor,
-        *,
-        clock: Callable[[], float],
-        changed: threading.Condition,
-        pause: Pause = threading.Event.wait,
-    ) -> None:
-        super().__init__(source.name, clock=clock, changed=changed, pause=pause)
-        self.cursor = cursor
-        """Position after the last row that was taken"""
-        self._source = source
-        self._rows: list[PackedRow] = []
-        self._after = cursor.chunk
-        self._ready: tuple[list[PackedRow], ChunkCursor, ChunkCursor] | None = None
-        """(rows, cursor of their chunk, cursor of the chunk after it), until the training thread takes them"""
-        self._unread = cursor.chunk
-        self._empty_since = cursor.chunk.pass_number
-
-    def has_row(self) -> bool:
-        return self.cursor.rows_taken < len(self._rows) or self._ready is not None
-
-    def next_row(self) -> PackedRow:
-        """The next row; there must be one."""
-        if self.cursor.rows_taken >= len(self._rows):
-            assert self._ready is not None
-            self._rows, cursor, self._after = self._ready
-            # after a restart, the first chunk may have been used in part already
-            taken = self.cursor.rows_taken if cursor == self.cursor.chunk else 0
-            self._ready, self.cursor = None, RowCursor(cursor, min(taken, len(self._rows) - 1))
-            self._since = self._clock()
-            self._changed.notify_all()
-        row = self._rows[self.cursor.rows_taken]
-        self.cursor = RowCursor(self.cursor.chunk, self.cursor.rows_taken + 1)
-        if self.cursor.rows_taken == len(self._rows):
-            self.cursor, self._rows = RowCursor(self._after), []
-        return row
-
-    def _read_next(self) -> None:
-        rows, after = self._source.read_chunk(self._unread)
-        if rows:
-            self._empty_since = after.pass_number
-            with self._changed:
-                self._changed.wait_for(lambda: self._ready is None or self._stop.is_set())
-                self._ready = rows, self._unread, after
-                self.error = None
-                self._had_rows = True
-                self._changed.notify_all()
-        elif after.pass_number - self._empty_since >= EMPTY_PASSES:
-            raise empty_source(self.name, "a whole epoch yields no row")
-        self._unread = after
 
 
 _started: weakref.WeakSet[Feed] = weakref.WeakSet()

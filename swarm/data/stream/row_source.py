@@ -1,12 +1,11 @@
 """Builds the rows of one source for one objective: it renders, tokenises and packs the samples.
 
-Each chunk of samples (sample_reader.py) is packed separately, and its rows depend only on its cursor. A position in the
-data is therefore a cursor and a row count, and a checkpoint needs no partly packed rows.
+Each block of samples (sample_blocks.py) is packed separately, and its rows depend only on its pass and number. So a
+checkpoint needs no partly packed rows.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
@@ -20,7 +19,6 @@ from swarm.data.base.sample import Sample, TrainingExample
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.text_stream import empty_source
 from swarm.data.examples.example_maker import make_example_maker
-from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.row_packing import PackedRow, Packer, to_segments
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_cache import TextCache
@@ -30,17 +28,7 @@ from swarm.data.sources.held_out_split import HeldOutRule, SplitSample, split_sa
 from swarm.data.sources.interleaved import interleave_if_large
 from swarm.data.sources.shards import cache_settings, find_shards
 from swarm.data.stream.sample_blocks import BLOCK_TASKS, SampleBlocks, ShuffledBlocks, StreamedBlocks, TaskBlocks
-from swarm.data.stream.sample_reader import (
-    ChunkCursor,
-    PartialTextReader,
-    ReadSettings,
-    SampleFile,
-    SampleReader,
-    ShuffledReader,
-    StreamingReader,
-    TextCopy,
-    encode_samples,
-)
+from swarm.data.stream.sample_reader import ReadSettings, SampleFile, TextCopy, encode_samples
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import is_byte_tokenizer
 
@@ -50,8 +38,6 @@ CHARS_IN_MEMORY = 2**25
 """Limit for a plain-text source that is not streamed. A longer one is copied to a file and read from there"""
 CHAT_CHARS_IN_MEMORY = 2**22
 """The same for chats. Training waits for their copy, so that it has the order that they would have in memory"""
-OPEN_TASKS, TASK_ROWS = 16, 512
-"""For streamed tasks before format 6: the files that are open at once, and the rows read from each per epoch"""
 CHARS_A_TOKEN = 3
 """Lower bound on the characters per token, for any tokenizer except "bytes"."""
 COPY_ENDING = ".samples"
@@ -120,7 +106,7 @@ class SampleSource:
         """All samples in their order, each with its side; of a shared source only the held-out ones."""
         if isinstance(self._files, SharedFiles) and self.is_shared:
             return (SplitSample(sample, is_held_out=True, is_first=True) for sample in self._files.held_out(self.name))
-        if self.source.rules.reads_corpora and self.source.format == "text":
+        if self.source.format == "text":
             return split_samples(interleave_if_large(self._found()), self.rule(), self.warn)
         return split_samples([shard.samples for shard in self._found()], self.rule(), self.warn)
 
@@ -128,14 +114,6 @@ class SampleSource:
         """The cache of files that are derived from this source. `settings`: what else they depend on."""
         stamps = [shard.stamp for shard in (*self._found(), *(self.rule().eval_shards or ()))]
         return TextCache(folder, settings=[self.name, cache_settings(self.source), *settings], content=stamps)
-
-    def open_reader(self, key: str, settings: ReadSettings) -> SampleReader:
-        if self.source.streaming:
-            return StreamingReader(self.shards(), self.rule(), key=key, settings=settings)
-        text = self.train()
-        if isinstance(text, TextCopy):
-            return PartialTextReader(text, key=key, settings=settings)
-        return ShuffledReader(text, key=key, settings=settings)
 
     def open_blocks(self, key: str, settings: ReadSettings) -> SampleBlocks:
         if self.source.streaming and self.source.fill_rows and len(self.shards()) >= BLOCK_TASKS:
@@ -202,38 +180,22 @@ class RowSource:
             longest_row=longest_row,
             warn=samples.warn,
             train_on_inputs=samples.source.train_on_inputs,
-            is_legacy=samples.source.is_legacy,
             fill_rows=samples.source.fill_rows,
         )
         self._settings = make_read_settings(run, samples.source, tokenizer)
-        self._reader: SampleReader | None = None
-
-    def read_chunk(self, cursor: ChunkCursor) -> tuple[list[PackedRow], ChunkCursor]:
-        """The rows of the chunk at `cursor`, and the cursor after it. Raises ConfigError, NetworkError and OSError if
-        they cannot be read. The next call then tries again."""
-        if self._reader is None:
-            self._reader = self._samples.open_reader(self._key, self._settings)
-        try:
-            found, after = self._reader.read(cursor)
-        except Exception:
-            self._reader = None
-            raise
-        return self._rows(found, cursor), after
 
     def check_first_sample(self) -> None:
         """See `SampleSource.check_first_sample`."""
         self._samples.check_first_sample()
 
     def open_blocks(self) -> SampleBlocks:
-        """Raises the errors of `read_chunk`."""
+        """Raises ConfigError, NetworkError and OSError."""
         return self._samples.open_blocks(self._key, self._settings)
 
     def read_block(self, blocks: SampleBlocks, pass_number: int, number: int) -> list[PackedRow]:
-        """Raises the errors of `read_chunk`."""
-        return self._rows(blocks.read(pass_number, number), (pass_number, number))
-
-    def _rows(self, found: list[SampleGroup], position: tuple[int, ...]) -> list[PackedRow]:
-        rng = seeded_rng(self._key, "rows", *position)
+        """Raises the errors of `open_blocks`."""
+        found = blocks.read(pass_number, number)
+        rng = seeded_rng(self._key, "rows", pass_number, number)
         rows = pack_rows(self._examples.make(found, rng), length=self._length, pad=self._pad)
         return [rows[index] for index in rng.permutation(len(rows))]
 
@@ -250,16 +212,13 @@ def check_hub_sources(run: RunConfig, files: LocalFiles) -> None:
 def make_read_settings(run: RunConfig, source: SourceConfig, tokenizer: PreTrainedTokenizerBase) -> ReadSettings:
     """How to read a source for rows of the run's sequence length."""
     chars = 1 if is_byte_tokenizer(tokenizer) else CHARS_A_TOKEN
-    settings = ReadSettings(
+    return ReadSettings(
         chunk_chars=CHUNK_TOKENS * chars,
         room_chars=run.train.sequence_length * chars,
         shots=source.shots,
         fill_rows=source.fill_rows,
         classification_share=source.classification_share,
     )
-    if source.format == "text":
-        return settings
-    return dataclasses.replace(settings, open_shards=OPEN_TASKS, window_rows=TASK_ROWS)
 
 
 def pack_rows(examples: Iterable[TrainingExample | PackedRow], *, length: int, pad: int) -> list[PackedRow]:

@@ -97,7 +97,6 @@ class ChunkRows:
             longest_row=longest_row,
             warn=warn,
             train_on_inputs=source.train_on_inputs,
-            is_legacy=source.is_legacy,
             fill_rows=source.fill_rows,
         )
         self._source = source

@@ -72,8 +72,6 @@ class ChatColumns:
     """Whether `answer` takes the place of an answer with which `messages` ends."""
     default_system: str = ""
     """The system message of rows that have none."""
-    is_legacy: bool = False
-    """Whether cells are read as in runs before format 4."""
 
     def names(self) -> list[str]:
         parts = (self.answer, self.prompt, self.messages, *self.contexts, self.choices, self.reasoning, self.system)

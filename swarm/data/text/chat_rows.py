@@ -95,8 +95,7 @@ def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[st
             return None
         if verdict is None:
             note(f"the column {columns.verdict!r} is ignored")
-    if not columns.is_legacy:
-        row = {**row, columns.answer: _best_answer(columns.answer, row.get(columns.answer), note)}
+    row = {**row, columns.answer: _best_answer(columns.answer, row.get(columns.answer), note)}
     asked, answer = (_as_messages(row.get(name), note) for name in (columns.prompt, columns.answer))
     if columns.is_completion and asked is None and answer is None:
         prompt, completion = _lines(row[columns.prompt]), _answer_text(columns.answer, row[columns.answer], note)
@@ -224,7 +223,7 @@ def _history(value: object, note: Note) -> list[Message]:
 def _context(columns: ChatColumns, row: dict[str, Any], asked: str) -> str:
     """What is appended to the question. `Dataset.map` leaves the columns from which a `prompt` was made beside it."""
     parts = [_lines(row[name]) for name in columns.contexts]
-    if not columns.is_legacy and normalise_key(columns.prompt) == "prompt":
+    if normalise_key(columns.prompt) == "prompt":
         parts = [part for part in parts if len(part) < MIN_REPEATED_CHARS or part.strip() not in asked]
     if columns.choices:
         parts.append(_choices(parse_cell(row[columns.choices]), row.get(columns.answer)))

@@ -72,7 +72,7 @@ def to_prompt(columns: ChatColumns, row: dict[str, Any], where: str, note: Note)
             note(remark)
 
     answer = row.get(columns.answer)
-    if not columns.is_legacy and (answers := reference_answers(columns.answer, answer)) is not None:
+    if (answers := reference_answers(columns.answer, answer)) is not None:
         answer = answers if len(answers) > 1 else "".join(answers)
         row = {**row, columns.answer: answer}
     if isinstance(answer, (list, dict)) and not any(map(is_message, answer if isinstance(answer, list) else [answer])):

@@ -30,7 +30,6 @@ from swarm.data.text.chat_columns import (
 )
 from swarm.data.text.chat_rows import to_chat
 from swarm.data.text.layouts import TREE_COLUMNS, Derived, derive_layout, derive_nested, same_column
-from swarm.data.text.legacy_columns import find_legacy_columns
 from swarm.data.text.messages import REASONING
 from swarm.data.text.post_training_rows import prompt_text, to_pair, to_prompt
 from swarm.errors import ConfigError
@@ -148,25 +147,17 @@ def find_columns(
     prompt_field: str | None = None,
     named: Mapping[str, str] | None = None,
     system_prompt: str = "",
-    is_legacy: bool = False,
-    is_before_format_5: bool = False,
-    finds_task_columns: bool = False,
 ) -> Columns:
     """The columns to read of rows that have these `fields`. `where` names the file or row in errors. The keywords are
     those of a `SourceConfig`, whose `columns` are `named`.
 
     Raises ConfigError, which lists the fields, if the format needs one that is not there."""
-    if is_legacy:
-        chat = find_legacy_columns(fields, format_name, text_field=text_field, prompt_field=prompt_field)
-        columns = _find_columns(format_name, fields, where, text_field, prompt_field, chat)
-    elif finds_task_columns and format_name in TASK_FORMATS and not _has_usual_task_columns(fields):
+    if format_name in TASK_FORMATS and not _has_usual_task_columns(fields):
         columns = _find_task_columns(fields, where, text_field, prompt_field, named or {})
     else:
-        if finds_task_columns and format_name == "natural-instructions" and not find_field("definition", fields):
+        if format_name == "natural-instructions" and not find_field("definition", fields):
             format_name = "p3"
-        columns = _find_derived_columns(
-            format_name, fields, where, text_field, prompt_field, named or {}, is_before_format_5
-        )
+        columns = _find_derived_columns(format_name, fields, where, text_field, prompt_field, named or {})
     if columns.chat is not None:
         chat = replace(columns.chat, default_system=system_prompt)
         columns = replace(columns, chat=chat, kept=tuple(fields) if format_name == "prompts" else ())
@@ -186,7 +177,7 @@ def _find_task_columns(
     task = FreeColumns(fields, {}).take(*TASK_NAME_COLUMNS)
     definition = find_field("definition", fields)
     with contextlib.suppress(ConfigError):
-        columns = _find_derived_columns("chat", fields, where, text_field, prompt_field, named, False)
+        columns = _find_derived_columns("chat", fields, where, text_field, prompt_field, named)
         if columns.chat is not None and (columns.chat.prompt or columns.chat.messages):
             chat = replace(columns.chat, system="", history="", tools="")
             return replace(columns, task=task, definition=definition, chat=chat, is_task=True)
@@ -209,7 +200,6 @@ def _find_derived_columns(
     text_field: str,
     prompt_field: str | None,
     named: Mapping[str, str],
-    is_before_format_5: bool,
 ) -> Columns:
     """`_find_columns` among the file's own columns, the nested ones that the run names, and those of its layout."""
     parts = {"answer" if part == "chosen" else part: name for part, name in named.items()}
@@ -219,7 +209,7 @@ def _find_derived_columns(
         is_chat = normalise_key(text_field) in (*CHATS, GEMINI_MESSAGES) and prompt_field is None
         parts.setdefault("messages" if is_chat else "answer", text_field)
     derived = {} if parts.keys() & {"messages", "answer"} else derive_layout(fields, format_name)
-    if not (derived or is_before_format_5):
+    if not derived:
         taken = {find_field(name, fields) for name in parts.values()}
         derived = {name: one for name, one in derive_spellings(fields).items() if taken.isdisjoint(one.reads)}
     consumed = {name for one in derived.values() for name in one.reads}
@@ -363,7 +353,7 @@ def to_sample(
         return Sample(name, _as_json(prompt and {**prompt, "row": written}), CHAT)
     if columns.chat is not None and columns.chat.rejected:
         pair = to_pair(columns.chat, row, where, note)
-        # a legacy source holds out by name, and all pairs of one prompt belong on one side
+        # with `held_out_by: name`, all pairs of one prompt belong on one side too
         name = name if pair is None else f"pair {hashlib.sha256(prompt_text(pair).encode()).hexdigest()[:16]}"
         return Sample(name, _as_json(pair), CHAT)
     if columns.chat is not None:
@@ -429,7 +419,7 @@ def clean_text(value: object, where: str, column: str) -> str:
 def derive_spellings(fields: Sequence[str]) -> dict[str, Derived]:
     """The usual columns that some of these `fields` stand for, by name.
 
-    Runs use these from format 5 on, and only for a part that no column of chat_columns.py holds."""
+    They are used only for a part that no column of chat_columns.py holds."""
     free = FreeColumns(fields, {})
     derived = _pair(fields)
     if free.take(*QUESTIONS):

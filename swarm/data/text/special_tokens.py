@@ -24,7 +24,7 @@ DOCUMENT_SEPARATORS = ("<|endoftext|>", "<|end_of_text|>", "<eos>", "<EOS_TOKEN>
 def document_separator(tokenizer: PreTrainedTokenizerBase, source: SourceConfig | None = None) -> int:
     """The token that ends a document. Many chat models name the end of a turn as their `eos_token`, but still have the
     separator of their pretraining. With a `source`, the token that ends its samples."""
-    applies = source is None or (source.format == "text" and source.rules.uses_document_separator)
+    applies = source is None or source.format == "text"
     if applies and tokenizer.eos_token not in DOCUMENT_SEPARATORS and tokenizer.chat_template:
         added = tokenizer.get_added_vocab()
         for name in DOCUMENT_SEPARATORS:

@@ -19,7 +19,6 @@ from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedToken
 
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
-from swarm.config.formats import rules_of_format
 from swarm.data.base.sample import Ids
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.chat_tokens import EncodedText, encode_continuation
@@ -68,7 +67,7 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
     tokenizer.chat_template = original_template(tokenizer.chat_template) or tokenizer.chat_template
     has_chats = any(source.format in CHAT_FORMATS for source in run.sources.values())
     if has_chats and not tokenizer.chat_template:
-        tokenizer.chat_template = untrained_template(run, tokenizer) or plain_template(start=bool(start_ids(tokenizer)))
+        tokenizer.chat_template = untrained_template(tokenizer) or plain_template(start=bool(start_ids(tokenizer)))
     # added tokens, such as padding, do not count: many models have no row for them, and text does not need them
     needed = max(tokenizer.vocab_size, int(tokenizer.eos_token_id) + 1)
     if rows is not None and rows < needed:
@@ -82,10 +81,10 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
     return tokenizer
 
 
-def untrained_template(run: RunConfig, tokenizer: PreTrainedTokenizerBase) -> str | None:
+def untrained_template(tokenizer: PreTrainedTokenizerBase) -> str | None:
     """The template that the tokenizer has reserved for its first run on chats."""
     template = tokenizer.init_kwargs.get(UNTRAINED_TEMPLATE)
-    return template if isinstance(template, str) and rules_of_format(run.format).marks_new_models else None
+    return template if isinstance(template, str) else None
 
 
 def spell_out_tokens(tokenizer: PreTrainedTokenizerBase, rows: int, *, template: str = "") -> None:
@@ -190,18 +189,16 @@ def is_byte_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
     return len(tokenizer) == EOS_ID + 1 and tokenizer.eos_token == EOS and tokenizer.eos_token_id == EOS_ID
 
 
-def tokenise_texts(
-    texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, starts: bool = True, is_legacy: bool = False
-) -> list[Ids]:
+def tokenise_texts(texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, starts: bool = True) -> list[Ids]:
     """Token ids of each text, int32, without an end-of-text token. `starts`: each is the beginning of a text, so that
-    it gets the start token unless it has one; with `is_legacy`, even then."""
+    it gets the start token unless it has one."""
     if is_byte_tokenizer(tokenizer):  # 100 times faster than calling it
         return [np.frombuffer(text.encode("utf-8"), dtype=np.uint8).astype(np.int32) for text in texts]
     before = start_ids(tokenizer) if starts and texts else []
     found: list[Ids] = []
     for batch in _bounded_batches(texts):
         ids = tokenizer(batch, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
-        found += [np.asarray(one if one[:1] == before and not is_legacy else before + one, np.int32) for one in ids]
+        found += [np.asarray(one if one[:1] == before else before + one, np.int32) for one in ids]
     return found
 
 

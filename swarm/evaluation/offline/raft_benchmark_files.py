@@ -25,7 +25,6 @@ from datasets import load_dataset
 from huggingface_hub import hf_hub_download
 
 from swarm.data.files.csv_rows import read_csv
-from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.text_encoding import find_encoding
 from swarm.data.sources.hub import PARQUET, converted_files
 from swarm.errors import ConfigError, one_line
@@ -122,7 +121,7 @@ def _from_folder(folder: Path, name: str) -> Table | None:
 
 def _csv(path: Path) -> list[dict[str, Any]]:
     try:
-        found = list(read_csv(path, _pick_all, FilePosition(), encoding=find_encoding(path)))
+        found = list(read_csv(path, _pick_all, encoding=find_encoding(path)))
     except (OSError, UnicodeError, csv.Error) as error:
         raise ConfigError(f"cannot read {path}", why=str(error), do="download it again") from None
     rows = []

@@ -83,7 +83,7 @@ def _untrained_tokens(run: RunConfig, folder: str | None, files: LocalFiles, *, 
     used = used_added_tokens(run, tokenizer, files)
     checkpoint = SafetensorsCheckpoint(source, revision=None if folder else run.model.revision)
     found = untrained_tokens(checkpoint, whole, used)
-    if template := untrained_template(run, tokenizer):  # after a short pretraining, their rows still look random
+    if template := untrained_template(tokenizer):  # after a short pretraining, their rows still look random
         found = sorted({*found, *(token for token in used if added[token] in template)})
     if any(phase.spec.has_sentinels for phase in run.phases):  # these tokens are unused by definition
         special = SpecialTokens.of(tokenizer, rows)
