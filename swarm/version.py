@@ -1,4 +1,4 @@
 """The version of this program. It is not in `__init__.py`, which Python skips when it is started next to a checkout
 called swarm."""
 
-VERSION = "0.9.0"
+VERSION = "0.10.0"

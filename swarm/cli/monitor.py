@@ -54,7 +54,7 @@ def watch(options: argparse.Namespace) -> int:
     from swarm.observer import Observer  # imports torch: --help must not wait for it
     from swarm.ui.public_page import PublicPage, prepare_page_path
 
-    html = getattr(options, "html", None)  # programs for earlier releases pass options without it
+    html = options.html
     if html is not None:
         prepare_page_path(html)
     peers = options.initial_peers
@@ -300,11 +300,9 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
 
 def _machine_lines(statuses: Sequence[Status]) -> list[str]:
     """The peers by release and device, so that a fault that several share stands out."""
-    if not any(status.release for status in statuses):
-        return []
     names: dict[str, list[str]] = {}
     for status in statuses:
-        machine = " on ".join(filter(None, [status.release or "0.8 or older", status.device]))
+        machine = " on ".join(filter(None, [status.release, status.device]))
         names.setdefault(printable(machine), []).append(printable(status.name, max_chars=16))
     texts = [f"swarm {machine}: {', '.join(own)}" for machine, own in sorted(names.items())]
     return [line for text in texts for line in textwrap.wrap(text, STAGES_WIDTH, subsequent_indent="  ")]

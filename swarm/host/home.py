@@ -261,8 +261,7 @@ def _is_address(maddr: object) -> bool:
 
 
 def _take_lock(folder: Path) -> BaseFileLock:
-    """Uses a lock instead of a pid file, because the system releases a lock even if the peer crashes. All releases
-    take `flock` on this file, so they also exclude each other."""
+    """Uses a lock instead of a pid file, because the system releases a lock even if the peer crashes."""
     pid_file = folder / ("lock.pid" if system.IS_WINDOWS else "lock")  # Windows lets nobody read a locked file
     lock = FileLock(folder / "lock", blocking=False, thread_local=False, fallback_to_soft=False)
     try:

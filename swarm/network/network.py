@@ -21,6 +21,7 @@ from typing import Any, Protocol, TypeVar
 
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, PeerGone
+from swarm.events import Warning
 from swarm.host.processes import interruptible_result
 from swarm.network.access.membership import NOT_ADMITTED, AccessMemory, Membership
 from swarm.network.discovery import join
@@ -42,6 +43,7 @@ from swarm.network.transport.body_budget import BodyBudget, body_limit
 from swarm.network.transport.connection_limits import raise_open_file_limit
 from swarm.network.transport.daemon import Daemon, start_daemon
 from swarm.network.transport.endpoint import PROTOCOL, Endpoint
+from swarm.network.transport.greeting import Mismatches
 from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.interfaces import with_usable_addresses
 from swarm.network.wire.keys import Keypair
@@ -71,11 +73,14 @@ class Network:
         clock: Callable[[], float] = time.time,
         max_upload: float = math.inf,
         memory_bytes: float = math.inf,
+        emit: Callable[[Warning], None] = lambda warning: None,
     ) -> None:
-        """`max_upload`: bytes per second; `memory_bytes`: main memory that this program may use."""
+        """`max_upload`: bytes per second; `memory_bytes`: main memory that this program may use; `emit` gets the
+        warnings about who must update."""
         raise_open_file_limit()
         self.membership = Membership(clock=clock)
         """decides which peers this one admits; set what is known about the run here before `start`"""
+        self.mismatches = Mismatches(emit)
         self.keypair, self.peer_id, self.clock, self._max_upload = keypair, keypair.peer_id, clock, max_upload
         self._budget = BodyBudget(limit=body_limit(memory_bytes), is_known=self._takes_part)
         self.endpoint: Endpoint
@@ -232,6 +237,7 @@ class Network:
             find_maddrs=find_maddrs,
             membership=membership,
             protocol=protocol,
+            mismatches=self.mismatches,
         )
 
     async def _serve(self, daemon: Daemon, *, capacity: int, observe: bool = False) -> list[str]:

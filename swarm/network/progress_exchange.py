@@ -29,8 +29,7 @@ def serve_progress(endpoint: Endpoint) -> None:
 
 
 class RemoteStallTimer:
-    """Use it only for a peer that the run trusts, since any other could count for ever. Peers before release 0.9
-    report no count, so `limit_s` is all the time that they get."""
+    """Use it only for a peer that the run trusts, since any other could count for ever."""
 
     def __init__(self, endpoint: Endpoint, peer_id: str, topic: str = "", limit_s: float = operations.STALL_S) -> None:
         self._endpoint = endpoint

@@ -29,7 +29,7 @@ from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.vectors import SMALL_VALUES
 from swarm.codec.compiled import use_kernels
-from swarm.config import SPOKEN_FORMATS, PeerConfig
+from swarm.config import PeerConfig
 from swarm.errors import HomeError, NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host import operations
@@ -126,7 +126,9 @@ class BaseParticipant(ABC):
         self.keypair = Keypair(self.home.key_bytes())
         self.name = self.home.remembered_name(config.name) or friendly_name(self.keypair.peer_id)
         memory_bytes = min(available_bytes(), config.max_memory or math.inf)
-        self.network = Network(self.keypair, max_upload=config.max_upload or math.inf, memory_bytes=memory_bytes)
+        self.network = Network(
+            self.keypair, max_upload=config.max_upload or math.inf, memory_bytes=memory_bytes, emit=self.bus.emit
+        )
         try:
             choice = self._choose_run()
             began = time.monotonic()
@@ -254,7 +256,7 @@ class BaseParticipant(ABC):
         return Status(
             run_id=self.run.run_id,
             name=self.name,
-            # Released peers refuse a new role, and send amendments and results only to trainers.
+            # Peers send amendments and results only to trainers.
             role="trainer" if self.collects else self.config.role,
             collects=self.collects,
             maddrs=connection.dialable_maddrs()[:MAX_OWN_MADDRS],
@@ -269,7 +271,6 @@ class BaseParticipant(ABC):
             leaving=self.phase >= PeerPhase.LEAVING or isinstance(averager, ResultServer),
             stalled=averager is not None and averager.is_stalled,
             upload_rate=averager.context.upload_meter.bytes_per_s if averager else 0,
-            formats=list(SPOKEN_FORMATS),
             abstains=averager.abstains() if averager else [],
             caught=averager.context.reputation.caught() if averager else [],
             duty=averager.standby.duty if averager else "training",

@@ -44,22 +44,17 @@ class LocalPeer:
     home: Path
     process: subprocess.Popen[str]
     newest: dict[str, dict[str, Any]] = field(default_factory=dict)
-    heads: dict[int, tuple[int, str]] = field(default_factory=dict)
+    tips: dict[int, tuple[int, str]] = field(default_factory=dict)
     """fragment -> (version, digest)"""
     digests: dict[tuple[int, int], str] = field(default_factory=dict)
     """(fragment, version) -> digest, of all rounds it applied"""
     warnings: list[str] = field(default_factory=list)
     stderr: list[str] = field(default_factory=list)
 
-    @property
-    def tips(self) -> dict[int, tuple[int, str]]:
-        """The field keeps the name that it has in the first release."""
-        return self.heads
-
     def hear(self, event: dict[str, Any]) -> None:
         self.newest[event["event"]] = event
         if event["event"] == "round":
-            self.heads[event["fragment"]] = (event["version"], event["digest"])
+            self.tips[event["fragment"]] = (event["version"], event["digest"])
             self.digests[event["fragment"], event["version"]] = event["digest"]
         elif event["event"] == "warning":
             self.warnings.append(event["text"])

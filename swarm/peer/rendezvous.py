@@ -85,7 +85,7 @@ class _RendezvousPeer:
                 self._show(Activity("paused", reason))
                 time.sleep(_POLL_S)
                 continue
-            network = Network(Keypair(self._home.key_bytes()), memory_bytes=_MEMORY_BYTES)
+            network = Network(Keypair(self._home.key_bytes()), memory_bytes=_MEMORY_BYTES, emit=self._emit)
             try:
                 self._start(network)
                 on_ready()

@@ -69,7 +69,7 @@ def test_friends_take_turns_through_an_owner_who_does_not_train(tmp_path, capsys
         owner = joined(make, tmp_path / "owner", new_swarm=True, run=file, role="rendezvous")
         ada = joined(make, tmp_path / "ada", **invitation_of(owner))
         status = ada.participant.network.directory.alive()[owner.participant.network.peer_id]
-        assert status.collects and status.role == "trainer" and not status.as_format_1().collects
+        assert status.collects and status.role == "trainer"
         assert owner.participant.config.role == "rendezvous" and not ada.participant.status().collects
         assert "spare copy" not in warnings(ada)
         tips = train(ada)

@@ -16,6 +16,7 @@ from hivemind.p2p import PeerID
 from swarm.data.base.batch import Batch
 from swarm.errors import PeerRefused
 from swarm.network.network import Network
+from swarm.network.transport.greeting import write_greeting
 from swarm.network.transport.incoming_requests import Answer, Method
 from swarm.network.transport.link import Link
 from swarm.network.wire.records import Status
@@ -86,9 +87,12 @@ class IdleKeys:
         self._network.endpoint._background.spawn(self._network.endpoint._on_stream(stranger, *ours))
         link = Link(self._network.peer_id, *theirs, {"open": Method(self._be_silent, OFTEN)})
         link.greeted = True
-        await link.call("hello", {"v": 1, "session": name, "time": time.time(), "formats": [1, 2]}, deadline_s=30.0)
+        await link.call("hello", self._hello(name), deadline_s=30.0)
         await link.call("status", {"status": status.model_dump(exclude_defaults=True)}, deadline_s=30.0)
         return link
+
+    def _hello(self, name: str) -> dict:
+        return write_greeting(session=name, now=time.time(), ticket="", hints={})
 
     async def _be_silent(self, *_: object) -> Answer:
         await asyncio.Event().wait()

@@ -95,7 +95,7 @@ def encode_invitation(invitation: Invitation) -> str:
         writer.address(maddr)
     if invitation.ticket:
         writer.ticket(*decode(invitation.ticket))
-    if invitation.sender:  # as a first name record, since earlier releases refuse new tags and keep only the last name
+    if invitation.sender:  # of two names, the first is the sender's
         writer.text(_Tag.NAME, invitation.sender)
     if invitation.sender or invitation.name:
         writer.text(_Tag.NAME, invitation.name)

@@ -27,7 +27,7 @@ from pydantic import Field
 
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, ConfigError
-from swarm.network.access.tickets import MAX_RELEASED_USES, Ticket, decode
+from swarm.network.access.tickets import Ticket, decode
 from swarm.network.wire import frames
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
@@ -35,6 +35,8 @@ from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
 MAX_PEOPLE = 2000
 """limit on the entries in each list of a notice"""
 MAX_MET = 10_000
+CROWD_USES = 1000
+"""an invitation for more people than this is for a crowd"""
 UNSAVED_SHARE = 0.01
 """The met peers are saved once this share of them is new, so that the bytes written per peer stay constant"""
 MAX_NOTICE_BYTES = 256 * 1024
@@ -67,7 +69,7 @@ class AccessMemory(Strict):
     met: Annotated[dict[PeerIdText, list[PeerIdText]], Field(max_length=MAX_MET)] = {}
     """peer that was admitted with a ticket -> keys that the ticket depends on, as in `Ticket.entries`"""
     crowd_invitations: Annotated[list[PeerIdText], Field(max_length=MAX_MET)] = []
-    """those of these keys that are invitations for more than `MAX_RELEASED_USES` people"""
+    """those of these keys that are invitations for more than `CROWD_USES` people"""
 
 
 class Membership:
@@ -183,7 +185,7 @@ class Membership:
                 if self._uses[invitation.key] >= invitation.uses:
                     return f"its invitation was for {invitation.uses}, and others have used it"
                 self._remember(peer_id, signers)
-                if invitation.uses > MAX_RELEASED_USES:
+                if invitation.uses > CROWD_USES:
                     self._crowd_invitations.add(invitation.key)
         return ""
 

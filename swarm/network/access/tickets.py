@@ -32,8 +32,8 @@ from swarm.network.wire.keys import Keypair, key_of_peer_id, peer_id_of_key, ver
 from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
 
 MAX_WORD_CHARACTERS = 1000
-MAX_USES, MAX_RELEASED_USES = 50_000, 1000
-"""limit on the uses of one invitation, and the lower limit of peers that speak only formats 1 and 2"""
+MAX_USES = 50_000
+"""limit on the uses of one invitation"""
 GUEST_S = 24 * 3600
 """how long a guest's key is valid"""
 AHEAD_S = 60

@@ -130,8 +130,7 @@ class Heartbeats:
 
 
 def _hashed(document: dict[str, Any]) -> HashedStatus:
-    """The hash is of the status as it is sent, with keys that only newer peers know, so that both sides compute the
-    same one. Raises BadMessage."""
+    """The hash is of the status as it is sent, so that both sides compute the same one. Raises BadMessage."""
     written = json.dumps(document, sort_keys=True).encode()
     if len(written) > MAX_STATUS_BYTES:
         raise BadMessage("a status is too large", why=f"the limit is {MAX_STATUS_BYTES} bytes")

@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 from pydantic import Field
 
 from swarm.config import RunConfig, canonical_json, run_from_json
-from swarm.errors import ConfigError, JoinError, NetworkError, NewerFormat, NobodyAnswers, NotAdmitted
+from swarm.errors import ConfigError, JoinError, NetworkError, NobodyAnswers, NotAdmitted
 from swarm.network.access.membership import NOT_ADMITTED, REMOVED
 from swarm.network.nat.forwarded_links import FORWARDING_FAILED
 from swarm.network.transport.direct_streams import WRONG_PROTOCOL
 from swarm.network.transport.endpoint import BACKOFF, SAME_IDENTITY, Endpoint
+from swarm.network.transport.greeting import MUST_UPDATE, must_update
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
@@ -89,6 +90,9 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
         if answered:
             check_clock([endpoint.skews_s[peer_id] for peer_id in answered if peer_id in endpoint.skews_s])
             return answered
+        outdated = {peer_id_of(maddr): reason for maddr, reason in reasons.items() if MUST_UPDATE in reason}
+        if outdated and (outdated.keys() == targets.keys() or loop.time() + RETRY_S > deadline):
+            raise must_update(outdated.values())
         has_no_run = len(reasons) == len(set(maddrs)) and set(reasons.values()) == {HAS_NO_RUN}
         if has_no_run and loop.time() > began + FIRST_TRY_S:  # a peer that is just starting answers the same
             raise NobodyAnswers(
@@ -241,9 +245,6 @@ async def find_run(
         await asyncio.sleep(RETRY_S)
         await dht.rejoin()
     check_clock(endpoint.skews_s.values(), is_last=True)  # with a wrong one, all records in the DHT look expired
-    for problem in problems:
-        if isinstance(problem, NewerFormat):
-            raise JoinError(problem.what, why=problem.why, do=problem.do)
     if problems:
         why = str(problems[-1])
         raise JoinError("the run config of this swarm cannot be used", why=why, do="join through another peer")
@@ -259,12 +260,11 @@ class _Trusted(Strict):
 
 
 async def trusted_by(endpoint: Endpoint, peers: Collection[str]) -> list[str]:
-    """The peers that these peers trusted when they joined, the longest known first. Peers of release 0.1 do not
-    say."""
+    """The peers that these peers trusted when they joined, the longest known first."""
 
     async def ask(peer_id: str) -> list[str]:
         answer, _ = await endpoint.call(peer_id, "run", deadline_s=RUN_S)
-        return parse(_Trusted, {"peer_ids": answer.get("trusted", [])}).peer_ids
+        return parse(_Trusted, {"peer_ids": answer.get("trusted")}).peer_ids
 
     answers = await asyncio.gather(*map(ask, peers), return_exceptions=True)
     return list(dict.fromkeys(one for answer in answers if not isinstance(answer, BaseException) for one in answer))
@@ -274,7 +274,7 @@ async def _runs_of_peers(
     endpoint: Endpoint, peers: Collection[str], run_id: str | None, problems: list[ConfigError]
 ) -> dict[str, RunConfig]:
     """The runs that these peers are in, by their ids; only `run_id` if it is given. Adds to `problems` what is wrong
-    with the others' configs. Peers of release 0.1 do not know this call."""
+    with the others' configs."""
 
     async def ask(peer_id: str) -> dict[str, Any]:
         answer, _ = await endpoint.call(peer_id, "run", deadline_s=RUN_S)

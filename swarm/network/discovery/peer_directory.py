@@ -47,6 +47,8 @@ PUBLISHED_A_TTL = 2.2
 """times in `DHT_TTL_S` this peer stores its status, so that one attempt may fail. Not more often: each store first
 looks for the peers that keep the record, and each of these answers with the whole record, which is nearly all the
 traffic of an idle swarm"""
+RECORD_FIELDS = {"run_id", "name", "role", "maddrs", "reach", "leaving"}
+"""the part of a status that is stored in the DHT, which serves only to find and to count peers"""
 READ_EVERY = 2
 """The others' statuses are read from the DHT after this many stores of the own one. More often, after each, while this
 peer hears from none directly, or in a large swarm"""
@@ -280,10 +282,7 @@ class PeerDirectory(PeerTable):
         return not can_dial(self.reach, known.reach) and not can_dial(known.reach, self.reach)
 
     def _my_heartbeat(self, to: str) -> dict[str, Any]:
-        status = self._my_status()
-        if self._endpoint.newest_format(to) < 2:
-            status = status.as_format_1()
-        return self._beats.encode(to, status, self.contacts(self._gossip_for(to)))
+        return self._beats.encode(to, self._my_status(), self.contacts(self._gossip_for(to)))
 
     def _gossip_for(self, to: str) -> list[str]:
         """Living peers whose addresses are news to `to`. Only a sample is examined, so that the cost of a heartbeat
@@ -432,16 +431,12 @@ class PeerDirectory(PeerTable):
         await asyncio.gather(*(self._dht.add_to_routing_table(peer_id) for peer_id in drawn))
 
     async def _publish(self) -> None:
-        mine = self._my_status()
-        status = mine.as_format_1()  # peers of all formats read the DHT
+        status = self._my_status()
         if status.role == "observer":
             return
-        text = json.dumps(status.model_dump(exclude_defaults=True), separators=(",", ":"))
-        if len(text) > records.MAX_RECORD_BYTES * 3 // 4:  # too many fragments: their tips are sent directly only
-            text = json.dumps(status.model_copy(update={"heads": [], "pending": [], "spares": []}).model_dump())
-        ttl_s = DHT_TTL_S * self._slowness()
-        await self._dht.peer_records(self._run_id).publish(text, ttl_s=ttl_s)
-        if self.is_crowded() and not mine.stands_by:
+        text = status.model_dump_json(include=RECORD_FIELDS)
+        await self._dht.peer_records(self._run_id).publish(text, ttl_s=DHT_TTL_S * self._slowness())
+        if self.is_crowded() and not status.stands_by:
             await self._holders.publish(list(status.held()), maddrs=status.maddrs, reach=status.reach)
 
     async def stop(self) -> None:

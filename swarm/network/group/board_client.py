@@ -18,6 +18,7 @@ from swarm.network.nat.relayed_links import RelayedLinks
 from swarm.network.transport.body_budget import BodyBudget
 from swarm.network.transport.daemon import start_daemon
 from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.greeting import Mismatches
 from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.frames import parse_json
 from swarm.network.wire.keys import Keypair
@@ -44,7 +45,9 @@ def by_peer(maddrs: Iterable[str]) -> dict[str, list[str]]:
 
 
 @contextlib.asynccontextmanager
-async def outgoing_endpoint(folder: Path, relay: str = "") -> AsyncIterator[Endpoint]:
+async def outgoing_endpoint(
+    folder: Path, relay: str = "", mismatches: Mismatches | None = None
+) -> AsyncIterator[Endpoint]:
     """An endpoint that listens nowhere. It has a temporary identity, since the user's peer may be running."""
 
     async def as_given(peer_id: str, maddrs: list[str]) -> list[str]:
@@ -63,6 +66,7 @@ async def outgoing_endpoint(folder: Path, relay: str = "") -> AsyncIterator[Endp
         find_maddrs=as_given,
         membership=Membership(),
         protocol=GROUP_PROTOCOL,
+        mismatches=mismatches,
     )
     relayed = RelayedLinks(keypair, TlsIdentity(keypair, daemon.folder))
     install_dial_chain(endpoint, relayed)

@@ -98,10 +98,7 @@ class MailboxClient:
         """Add those of these pieces to this peer's upload that the box has, and return them."""
         if not pieces:
             return set()
-        try:
-            _, found = await self._call("mailbox_claim", {}, bytes.fromhex("".join(pieces)), max_answer=len(pieces))
-        except PeerRefused:  # a mailbox before release 0.9 keeps no interrupted upload
-            return set()
+        _, found = await self._call("mailbox_claim", {}, bytes.fromhex("".join(pieces)), max_answer=len(pieces))
         return set(itertools.compress(pieces, found))
 
     async def begin(self, num_bytes: int, *, may_evict: bool = True) -> None:

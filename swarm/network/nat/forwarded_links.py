@@ -25,6 +25,7 @@ from swarm.network.nat.forwarder import (
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.transport.direct_streams import open_stream
 from swarm.network.transport.endpoint import Dial, Endpoint
+from swarm.network.transport.greeting import other_protocol_in
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.transport.tls import TlsIdentity, TlsStream
@@ -99,6 +100,8 @@ class ForwardedLinks:
             answer, _ = await via.call("forward", request, deadline_s=2 * OFFER_S)
             stream = await self._attach(forwarder, parse(ForwardOffer, answer).token, peer_id, is_server=False)
         except NetworkError as error:
+            if (number := other_protocol_in(error.what)) is not None:
+                raise PeerGone(self._endpoint.mismatches.note(peer_id, number)) from None
             raise PeerGone(error.what, why=error.why) from None
         link = await self._endpoint.greet(peer_id, stream, stream, through(forwarder, peer_id))
         self._background.spawn(go_direct(self._endpoint, link))

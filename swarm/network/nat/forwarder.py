@@ -94,9 +94,10 @@ class Forwarder:
         self._endpoint.hints["forwards"] = 1
 
     async def _on_forward(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        other = self._endpoint.direct_link(parse(ForwardRequest, header).peer_id)
+        wanted = parse(ForwardRequest, header).peer_id
+        other = self._endpoint.direct_link(wanted)
         if other is None or other.is_silent or other.peer_id == link.peer_id or link.is_forwarded:
-            raise PeerRefused("that peer is not connected here")
+            raise PeerRefused(f"that peer is not connected here{self._endpoint.mismatches.remark(wanted)}")
         self._check_room(link)
         token = secrets.token_hex(TOKEN_BYTES)
         circuit = self._circuits[token] = _Circuit(link, other)

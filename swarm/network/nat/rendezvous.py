@@ -17,6 +17,7 @@ from typing import Any
 from swarm.errors import NetworkError, NobodyAnswers
 from swarm.network.transport.direct_streams import WRONG_PROTOCOL
 from swarm.network.transport.endpoint import BACKOFF, Endpoint
+from swarm.network.transport.greeting import MUST_UPDATE, must_update
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import BackgroundTasks
@@ -81,6 +82,8 @@ class RendezvousLinks:
         deadline = loop.time() + timeout_s
         while self._maddrs and not self.linked():
             reasons = {one: self._problems.get(peer_id_of(one), "no answer") for one in self.maddrs}
+            if all(MUST_UPDATE in reason for reason in reasons.values()):
+                raise must_update(reasons.values())
             if loop.time() > deadline or set(reasons.values()) == {_IN_A_RUN}:
                 raise NobodyAnswers(
                     "cannot connect to the rendezvous peer",

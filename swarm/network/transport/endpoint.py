@@ -1,6 +1,6 @@
 """This peer's links to all others, dialled when they are needed, and the methods that others may call.
 
-Every link starts with `hello` in both directions. Two processes with one identity would each get half of
+Every link starts with `hello` in both directions (greeting.py). Two processes with one identity would each get half of
 the streams, so the second one is refused here while the first is alive. Clocks are compared here because the DHT
 records of a peer whose clock is seconds off expire at the wrong time for all others.
 """
@@ -12,11 +12,9 @@ import contextlib
 import math
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
-from swarm.config import SPOKEN_FORMATS
 from swarm.errors import NetworkError, PeerGone, PeerRefused
 from swarm.network.access.membership import NOT_ADMITTED, Membership
 from swarm.network.transport.bandwidth import BandwidthEstimator
@@ -24,6 +22,13 @@ from swarm.network.transport.body_budget import BodyBudget
 from swarm.network.transport.connection_limits import has_capacity
 from swarm.network.transport.daemon import Daemon
 from swarm.network.transport.direct_streams import failure_reason, open_stream
+from swarm.network.transport.greeting import (
+    Mismatches,
+    other_protocol,
+    other_protocol_in,
+    read_greeting,
+    write_greeting,
+)
 from swarm.network.transport.incoming_requests import Answer, Method
 from swarm.network.transport.link import ByteWriter, Link
 from swarm.network.transport.throttle import Throttle
@@ -49,58 +54,6 @@ TWIN_ALIVE_S = 5.0
 
 Dial = Callable[[str, list[str]], Coroutine[Any, Any, Link]]
 """Opens a link, given a peer id and addresses"""
-MAX_CLOCK_S = 1e12
-HINT_LIMITS = {"forwards": 1, "depth": 16, "mailbox": 1}
-"""Hint -> its highest value. `forwards`: the peer forwards links (nat/forwarder.py); `depth`: where its record is on
-the tree of the run's peers (discovery/record_tree.py); `mailbox`: it has one (mailbox/server.py). A wrong hint costs a
-few calls and nothing else"""
-
-
-@dataclass(frozen=True)
-class Greeting:
-    """The `hello` with which both sides begin a link: protocol version, session, clock, formats, ticket and hints."""
-
-    session: str
-    time: float
-    format: int
-    """the newest format that both sides speak"""
-    ticket: object
-    hints: dict[str, int]
-
-
-def write_greeting(*, session: str, now: float, ticket: str, hints: Mapping[str, int]) -> dict[str, Any]:
-    """`v` is the version of the links' own protocol."""
-    optional = {key: value for key, value in {"ticket": ticket, **hints}.items() if value}
-    return {"v": 1, "session": session, "time": now, "formats": list(SPOKEN_FORMATS), **optional}
-
-
-def read_greeting(header: dict[str, Any]) -> Greeting:
-    """Raises PeerRefused if this version cannot talk to the sender."""
-    session, time = header.get("session"), header.get("time")
-    if not (
-        header.get("v") == 1
-        and isinstance(session, str)
-        and len(session) <= 64
-        and isinstance(time, (int, float))
-        and abs(time) < MAX_CLOCK_S
-    ):
-        raise PeerRefused("we speak version 1 of the protocol", do="use the same version of this program")
-    hints = {key: int(header[key]) for key, most in HINT_LIMITS.items() if header.get(key) in range(1, most + 1)}
-    return Greeting(session, float(time), common_format(header.get("formats")), header.get("ticket", ""), hints)
-
-
-def common_format(theirs: object) -> int:
-    """The newest format that this version and another peer speak. `theirs`: [oldest, newest]; release 0.1 says
-    nothing. Raises PeerRefused if there is none."""
-    if not (isinstance(theirs, list) and len(theirs) == 2 and all(type(number) is int for number in theirs)):
-        return 1
-    (oldest, newest), ours = theirs, SPOKEN_FORMATS
-    if oldest > ours[1] or newest < ours[0]:
-        raise PeerRefused(
-            f"that peer speaks formats {oldest} to {newest}, this one {ours[0]} to {ours[1]}",
-            do="update the older of the two",
-        )
-    return int(min(newest, ours[1]))
 
 
 class Endpoint:
@@ -116,6 +69,7 @@ class Endpoint:
         find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]],
         membership: Membership,
         protocol: str = PROTOCOL,
+        mismatches: Mismatches | None = None,
     ) -> None:
         """`is_known(peer_id)`: whether that peer takes part in the run. `max_upload`: bytes per second, for all links
         together. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these addresses; it
@@ -128,6 +82,7 @@ class Endpoint:
         self._on_link_closed: list[Callable[[str], None]] = []
         self._on_dialled: list[Callable[[str], None]] = []
         self.membership = membership
+        self.mismatches = mismatches or Mismatches()
         self.p2p, self._clock, self.protocol = daemon.p2p, clock, protocol
         self.hints: dict[str, int] = {}
         """sent with each hello"""
@@ -255,11 +210,6 @@ class Endpoint:
         """When anything last arrived from that peer, by the event loop's clock."""
         return max((link.last_heard for link in self._links.get(peer_id, ())), default=float("-inf"))
 
-    def newest_format(self, peer_id: str) -> int:
-        """The newest format that both peers speak; 1 if that peer is from release 0.1, or is not linked."""
-        formats = [link.format for link in self._links.get(peer_id, ()) if link.greeted and not link.closed.is_set()]
-        return formats[-1] if formats else 1
-
     def is_guest(self, peer_id: str) -> bool:
         """Whether that peer is a member's command that only observes the run."""
         return any(self.membership.is_guest(link.ticket) for link in self._links.get(peer_id, ()))
@@ -376,6 +326,8 @@ class Endpoint:
             await link.call("hello", self._hello(asked), deadline_s=HELLO_S, on_header=greet)
         except BaseException as error:
             link.close("no greeting")
+            if (number := other_protocol_in(str(error))) is not None:
+                raise PeerRefused(self.mismatches.note(peer_id, number, observed_maddr)) from None
             self.membership.note_refusal(peer_id, str(error))
             raise
         for on_dialled in self._on_dialled:
@@ -410,6 +362,8 @@ class Endpoint:
         return link
 
     async def _on_hello(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        if (number := other_protocol(header)) is not None:
+            self.mismatches.note(link.peer_id, number, link.observed_maddr)
         now = asyncio.get_running_loop().time()
         for other in self._links.get(link.peer_id, ()):
             alive = not other.closed.is_set() and now - other.last_heard < TWIN_ALIVE_S
@@ -425,7 +379,8 @@ class Endpoint:
         """`now`: the local time, give or take `unsure_s`, at which the other side read its own. On a busy
         machine an answer takes seconds, and clocks cannot be compared more exactly than that."""
         greeting = read_greeting(header)  # after a refusal the dialler closes the link, or this side after `HELLO_S`
-        link.format, link.ticket, link.hints = greeting.format, greeting.ticket, greeting.hints
+        self.mismatches.forget(link.peer_id)
+        link.ticket, link.hints = greeting.ticket, greeting.hints
         if reason := self.membership.admit(link.peer_id, link.ticket):
             raise PeerRefused(f"{NOT_ADMITTED}: {reason}")
         link.session = greeting.session

@@ -28,7 +28,7 @@ MAX_BODY_S, BODY_PAUSE_S = 900.0, 120.0
 """Deadlines for a request's whole body, and for a pause in which no part of any body arrives on its link. A peer that
 sends 50 kB/s to 64 others at once needs 80 s for each part of 64 KiB"""
 NO_METHOD = CallRate(10.0, burst=100)
-"""rate limit for calls of unknown methods, which newer versions may make"""
+"""rate limit for calls of methods that this peer does not serve"""
 MAX_STEADY_ANSWERS = 32
 """Answers of a steady stream that are queued at once, however large. Until it has an answer's header, the sender of a
 microbatch cannot tell a busy line from a frozen peer"""

@@ -85,8 +85,7 @@ class Link:
         """whether both sides have sent hello; until then no other request is accepted"""
         self.ticket: object = ""
         """the ticket that the other side has presented"""
-        self.format = 1
-        """the newest format that both sides support; set by the greeting"""
+        self.format = 9
         self.session = ""
         self.last_heard = self.last_body_at = asyncio.get_running_loop().time()
         self.is_silent = False

@@ -29,8 +29,7 @@ MAX_FRAME_BYTES = 512 * 1024
 FRAME_BYTES = 64 * 1024
 """the longest frame of a body that is sent"""
 MAX_ENVELOPE_BYTES = 96 * 1024
-"""fits the largest commit with its signatures. Peers of format 1 accept 64 KiB, which is enough for every message that
-they receive"""
+"""fits the largest commit with its signatures"""
 MAX_JSON_DEPTH = 8
 
 REQUEST, REQUEST_BODY, ANSWER, ANSWER_BODY, REFUSED, CANCEL, ACK = range(1, 8)

@@ -3,10 +3,6 @@
 A peer's status is sent directly every 1.5 s and kept in the DHT, which also has the run configs. The schemas are strict
 and bounded: a message that does not fit is dropped, never repaired. A signature proves only who sent a message, so a
 status is a peer's own unverified claim. Tips and run configs are checked by their hashes.
-
-Peers of different versions train together. A format is everything that they must do alike: messages, codec, outer step
-and the rules of a round. Each peer says which formats it speaks, and rounds use the highest that all holders speak
-(docs/architecture.md). Keys that a peer does not know are from a newer one, and are ignored.
 """
 
 from __future__ import annotations
@@ -65,7 +61,7 @@ class Strict(BaseModel):
 
 class Hashed(Strict):
     """A message that is identified by the hash of its content and relayed between peers. It is kept as received, since
-    keys that only newer peers know are part of its hash."""
+    every key is part of its hash."""
 
     ADDED: ClassVar[Mapping[str, Any]] = {}
     """keys that format 1 does not have -> their values there. With this value a key is left out, so that the hash is
@@ -159,7 +155,7 @@ _TextKey = Annotated[str, Field(max_length=40)]
 _VirtualTime = Annotated[float, Field(ge=0)]
 Fingerprint = Annotated[str, Field(pattern=r"^([0-9a-f]{12})?$")]
 OMITTED_IF_EMPTY = Field(exclude_if=operator.not_)
-"""For fields that a later format has added to a signed message, so that earlier signatures stay valid"""
+"""For fields of a signed message that stored messages lack, so that their signatures stay valid"""
 MAX_PAUSES = 64
 MAX_PAUSE_NUMBER = 2**53
 MAX_PAUSE_END = 2.0**34
@@ -174,7 +170,7 @@ class DeclaredText(Strict):
     num_rows: Annotated[TokenCount, OMITTED_IF_EMPTY] = 0
     """the distinct rows that `fingerprint` covers"""
     fingerprint: Annotated[Fingerprint, OMITTED_IF_EMPTY] = ""
-    """one digest of all parsed rows together (participant/text/own_rows.py); empty in format 5"""
+    """one digest of all parsed rows together (participant/text/own_rows.py); stored amendments can lack it"""
 
     @property
     def is_shared(self) -> bool:
@@ -182,7 +178,7 @@ class DeclaredText(Strict):
 
     @property
     def key(self) -> str:
-        """The same for copies. Format 5 takes texts of exactly the same size to be copies."""
+        """The same for copies. Without a fingerprint, texts of exactly the same size count as copies."""
         if self.is_shared:
             return SHARED_TEXT
         return self.fingerprint or f"{self.tokens}/{self.num_bytes}"
@@ -308,17 +304,17 @@ class Status(Strict):
     pieces: PieceLimits | None = None
     """None: it trains only on rows of the run's length"""
     time_shares: TimeShares | None = None
-    """None unless it trains a part of the model, and before release 0.8"""
+    """None unless it trains a part of the model"""
     claim: StageClaim | None = None
     loss: Annotated[float, Field(ge=0, le=1e6)] | None = None
     health: Health | None = None
-    """None if the run has no rollbacks, and before release 0.7"""
+    """None if the run has no rollbacks"""
     leaving: bool = False
     stalled: bool = False
     """its uncommitted work has reached its limit (averaging/lead.py)"""
     upload_rate: Annotated[int, Field(ge=0, le=MAX_UPLOAD_RATE)] = 0
     """bytes per second that it sends in rounds (averaging/commits/upload_meter.py); 0 if not yet known"""
-    formats: Formats = [1, 1]
+    formats: Formats = [1, 9]
     abstains: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
     """fragments of which it may have missed versions, so that it opposes no new one (averaging/commits/voters.py)"""
     caught: Annotated[list[PeerIdText], Field(max_length=MAX_CAUGHT)] = []
@@ -328,7 +324,7 @@ class Status(Strict):
     pace: TextPace | None = None
     """None if the run does not balance texts, or this peer reads none"""
     presence: TextPresence | None = None
-    """None if the run does not balance texts, or has format 5"""
+    """None if the run does not balance texts"""
     duty: Duty = "training"
     notices: Annotated[list[Annotated[int, Field(ge=0, le=2**40)]], Field(max_length=MAX_FRAGMENTS)] = []
     """by fragment, the version of which it can give a notice (averaging/seats/notices.py); 0: none"""
@@ -336,7 +332,7 @@ class Status(Strict):
     """speed of its device in a matrix product, divided by its share of the model; 0 until the run has a roster"""
     release: Annotated[str, Field(max_length=20)] = ""
     device: Annotated[str, Field(max_length=MAX_DEVICE_CHARS)] = ""
-    """such as `CPU` or the product name of a GPU. Both are empty before release 0.9"""
+    """such as `CPU` or the product name of a GPU"""
 
     @property
     def stands_by(self) -> bool:
@@ -347,14 +343,6 @@ class Status(Strict):
     def is_dormant(self) -> bool:
         """Whether it does not even follow the rounds. Its tips are old states that it can still serve."""
         return self.duty in DORMANT_DUTIES
-
-    def as_format_1(self) -> Status:
-        """A copy without the keys that peers of format 1 refuse."""
-        later = (
-            "health stalled upload_rate formats abstains caught text pace presence duty notices pieces collects"
-            " time_shares flops release device"
-        ).split()
-        return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     @property
     def tips(self) -> list[Tip | None]:

@@ -1,9 +1,7 @@
 """The address of a peer behind an iroh relay. A relay is named by its URL, or by `public` for those of iroh's makers.
 
-    /dns/HOST/tcp/PORT/https/p2p-circuit/p2p/PEER_ID    in an invitation
-    /p2p-circuit/p2p/PEER_ID                            in a status, which must not make others contact a relay
-
-Earlier releases read both as forwarded addresses without a forwarder, and use the peer's other addresses.
+/dns/HOST/tcp/PORT/https/p2p-circuit/p2p/PEER_ID    in an invitation
+/p2p-circuit/p2p/PEER_ID                            in a status, which must not make others contact a relay
 """
 
 from __future__ import annotations

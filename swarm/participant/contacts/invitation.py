@@ -11,7 +11,7 @@ from swarm.config.describe import data_names, model_name
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
 from swarm.host.libraries.installation import as_invitation
-from swarm.network.access.tickets import MAX_RELEASED_USES, GrantKind, encode
+from swarm.network.access.tickets import GrantKind, encode
 from swarm.network.nat.relay_choice import chosen_relay, stored_relay
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import join_command
@@ -40,12 +40,6 @@ def invite_line(
     maddrs = invitation_maddrs(home, stored_relay(home.run_folder(run.run_id, make=False)))
     if run.access is None or run.access.join == "open":
         return FriendLine(as_invitation(join_command(maddrs, others=home.address_book)))
-    if uses > MAX_RELEASED_USES and run.lowest_format < 3:
-        raise ConfigError(
-            f"an invitation to this run is for at most {MAX_RELEASED_USES} people",
-            why=f"it has format {run.format}, whose peers may refuse a larger one",
-            do="make several invitations",
-        )
     keypair = Keypair(home.key_bytes())
     key = invitation_secret(run, home.run_store(run.run_id, make=False), keypair)
     invited = Keypair(key).peer_id

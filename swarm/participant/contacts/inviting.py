@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from swarm.averaging.traffic import MOST_DAILY_BYTES, USUAL_UPLOAD_BYTES_PER_S, total_round_bytes
-from swarm.config import SPOKEN_FORMATS, RunConfig
-from swarm.config.formats import release_of_format
+from swarm.config import RunConfig
 from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.control_socket import status_in_run
@@ -35,6 +34,7 @@ from swarm.participant.contacts.access_file import own_ticket
 from swarm.participant.contacts.invitation import describe_run, invite_line, with_name
 from swarm.participant.reports.model_size import stored_parameters
 from swarm.units import DURATIONS, format_bytes, format_time_left, is_peer_name
+from swarm.version import VERSION
 
 
 def may_invite(run: RunConfig, home: Home, peer_id: str) -> bool:
@@ -87,7 +87,7 @@ def friend_message(
     elif run is not None and needs_own_text(run):
         line = join = f"{line} --data FOLDER"
         details.append("The line needs --data FOLDER: a folder with your own text, or files from me.")
-    steps, attachment = _install_steps(join, attachment_folder or folder, run)
+    steps, attachment = _install_steps(join, attachment_folder or folder)
     details += steps
     if relay := relay_in(maddrs):
         details.append(_wrapped(f"{relay_notice(relay)} To refuse this, add --relay off."))
@@ -138,13 +138,13 @@ def describe_upload(run: RunConfig, store: RunStore, progress: dict[str, Any]) -
     return f"up to {format_bytes(MOST_DAILY_BYTES)} a day at {8 * USUAL_UPLOAD_BYTES_PER_S / 1e6:g} Mbit/s"
 
 
-def _install_steps(join: str, folder: Path, run: RunConfig | None = None) -> tuple[list[str], Path | None]:
+def _install_steps(join: str, folder: Path) -> tuple[list[str], Path | None]:
     """How to install swarm and run `join`, and the file that this needs. Without `join`, the package is installed for
-    the friend's own script. It names the release that `run` needs, since earlier ones cannot say that."""
-    release = release_of_format(run.lowest_format if run else SPOKEN_FORMATS[1])
-    opening = f"You need swarm {release} or newer. To install or update it"
+    the friend's own script."""
+    release = VERSION.rpartition(".")[0]
+    opening = f"You need swarm {release}. To install or update it"
     if not join:
-        opening = f"Your script's environment needs swarm {release} or newer. To install or update it"
+        opening = f"Your script's environment needs swarm {release}. To install or update it"
     url = public_url()
     on_windows = [
         "On Windows, run this in PowerShell, and then the first command in a new window:",

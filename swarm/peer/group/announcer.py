@@ -19,7 +19,6 @@ from swarm.network.group.board_client import board_maddrs, by_peer, post_letters
 from swarm.network.group.letters import GROUP_ID, Card, Letter, seal_letter, ticket_digest
 from swarm.network.nat.dial_chain import install_dial_chain
 from swarm.network.network import Network
-from swarm.network.transport.direct_streams import WRONG_PROTOCOL
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.maddr import join_command
@@ -159,9 +158,8 @@ class Announcer:
             # a new version may be a board that has restarted, and has lost the letters
             self._posted[peer_id] = roll.version, letters if roll.version == version or news is not None else None
             self._read_roll(roll)
-        except NetworkError as error:
-            if WRONG_PROTOCOL in error.why:
-                self._report(peer_id, f"the rendezvous peer {maddrs[0]} is too old for groups: update it")
+        except NetworkError:
+            pass  # the next post comes soon
         finally:
             self._posting.discard(peer_id)
 

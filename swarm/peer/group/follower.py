@@ -28,6 +28,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.group.letters import Letter, write_card
 from swarm.network.nat.relay_choice import chosen_relay, relay_notice, store_relay
+from swarm.network.transport.greeting import Mismatches
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.relay_address import is_relayed, through_relay
@@ -102,7 +103,7 @@ class Follower:
         if self._relay:
             self._emit(Check("relay", relay_notice(self._relay), 0.0))
         polling = self._poller.run_forever(
-            self._home / WORK_FOLDER, use_mdns=self._config.mdns == "on", relay=self._relay
+            self._home / WORK_FOLDER, Mismatches(self._emit), use_mdns=self._config.mdns == "on", relay=self._relay
         )
         self._polling = asyncio.create_task(polling)
         try:

@@ -13,6 +13,7 @@ from swarm.network.discovery.mdns import Mdns, peer_secret
 from swarm.network.group.board_client import by_peer, fetch_letter, outgoing_endpoint
 from swarm.network.group.letters import Card, Letter, open_letter, ticket_digest
 from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.greeting import Mismatches
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import Keypair
 
@@ -44,13 +45,14 @@ class LetterPoller:
     def is_connected(self) -> bool:
         return time.monotonic() - self._answered_at < RECONNECT_S
 
-    async def run_forever(self, folder: Path, *, use_mdns: bool, relay: str = "") -> None:
+    async def run_forever(self, folder: Path, mismatches: Mismatches, *, use_mdns: bool, relay: str = "") -> None:
         """`folder`: for the daemon's sockets. Raises NetworkError if the daemon cannot start."""
+        mismatches.names = dict.fromkeys(by_peer(self._boards), "the rendezvous peer") | {self._owner: "the owner"}
         mdns = Mdns(self._on_nearby, sought=[peer_secret(self._owner)])
         browsing = [asyncio.create_task(mdns.run_forever())] if use_mdns else []
         try:
             while True:
-                async with outgoing_endpoint(folder, relay) as endpoint:
+                async with outgoing_endpoint(folder, relay, mismatches) as endpoint:
                     await self._poll_until_silent(endpoint)
         finally:
             await cancel_and_wait(browsing)

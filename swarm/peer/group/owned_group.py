@@ -34,7 +34,7 @@ class Roster(Strict):
     number: Serial = 0
     """of the newest letters"""
     run_id: str = ""
-    """that they name; empty if an earlier release has written them"""
+    """that they name; empty if that is unknown"""
 
     def with_new_letters(self, run_id: str) -> Roster:
         return self.model_copy(update={"number": max(self.number + 1, time.time_ns() // 10**6), "run_id": run_id})

@@ -133,7 +133,6 @@ def test_the_first_stage_pauses_only_if_all_holders_of_a_later_one_are_stalled()
     assert stalled_stages({"a": stalled, "b": stalled}, held=[0]) == {"a", "b"}
     assert not stalled_stages({"a": stalled, "b": well}, held=[0])
     assert not stalled_stages({"a": stalled}, held=[0, 1])
-    assert not stalled.as_format_1().stalled
 
 
 @pytest.mark.slow_repeats

@@ -238,7 +238,7 @@ def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, mo
         save_run(dataclasses.replace(run, data=DataConfig(files=["notes"]), format=3, share_text=share_text), home)
     assert invite.main(["--home", str(folder)]) == 0
     piped = capsys.readouterr()
-    assert "You need swarm 0.3 or newer. To install or update it" in piped.err
+    assert "You need swarm 0.10. To install or update it" in piped.err
     assert "--data" not in piped.out and ("--data FOLDER" in piped.err) != share_text
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert invite.main(["Ada L", "--home", str(folder)]) == 0

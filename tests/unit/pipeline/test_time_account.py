@@ -21,7 +21,6 @@ def monitor_line(accounts):
     statuses = [
         Status(run_id=RUN_ID, name=name, role="trainer", time_shares=one.shares()) for name, one in accounts.items()
     ]
-    assert all(status.as_format_1().time_shares is None for status in statuses)
     seen = [SimpleNamespace(peer_id=status.name, status=status, alive=True, heard_s_ago=0) for status in statuses]
     lines = monitor.table(monitor.summary(RUN_ID, seen, num_fragments=2), seen)
     return "".join(line for line in lines if line.startswith("bottleneck"))
