@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import glob
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import PurePosixPath
 from typing import Any
 
+from swarm.config.local_paths import is_hidden, without_folders
 from swarm.config.run import RunConfig
 from swarm.units import is_path
 
@@ -38,15 +40,14 @@ def model_name(run: RunConfig) -> str:
 
 
 def data_names(run: RunConfig) -> list[str]:
-    """The hub ids of the run's data sets, and the names of its files or of the folders that its patterns search."""
+    """The hub ids of the run's data sets, and the names of its files. Folders are private, so their source is named."""
     names = []
-    for key, source in run.named_sources().items():
+    for key, source in without_folders(run).named_sources().items():
         if source.hub:
-            names.append(source.hub)
+            names.append(key if is_hidden(source.hub) else source.hub)
             continue
-        for pattern in source.files:
-            fixed = [part for part in PurePosixPath(pattern).parts if set(part).isdisjoint("*?[") and part.strip("~./")]
-            names.append(fixed[-1] if fixed else key)
+        for path in map(PurePosixPath, source.files):
+            names.append(path.name if path.suffix[1:2].isalpha() and not glob.has_magic(str(path)) else key)
     return list(dict.fromkeys(names))
 
 

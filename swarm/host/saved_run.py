@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from pathlib import Path
 
 from swarm.config import RunConfig, canonical_json, run_from_json
+from swarm.config.local_paths import with_paths_of
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
@@ -20,10 +22,18 @@ def base_file(folder: Path, fragment: int) -> Path:
 
 def save_run(run: RunConfig, home: Home) -> Path:
     """Keep the run in the home folder, so that a start without arguments resumes it. Returns the run's folder."""
-    folder = home.run_folder(run.run_id)
-    RunStore(folder).config.write(canonical_json(run))
+    store, public = RunStore(home.run_folder(run.run_id)), run_from_json(canonical_json(run))
+    if (run.tokenizer, run.data, run.sources) != (public.tokenizer, public.data, public.sources):
+        store.local_config.write(canonical_json(dataclasses.replace(run)))  # `replace` drops the published JSON
+    store.config.write(canonical_json(run))
     home.remember_run(run.run_id)
-    return folder
+    return store.folder
+
+
+def with_local_paths(run: RunConfig, store: RunStore) -> RunConfig:
+    """At the peer that has started the run, it has the folders that its published config lacks. Raises HomeError."""
+    local = store.local_config.read(run_from_json)
+    return run if local is None else with_paths_of(run, local)
 
 
 def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
@@ -37,13 +47,13 @@ def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
         )
     if stored_run_ids(home.path, run_id):
         run_id = find_run_id(home.path, run_id)
-    file = home.run_store(run_id, make=False).config.path
+    store = home.run_store(run_id, make=False)
     try:
-        return run_from_json(file.read_bytes(), run_id=run_id)
+        return _read_run(store)
     except OSError as error:
         others = ", ".join(run.run_id for run in saved_runs(home.path))
         do = "join again with --initial-peers" + (f", or choose one of the stored runs: {others}" if others else "")
-        raise SwarmError(f"cannot read {file}", why=str(error), do=do) from None
+        raise SwarmError(f"cannot read {store.config.path}", why=str(error), do=do) from None
 
 
 def saved_runs(home: Path) -> list[RunConfig]:
@@ -51,8 +61,12 @@ def saved_runs(home: Path) -> list[RunConfig]:
     runs = []
     for store in RunStore.all_in(home):
         with contextlib.suppress(OSError, SwarmError):
-            runs.append(run_from_json(store.config.path.read_bytes(), run_id=store.run_id))
+            runs.append(_read_run(store))
     return runs
+
+
+def _read_run(store: RunStore) -> RunConfig:
+    return with_local_paths(run_from_json(store.config.path.read_bytes(), run_id=store.run_id), store)
 
 
 def stored_run_ids(home: Path, start: str = "") -> list[str]:

@@ -16,7 +16,8 @@ def freed_with_run(home: Path, run_id: str) -> tuple[list[Path], list[Path]]:
     """The folders, and the run files that name them. The command that has made both would make them again."""
     folders = []
     files = []
-    stored = [file.path for store in RunStore.all_in(home) for file in (store.config, store.base) if file.exists()]
+    naming = (file for store in RunStore.all_in(home) for file in (store.config, store.local_config, store.base))
+    stored = [file.path for file in naming if file.exists()]
     for folder in (one for one in home.glob(f"{MERGED_MODELS}/*") if any(one.rglob(DISPOSABLE_MARKER))):
         with contextlib.suppress(OSError):  # in doubt, the model stays
             runs = {path.parent.name for path in _mentions(folder, stored)}

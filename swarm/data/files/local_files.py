@@ -14,6 +14,7 @@ from itertools import dropwhile, islice, takewhile
 from pathlib import Path
 
 from swarm.config import RunConfig, SourceConfig
+from swarm.config.local_paths import PLACEHOLDER
 from swarm.data.files.file_filter import Exclusion, FileFilter, describe_excluded
 from swarm.errors import ConfigError
 from swarm.host.remote_paths import names_below_root
@@ -208,7 +209,7 @@ class FilesBelow(LocalFiles):
     """Finds the files that the patterns of a run match below one folder. Links that lead out of it do not count.
 
     A pattern that leads into the folder is taken as it is. Otherwise the folder takes the place of the one that all
-    patterns of the run share: with ~/notes, `~/letters/**/*.txt` means ~/notes/**/*.txt. If the run names a single
+    patterns of the run share: with ~/notes, `/FOLDER/**/*.txt` means ~/notes/**/*.txt. If the run names a single
     file, such as chats.jsonl, and the folder has none of this name, its files with the same extension are used."""
 
     may_replace_hub = False
@@ -231,6 +232,12 @@ class FilesBelow(LocalFiles):
         self._num_shared = sum(1 for _ in takewhile(lambda names: len(set(names)) == 1, names_by_depth))
 
     def problem(self) -> ConfigError | None:
+        if self._reads_whole_home():
+            return ConfigError(
+                f"--data {self._folder} would give this run all your files",
+                why="the run reads the whole folder that you name",
+                do="name the folder that has only the text: --data FOLDER",
+            )
         if not self._patterns or (self._folder is not None and self._folder.is_dir()):
             return None
         if self._folder is not None:
@@ -278,6 +285,10 @@ class FilesBelow(LocalFiles):
         if found or self._folder is None or not is_one_file or self._leads_inside(pattern):
             return top, found
         return self._folder, match_paths(self._folder, f"*{ending}", may_enter)
+
+    def _reads_whole_home(self) -> bool:
+        is_home = self._folder is not None and self._only is None and Path.home().is_relative_to(self._folder)
+        return is_home and any(one == str(PLACEHOLDER) or one.startswith(f"{PLACEHOLDER}/*") for one in self._patterns)
 
     def _leads_inside(self, pattern: str) -> bool:
         full = os.path.abspath(os.path.expanduser(pattern))

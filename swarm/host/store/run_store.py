@@ -117,6 +117,11 @@ class RunStore:
 
     # The run
     config = File("run.json", "The run config, as canonical JSON", Refuse("join the run again"))
+    local_config = File(
+        "local-run.json",
+        "At the starter, the run config with this machine's folders, which are never sent",
+        Refuse("delete it, and start once with --data"),
+    )
     amendment = File("amendment.json", "The owner's newest signed change", Refuse("delete it; other peers have a copy"))
     amendment_lock = File("amendment.lock", "Held while the amendment is replaced", NOT_READ)
     stopped_at = File("stopped-at.json", "How far other peers were at `swarm run stop`", IGNORE)

@@ -23,7 +23,7 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.errors import JoinError, NetworkError, NobodyAnswers
 from swarm.events import Activity, Event, Warning
 from swarm.host.home import Home
-from swarm.host.saved_run import save_run
+from swarm.host.saved_run import save_run, with_local_paths
 from swarm.host.store.run_store import RunStore
 from swarm.network.discovery import join
 from swarm.network.nat import reachability
@@ -128,6 +128,7 @@ def enter_swarm(
     run = choice.run or (mailbox and mailbox.run) or (None if connection.named_that_answered() else expected)
     run = run or network.run(connection.find_run(run_id))
     store = RunStore(save_run(run, home))
+    run = with_local_paths(run, store)
     save_rendezvous(store, network.rendezvous.maddrs)
     connection.own_relay.save(store.folder)
     network.run(network.enter(run, load_access(store)))

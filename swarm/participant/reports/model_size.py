@@ -6,14 +6,15 @@ import contextlib
 
 from swarm.config import RunConfig
 from swarm.config.describe import model_name
+from swarm.config.local_paths import without_folders
 from swarm.errors import SwarmError
 from swarm.host.store.run_store import RunStore
 from swarm.units import format_count, printable
 
 
 def describe_model(run: RunConfig, parameters: int) -> str:
-    """Such as `llama, 124M parameters`."""
-    name = printable(model_name(run))
+    """Such as `llama, 124M parameters`, for other people."""
+    name = printable(model_name(without_folders(run)))
     return f"{name}, {format_count(parameters)} parameters" if parameters else name
 
 

@@ -12,6 +12,7 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 
 from swarm.config import RunConfig
+from swarm.config.local_paths import published
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore, no_room_for_text
 from swarm.data.shared.manifest import file_sources
@@ -49,7 +50,7 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
         if run.text_digest not in ("", digest):
             return run  # the files have changed, so only other peers can give the missing chunks
         if not run.text_digest:  # a stored run keeps its bytes
-            run = dataclasses.replace(run, text_digest=digest)
+            run = published(dataclasses.replace(run, text_digest=digest))
         run_store = home.run_store(run.run_id)
         note_shared_files(run_store, names)
         note_stamps(run_store, stamps)
