@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from simulators.faults.harm import Broken
-from swarm.config import SPOKEN_FORMATS, AccessConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import AccessConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Validation
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
@@ -140,9 +140,7 @@ class EndingSwarm:
         self.now = 0.0
         self.counts = Counter[str]()
         """How often each action and each fault has occurred"""
-        self.leaving_status = Status(
-            run_id=ending.run.run_id, name="", role="trainer", leaving=True, formats=list(SPOKEN_FORMATS)
-        )
+        self.leaving_status = Status(run_id=ending.run.run_id, name="", role="trainer", leaving=True)
         self._peers = [EndingPeer(self, key, result) for key, result in ending.proposals]
         self._has_faults = True
         self._signed: list[RunResult] = []
@@ -237,7 +235,6 @@ def draw_ending(seed: int) -> Ending:
     run = RunConfig(
         name="ending",
         fragments=2,
-        format=SPOKEN_FORMATS[1],
         model=ModelConfig(config={"model_type": "gptj"}),
         data=DataConfig(stdlib=True),
         train=TrainConfig(total_tokens=RUN_TOKENS, warmup_tokens=0),

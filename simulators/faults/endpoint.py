@@ -12,7 +12,6 @@ from typing import Any
 from simulators.faults.loop import Process, StepLoop
 from simulators.faults.network import Link, Network
 from simulators.faults.uplink import METADATA_METHODS, Body
-from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.transport.call_backoff import CallBackoff
 from swarm.network.transport.incoming_requests import Handler
@@ -201,4 +200,3 @@ class Caller:
     """What a handler sees of a link."""
 
     peer_id: str
-    format: int = SPOKEN_FORMATS[1]

@@ -37,7 +37,7 @@ from swarm.averaging import scheduler
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.texts.plan import TextPlan
-from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import SHARED_TEXT
@@ -140,7 +140,6 @@ class Evening:
         self._run = RunConfig(
             name="evening",
             fragments=1,
-            format=SPOKEN_FORMATS[1],
             model=ModelConfig(config={"model_type": "gptj"}),
             data=DataConfig(files=["text"]),
             train=TrainConfig(

@@ -44,7 +44,6 @@ from swarm.averaging.state.contribution import (
 )
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import Vector
 from swarm.codec.quantise import BLOCK_VALUES
 
@@ -61,7 +60,7 @@ class Offer:
     tokens: int
     age: Age
     held_back: torch.Tensor | None = None
-    """what its reducers did not use, and so stayed in the drift (from format 3 on)"""
+    """what its reducers did not use, and so stayed in the drift"""
     kept: KeptShares | None = None
     """the shares that its ledger has taken off the drift"""
 
@@ -78,7 +77,7 @@ class Step:
     proposals: dict[str, tuple[str, ...]]
     """process -> the proposals by which they came in"""
     counted: dict[str, int]
-    """peer id -> its tokens that count: from format 3 on, not those of contributions that reducers have left out"""
+    """peer id -> its tokens that count, without those of contributions that reducers have left out"""
 
 
 @dataclass
@@ -265,8 +264,7 @@ class InvariantChecker:
         is_decided_by_owner = new.control.rollback_tokens != left.control.rollback_tokens or peer.averager.is_complete()
         apart = sorted(ours, key=lambda commit: commit.proposal.version)[1:]  # both sides may be in the first one
         if (
-            rules_of(peer.around.run).is_protected
-            and len(ours) > SHORT_FORK_VERSIONS
+            len(ours) > SHORT_FORK_VERSIONS
             and not is_decided_by_owner
             and new.tokens < left.tokens
             and len(self._workers(theirs)) <= len(self._workers(apart))
@@ -277,9 +275,7 @@ class InvariantChecker:
         is_backed = any(commit.signers - self.liars for commit in theirs)  # by honest members that had no tokens
         if self._workers(ours) and theirs and not self._workers(theirs) and not is_backed:
             raise Broken(f"{name} leaves its history for one on which only liars have worked")
-        mine = [
-            self.offers[share.proposal_id, peer.id] for commit in ours if (share := commit.contributions.get(peer.id))
-        ]
+        mine = [self.offers[commit.proposal.id, peer.id] for commit in ours if peer.id in commit.contributions]
         # of a contribution that was used in part, that part of its quantised values returns to the drift
         peer.has_estimated_drift |= any(offer.held_back is not None for offer in mine)
         remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
@@ -324,8 +320,8 @@ class InvariantChecker:
         )
         if commit.used - self.liars - {peer.id}:
             self.accompanied.add(peer.id)
-        share, key = commit.contributions.get(peer.id), (peer.account, applier.fragment)
-        is_discarded = share is not None and (share.proposal_id, peer.id) in self.discarded_offers.get(key, ())
+        key, offer = (peer.account, applier.fragment), (commit.proposal.id, peer.id)
+        is_discarded = peer.id in commit.contributions and offer in self.discarded_offers.get(key, ())
         if is_discarded or state.version <= self.discarded_at.get(key, -1) + 1:
             self._write_off(peer, applier.ledger)  # this commit, or one that it replaces, predates the discard
         self._check_kept(peer, commit)
@@ -337,19 +333,17 @@ class InvariantChecker:
         own = dict(before.own) if before is not None else {}
         proposals = dict(before.proposals) if before is not None else {}
         offers = {}
-        for peer_id, share in commit.contributions.items():
-            offer = self.offers.get((share.proposal_id, peer_id))
-            if offer is None or offer.tokens != share.tokens:
-                raise Broken(f"I2: version {proposal.version} has {share.tokens} tokens that nobody offered")
+        for peer_id, claimed in commit.contributions.items():
+            offer = self.offers.get((proposal.id, peer_id))
+            if offer is None or offer.tokens != claimed:
+                raise Broken(f"I2: version {proposal.version} has {claimed} tokens that nobody offered")
             own[offer.process] = own.get(offer.process, 0) + offer.tokens
-            proposals[offer.process] = (*proposals.get(offer.process, ()), share.proposal_id)
+            proposals[offer.process] = (*proposals.get(offer.process, ()), proposal.id)
             offers[peer_id] = offer
-        counting = {peer_id: offer.tokens for peer_id, offer in offers.items()}
         amended = base.control.changes.applied_to(peer.around.run)
-        if rules_of(amended).requires_standing:
-            counting = commit.counted_tokens(amended, base)
-            if any(tokens > offers[peer_id].tokens for peer_id, tokens in counting.items()):
-                raise Broken(f"I2: version {state.version} counts more tokens than were offered")
+        counting = commit.counted_tokens(amended, base)
+        if any(tokens > offers[peer_id].tokens for peer_id, tokens in counting.items()):
+            raise Broken(f"I2: version {state.version} counts more tokens than were offered")
         counting = dict(outer_step.progress_of_commit(amended, counting))
         counted = Counter(before.counted if before is not None else {}) + Counter(counting)
         if state.tokens != counted.total():
@@ -357,7 +351,7 @@ class InvariantChecker:
         ages = {offer.process: offer.age for peer_id, offer in offers.items() if peer_id not in self.liars}
         signers = {one.account for one in self.peers if one.id in commit.signers and not one.process.dead}
         self.harm.on_commit(peer.around.run, base, state, ages, signers)
-        if self.is_exact and not proposal.crowded:  # no feedback, and no mean of means
+        if self.is_exact:  # no feedback
             self._check_results(commit, offers, [peer_id for peer_id in offers if peer.around.run.trusts(peer_id)])
         return Step(commit, proposal.base, state.digest, own, proposals, counted)
 

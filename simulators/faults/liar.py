@@ -32,7 +32,6 @@ from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import GlobalState
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
-from swarm.config import SPOKEN_FORMATS
 from swarm.errors import NetworkError, PeerRefused
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.wire.keys import Keypair
@@ -114,7 +113,6 @@ class Liar(Endpoint):
                 role="trainer",
                 heads=tips,
                 pending=[0] * count,
-                formats=list(SPOKEN_FORMATS),
             )
         link = self.network.try_link(self, peer_id)
         if link is not None:
@@ -128,11 +126,10 @@ class Liar(Endpoint):
             version=tip.version + 1,
             base=tip.digest,
             members=members,
-            parts=[Part(start=0, end=self._around.layouts[index].num_blocks, owner=0)],
+            parts=[Part(start=0, end=self._around.layouts[index].num_blocks, reducer=0)],
             nonce=f"{self._rng.getrandbits(64):016x}",
             push_s=push_s,
             bits=policy.round_bits(run, tip.tokens),
-            format=run.newest_format,
         )
 
     async def _sign_alone(self, index: int, tip: Tip) -> None:
@@ -145,12 +142,12 @@ class Liar(Endpoint):
         digest, tokens = hashlib.sha256(data).hexdigest(), CLAIM_LIMIT * run.averaging.tokens_per_round
         self._results[digest] = data
         named = [Contributor(member=0, tokens=tokens)]
-        signature = KEY.sign(result_message(proposal.id, 0, named, digest)).hex()
+        signature = KEY.sign(result_message(proposal.id, 0, named, digest, digest)).hex()
         commit = make_commit(
             KEY,
             proposal,
             named,
-            [PartResult(hash=digest, signature=signature)],
+            [PartResult(hash=digest, signature=signature, worksheet=digest)],
             [KEY.sign(member_message(proposal.id, tokens)).hex()],
         )
         for peer_id in list(self._heard):
@@ -159,7 +156,7 @@ class Liar(Endpoint):
     async def _open_and_fall_silent(self, index: int, tip: Tip) -> None:
         proposal = self._proposal(index, tip, [self.id, *self._heard], PUSH_S)
         for peer_id in list(self._heard):
-            await self.notify(peer_id, "open", Invitation(opening=proposal).model_dump(), deadline_s=1.0)
+            await self.notify(peer_id, "open", Invitation(proposal=proposal).model_dump(), deadline_s=1.0)
 
 
 def _made_up_state(index: int, numel: int) -> GlobalState:

@@ -24,7 +24,6 @@ from simulators.faults.schedule import (
     Schedule,
     Storm,
 )
-from swarm.averaging.state.rules import rules_of_format
 
 KEPT_COMMITS = 12
 ROUND_S, CROWD_ROUND_S = 1.5, 5.0
@@ -35,12 +34,11 @@ STEP_TOKENS = 10_000
 """so that one token is next to nothing"""
 
 
-def draw_long(seed: int, *, format: int = Schedule.format, liar: bool = False) -> Schedule:
+def draw_long(seed: int, *, liar: bool = False) -> Schedule:
     """The same seed gives the same schedule, on every machine. `liar`: a stranger (liar.py), or peers that lie
-    (insiders.py), if the format withstands them."""
-    rng, rules = random.Random(f"long schedule {seed}"), rules_of_format(format)
-    liar = liar and rules.is_protected
-    lie = rng.choice(("stranger", *(LIES if rules.requires_standing else ()))) if liar else ""
+    (insiders.py)."""
+    rng = random.Random(f"long schedule {seed}")
+    lie = rng.choice(("stranger", *LIES)) if liar else ""
     count = rng.choices((2, 3, 4, 5, 8, 20, MAX_PEERS), (30, 40, 20, 6, 2.5, 0.75, 0.75))[0]
     if lie in LIES:
         count = min(max(count, 2 if lie == CRUMBS else 3), 8)
@@ -49,7 +47,7 @@ def draw_long(seed: int, *, format: int = Schedule.format, liar: bool = False) -
     if lie in LIES:
         keys = count + 1 if lie == CRUMBS else max(1, count * 3 // 7)
         faults += [Infiltrate(rng.uniform(7.0, 12.0), lie, rng.uniform(5.0, 40.0)) for _ in range(keys)]
-    is_amended, at_s = rules.is_amendable and rng.random() < 0.5, FIRST_FAULT_S
+    is_amended, at_s = rng.random() < 0.5, FIRST_FAULT_S
     for _ in range(1 if is_crowd else rng.choice((1, 1, 1, 2, 2, 3))):
         for_s = 20.0 if is_crowd else rng.uniform(*rng.choices(((5, 20), (20, 45), (75, 90)), (3, 3, 1))[0])
         faults += _episode(rng, count, at_s, for_s, has_insiders=lie in LIES)
@@ -66,7 +64,6 @@ def draw_long(seed: int, *, format: int = Schedule.format, liar: bool = False) -
         twice=rng.choice((0.0, 0.02)),
         delay_s=rng.choice((0.01, 0.05)),
         faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
-        format=format,
         liar=lie == "stranger",
         large=rng.random() < 0.25,
         kept_commits=KEPT_COMMITS,
@@ -75,9 +72,9 @@ def draw_long(seed: int, *, format: int = Schedule.format, liar: bool = False) -
         step_tokens=STEP_TOKENS,
         has_owner=is_amended,
         ends_with_stop=is_amended and rng.random() < 0.5,
-        adaptive=format >= 3 and rng.random() < 0.4,
+        adaptive=rng.random() < 0.4,
     )
-    if not is_crowd and not liar and rules.is_protected and random.Random(f"early {seed}").random() < 0.12:
+    if not is_crowd and not liar and random.Random(f"early {seed}").random() < 0.12:
         schedule = _with_early_crash(schedule)
     if not is_crowd and not liar:
         schedule = _like_a_default_run(schedule, random.Random(f"end {seed}"))
@@ -92,7 +89,7 @@ def draw_long(seed: int, *, format: int = Schedule.format, liar: bool = False) -
 def _like_a_default_run(schedule: Schedule, rng: random.Random) -> Schedule:
     """Most runs are private, adaptive and have several fragments, as those of `swarm start`. Some are complete before,
     during or soon after their faults."""
-    if schedule.format >= 3 and rng.random() < 0.85:
+    if rng.random() < 0.85:
         fragments = rng.choice((2, 2, 3))
         holds, rows = (tuple(range(fragments)),) * len(schedule.holds), schedule.rows * fragments
         schedule = replace(schedule, has_owner=True, is_private=True, adaptive=True, holds=holds, rows=rows)
@@ -101,7 +98,7 @@ def _like_a_default_run(schedule: Schedule, rng: random.Random) -> Schedule:
 
 def _like_a_long_run(schedule: Schedule, rng: random.Random) -> Schedule:
     """Some adaptive runs have outer momentum, and uplinks that limit their rounds."""
-    if not schedule.adaptive or not rules_of_format(schedule.format).scales_long_runs or rng.random() >= 0.4:
+    if not schedule.adaptive or rng.random() >= 0.4:
         return schedule
     return replace(schedule, long_run=True, upload_s=tuple(rng.choice((0.1, 0.2, 0.2, 1.0)) for _ in schedule.holds))
 
@@ -125,7 +122,7 @@ def _scaled_down(schedule: Schedule, rng: random.Random, *, has_insiders: bool) 
     faults = tuple(worsened(fault) if isinstance(fault, Cut) else fault for fault in schedule.faults)
     schedule = replace(schedule, faults=faults)
     if has_insiders or count < 3 or rng.random() < 0.6:
-        if schedule.format >= 3 and count >= 4 and not schedule.is_exact:  # reducers use only a part of some work
+        if count >= 4 and not schedule.is_exact:  # reducers use only a part of some work
             missed = Cut(schedule.until_s + 10.0, (0,), 12.0, at_commit=True)  # enough to fork, and not to forget
             return replace(schedule, faults=(*faults, missed))
         return schedule

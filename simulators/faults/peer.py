@@ -26,7 +26,7 @@ from swarm.averaging.state.contribution import UnfinishedWork
 from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.config import SPOKEN_FORMATS, RunConfig
+from swarm.config import RunConfig
 from swarm.errors import NetworkError, StateError
 from swarm.events import Event
 from swarm.host.hardware.retention import Retention
@@ -101,7 +101,7 @@ class Environment:
 
 
 class Peer(Endpoint):
-    reach, formats = "", SPOKEN_FORMATS
+    reach = ""
     is_honest = True
 
     def __init__(
@@ -347,7 +347,6 @@ class Peer(Endpoint):
             leaving=self.averager.leaving,
             stalled=self.averager.is_stalled,
             upload_rate=self.averager.context.upload_meter.bytes_per_s,
-            formats=list(self.formats),
             abstains=self.averager.abstains(),
             caught=self.averager.context.reputation.caught(),
             tokens_per_s=self._tokens / self._every_s if self.training else 0.0,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
@@ -16,7 +17,7 @@ from swarm.averaging.commits.fork_choice import Branch, ForkView
 from swarm.averaging.commits.voters import Voters
 from swarm.averaging.decisions import finality, staleness, standing
 from swarm.averaging.round.member import Member
-from swarm.averaging.state import policy, rules
+from swarm.averaging.state import policy, result_size
 from swarm.averaging.state.ledger import Ledger
 
 _adopt, _distrusts, _view_of, _branch = Ledger.adopt, Member._distrusts, Voters.view_of, Voters._branch
@@ -61,9 +62,7 @@ REVERTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
     "left-history": lambda: mock.patch.object(Departures, "before_leaving", mock.AsyncMock()),
     "few-reducers": lambda: mock.patch.object(Member, "_distrusts", _expects_all_to_reduce),
     "committee": lambda: mock.patch.object(Voters, "committee", lambda voters, state, holders: list(holders)),
-    "result-size": lambda: mock.patch.dict(
-        rules.FORMAT_RULES, {number: replace(one, bounds_results=False) for number, one in rules.FORMAT_RULES.items()}
-    ),
+    "result-size": lambda: mock.patch.object(result_size, "size_limit", lambda *arguments: math.inf),
     "used-tokens": lambda: mock.patch.object(standing, "counted_tokens", lambda run, state, claimed, used: claimed),
     "negligible-keys": lambda: mock.patch.object(standing, "negligible", lambda tokens, tokens_per_round: set()),
     "idle-keys": lambda: mock.patch.object(long_forks, "idle_keys", lambda *arguments: set()),

@@ -41,7 +41,6 @@ from swarm.averaging.state import contributor_history, outer_step, policy, vecto
 from swarm.averaging.state.global_state import GlobalState
 from swarm.codec import compress
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.config.averaging import LOOKAHEAD
 from swarm.events import Warning
 from swarm.host.hardware import retention
 from swarm.host.hardware.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
@@ -111,7 +110,6 @@ class Scenario:
         run = RunConfig(
             name="faults",
             fragments=fragments,
-            format=schedule.format,
             model=ModelConfig(config={"model_type": "gptj"}),
             data=DataConfig(stdlib=True),
             train=TrainConfig(  # the size limit, which follows the rate, must not change averages
@@ -127,7 +125,7 @@ class Scenario:
                 tokens_per_round=int(schedule.round_s / fragments * speed),
                 adaptive=schedule.adaptive,
                 long_run=schedule.long_run,
-                lookahead=schedule.long_run and schedule.format >= LOOKAHEAD.first_format,
+                lookahead=schedule.long_run,
             ),
             access=access if schedule.has_owner else None,
         )

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from swarm.averaging.commits.history import KEPT_COMMITS
 from swarm.averaging.state.contributor_history import MAX_ENTRIES
 from swarm.averaging.state.policy import FEW_REDUCERS, MAX_MEMBERS
-from swarm.config import SPOKEN_FORMATS
 
 QUIET_S = 2.0
 """after the last fault has been drawn"""
@@ -121,9 +120,8 @@ class Schedule:
     """the most that a round has"""
     large: bool = False
     """peers have room for the results of a single round, as where the model is large"""
-    format: int = SPOKEN_FORMATS[1]
     liar: bool = False
-    """there is a stranger who lies (liar.py), which format 1 does not withstand"""
+    """there is a stranger who lies (liar.py)"""
     kept_commits: int = KEPT_COMMITS
     """commits, and contributions of its own, that a peer keeps"""
     kept_contributors: int = MAX_ENTRIES
@@ -169,7 +167,7 @@ class Schedule:
     def text(self) -> str:
         """A readable description."""
         what = [
-            f"seed {self.seed}: format {self.format}, {self.bits} bits; {100 * self.loss:.0f} % of messages lost, "
+            f"seed {self.seed}: {self.bits} bits; {100 * self.loss:.0f} % of messages lost, "
             f"{100 * self.twice:.0f} % twice, on their way about {self.delay_s} s"
         ]
         for number, (holds, little, every_s) in enumerate(zip(self.holds, self.little, self.every_s, strict=True)):
@@ -219,7 +217,7 @@ def _touches(fault: Fault, peer: int) -> bool:
     return isinstance(fault, Cut) or (isinstance(fault, (Crash, Freeze)) and fault.peer == peer)
 
 
-def draw(seed: int, *, places: int = MAX_MEMBERS, format: int = Schedule.format, liar: bool = False) -> Schedule:
+def draw(seed: int, *, places: int = MAX_MEMBERS, liar: bool = False) -> Schedule:
     """The same seed gives the same schedule, on every machine."""
     rng = random.Random(f"schedule {seed}")
     count = rng.choices((1, 2, 3, 4, 5), (1, 8, 8, 2, 1))[0]
@@ -262,7 +260,6 @@ def draw(seed: int, *, places: int = MAX_MEMBERS, format: int = Schedule.format,
         delay_s=rng.choice((0.01, 0.05, 0.2, 0.5)),
         faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
         places=places,
-        format=format,
         liar=liar,
         large=random.Random(f"results {seed}").random() < 0.25,  # keeps the other random draws unchanged
     )

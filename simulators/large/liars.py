@@ -107,15 +107,15 @@ def forged_notice(run: RunConfig, keys: list[Keypair], *, version: int = FORGED_
         version=version,
         base="0" * 64,
         members=roster.peers,
-        parts=[Part(start=0, end=1, owner=0)],
+        parts=[Part(start=0, end=1, reducer=0)],
         nonce="0" * 16,
         push_s=1.0,
         bits=4,
-        format=run.newest_format,
         seating=Seating(roster=roster.hash, tokens=run.train.total_tokens, applicants=[]),
     )
     named = [Contributor(member=member, tokens=1) for member in range(len(keys))]
-    result = PartResult(hash="0" * 64, signature=keys[0].sign(result_message(proposal.id, 0, named, "0" * 64)).hex())
+    signature = keys[0].sign(result_message(proposal.id, 0, named, "0" * 64, "0" * 64)).hex()
+    result = PartResult(hash="0" * 64, signature=signature, worksheet="0" * 64)
     signatures = [key.sign(member_message(proposal.id, 1)).hex() for key in keys]
     commit = make_commit(keys[0], proposal, named, [result], signatures)
     return RosterNotice(commit=commit, roster=roster).encode()

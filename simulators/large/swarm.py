@@ -24,7 +24,7 @@ from swarm.averaging.commits.messages import RoundProposal
 from swarm.averaging.seats.notices import NOTICE_PAUSE_S
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import Roster
-from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
@@ -59,7 +59,6 @@ class LargeSwarm:
         run = RunConfig(
             name="large",
             fragments=len(values),
-            format=SPOKEN_FORMATS[1],
             model=ModelConfig(config={"model_type": "gptj"}),
             data=DataConfig(stdlib=True),
             access=AccessConfig(self.keys[0].peer_id, "open"),
@@ -222,7 +221,6 @@ class LargeSwarm:
                 notices=[version],
                 pending=[0],
                 heads=[Tip(version=state.version, digest=state.digest, tokens=state.tokens)],
-                formats=list(SPOKEN_FORMATS),
             )
         return self._statuses[version]
 

@@ -40,7 +40,6 @@ from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.state.rules import rules_of
 from swarm.host import operations
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.background_tasks import cancel_and_wait
@@ -308,13 +307,10 @@ class Averager:
         old sources. In a shortened run it is scaled to the planned length."""
         run = self.context.run
         tokens = self.swarm_tokens()
-        if len(run.phases) < 2:
+        if len(run.phases) < 2 or run.averaging.method.is_exact:
             return tokens
-        if rules_of(run).follows_pending_work and not run.averaging.method.is_lockstep:
-            tokens = self._phase_tokens = max(self._phase_tokens, self.estimated_tokens())
-        if rules_of(run).moves_phases:
-            return max(tokens, tokens * run.train.total_tokens // self.total_tokens())
-        return tokens
+        tokens = self._phase_tokens = max(self._phase_tokens, self.estimated_tokens())
+        return max(tokens, tokens * run.train.total_tokens // self.total_tokens())
 
     def learning_rate(self) -> float:
         """The learning rate of this peer's next inner step."""

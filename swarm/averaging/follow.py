@@ -147,7 +147,10 @@ class Follower:
             state = fragment.ledger.state
             may_help = state.has_damaged_files or tip.tokens >= state.tokens  # any version may have the same checkpoint
             return may_help and not was_refused and self._is_known(fragment, peer_id)
-        return applier.voters.is_news(applier.history, fragment.ledger.state, tip, was_refused=was_refused)
+        if was_refused:
+            return False
+        is_own = applier.history.includes(tip.version, tip.digest)
+        return not is_own or applier.voters.is_outvoted_at(applier.history, fragment.ledger.state, tip)
 
     async def _follow(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
         try:

@@ -21,7 +21,6 @@ from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.round.deadlines import MIN_REPLY_S
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state.credit import split_credit
-from swarm.averaging.state.rules import rules_of
 from swarm.codec import byte_floats
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.transport.incoming_requests import Answer
@@ -33,8 +32,6 @@ from swarm.network.wire.timeouts import wait_for
 
 CATCH_UP_S = 5.0
 """time for an invited peer to catch up before the round proceeds without it"""
-ARRIVES_S = 10.0
-"""how long a request may wait for a result that is about to arrive here"""
 COMING_S = MIN_REPLY_S / 2
 """a peer that needs longer to answer a proposal, because of long microbatches or a catch-up, sends `coming` first"""
 
@@ -95,9 +92,7 @@ class RequestHandlers:
         endpoint.register_handler("credit", self._on_credit, rate=each_part)
         endpoint.register_handler("catching_up", self._on_catching_up, rate=each_round)
         endpoint.register_handler("downloaded", self._on_downloaded, rate=each_round)
-        if rules_of(run).has_seats:
-            notices = CallRate(run.fragments, burst=4 * run.fragments)
-            endpoint.register_handler("roster_notice", self._on_notice, rate=notices)
+        endpoint.register_handler("roster_notice", self._on_notice, rate=CallRate(run.fragments, 4 * run.fragments))
 
     def _index(self, header: dict[str, Any]) -> int:
         index = header.get("fragment")
@@ -178,7 +173,7 @@ class RequestHandlers:
         return await fragment.rounds.member.take_part(proposal)
 
     async def _on_coming(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        self._fragment(header).rounds.on_coming(header.get("id"), link.peer_id)
+        self._fragment(header).rounds.opener.invitations.on_coming(header.get("id"), link.peer_id)
         return {}, b""
 
     async def _on_push(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
@@ -215,12 +210,10 @@ class RequestHandlers:
             await fragment.applier.try_apply(commit, source=source)
 
     async def _on_commits(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        return {}, self._history(header).answer(header, newest_format=link.format)
+        return {}, self._history(header).answer(header)
 
     async def _on_result(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         wanted = str(header.get("hash"))
-        if header.get("wait") is True:  # the asker knows that it will arrive here soon
-            await self._context.results.arrival(wanted, timeout_s=ARRIVES_S)
         data = self._context.results.get(wanted)
         for fragment in list(self._fragments.values()):
             data = data or await fragment.applier.results.log.read(wanted)
@@ -238,9 +231,7 @@ class RequestHandlers:
     async def _on_chunk(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         data = await (await self._donor(header)).read_chunk(header.get("digest"), header.get("index"))
         self._latecomers.on_served(len(data))
-        if (fragment := self._fragments.get(header["fragment"])) is not None:
-            fragment.applier.results.log.keep(link.peer_id)  # peers of earlier releases send no notices
-        return {}, byte_floats.pack(data) if header.get("packed") is True else data
+        return {}, byte_floats.pack(data)
 
     async def _on_catching_up(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         notice = records.parse(CatchUpNotice, header)

@@ -64,7 +64,7 @@ class HolderProgress:
     def on_commit(self, commit: Commit, digest: str, *, now: float) -> None:
         """The members of the round are at its version now, and have fewer tokens pending."""
         proposal = commit.proposal
-        absorbed = {peer_id: share.tokens for peer_id, share in commit.contributions.items()}
+        absorbed = commit.contributions
         for peer_id in {*proposal.members, *absorbed}:
             entry = self._entries.get(peer_id)
             if entry is not None and entry.version == proposal.version - 1:

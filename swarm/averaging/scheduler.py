@@ -29,7 +29,6 @@ from swarm.averaging.progress import HolderProgress
 from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy
-from swarm.averaging.state.rules import rules_of
 from swarm.errors import NetworkError, StateError
 from swarm.network.discovery.peer_table import ALIVE_S
 from swarm.network.wire.records import Status
@@ -431,7 +430,7 @@ class RoundScheduler:
         """Whether an earlier fragment is about to draw its first roster. This one should seat the same peers, since a
         peer trains all of its fragments or none."""
         run, index = self._context.run, fragment.index
-        if len(statuses) < run.averaging.seats or not rules_of(run).has_seats:
+        if len(statuses) < run.averaging.seats or run.averaging.method.is_exact:
             return False
         if now - self._schedule(fragment).last_commit_at >= 2 * run.averaging.max_round_s:
             return False

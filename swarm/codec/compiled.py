@@ -78,10 +78,8 @@ def _results(arithmetic: ModuleType, blocks: Tensor) -> Iterator[Tensor]:
         arithmetic.unpack(data, scales, width, decoded)
         yield from (packed, errors.add_(0.0), decoded, arithmetic.largest_codes(data, len(blocks), width))
     weights = blocks.flatten()[3:]  # a tensor may begin and end anywhere
-    for share, rounds_momentum in ((1.0, True), (0.25, True), (0.0, True), (1.0, False)):
+    for share in (1.0, 0.25, 0.0):
         average = weights.roll(1000)
         momentum = torch.empty_like(weights)
-        arithmetic.nesterov_step(
-            weights, weights.roll(7), average, 0.7, share, momentum, rounds_momentum=rounds_momentum
-        )
+        arithmetic.nesterov_step(weights, weights.roll(7), average, 0.7, share, momentum)
         yield from (average, momentum)

@@ -61,10 +61,8 @@ def largest_codes(packed: memoryview, num_blocks: int, width: Width) -> Tensor:
     return out
 
 
-def nesterov_step(
-    weights: Tensor, momentum: Tensor, average: Tensor, beta: float, share: float, out: Tensor, *, rounds_momentum: bool
-) -> None:
-    _nesterov_step(weights.numpy(), momentum.numpy(), average.numpy(), beta, share, rounds_momentum, out.numpy())
+def nesterov_step(weights: Tensor, momentum: Tensor, average: Tensor, beta: float, share: float, out: Tensor) -> None:
+    _nesterov_step(weights.numpy(), momentum.numpy(), average.numpy(), beta, share, out.numpy())
 
 
 @numba.njit((_BLOCKS, _VECTOR), **_OPTIONS)
@@ -178,10 +176,8 @@ def _largest_codes(packed: Bytes, lowest: int, out: Floats) -> None:
         out[block] = largest
 
 
-@numba.njit((_VECTOR, _VECTOR, _VECTOR, types.float32, types.float32, types.boolean, _VECTOR), **_OPTIONS)
-def _nesterov_step(
-    weights: Floats, momentum: Floats, average: Floats, beta: float, share: float, rounds_momentum: bool, out: Floats
-) -> None:
+@numba.njit((_VECTOR, _VECTOR, _VECTOR, types.float32, types.float32, _VECTOR), **_OPTIONS)
+def _nesterov_step(weights: Floats, momentum: Floats, average: Floats, beta: float, share: float, out: Floats) -> None:
     for i in range(len(average)):
         velocity = (momentum[i] + average[i]) * beta
         change = average[i] + velocity * share if share != 0 else average[i]
@@ -189,6 +185,5 @@ def _nesterov_step(
         dither = np.uint32(np.float32(weight).view(np.uint32) * _HASH_FACTOR) >> _HASH_SHIFT
         bits = np.float32(min(max(velocity, -_LARGEST_MOMENTUM), _LARGEST_MOMENTUM)).view(np.uint32)
         rounded = np.uint32(np.uint32(bits + dither) & _KEPT_BITS).view(np.float32)
-        rounded = rounded if abs(rounded) >= _SMALLEST_MOMENTUM else np.float32(0)
         average[i] = weight
-        out[i] = rounded if rounds_momentum else velocity
+        out[i] = rounded if abs(rounded) >= _SMALLEST_MOMENTUM else np.float32(0)

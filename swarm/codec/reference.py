@@ -56,14 +56,11 @@ def largest_codes(packed: memoryview, num_blocks: int, width: Width) -> Tensor:
     return largest_values(whole).abs_()
 
 
-def nesterov_step(
-    weights: Tensor, momentum: Tensor, average: Tensor, beta: float, share: float, out: Tensor, *, rounds_momentum: bool
-) -> None:
+def nesterov_step(weights: Tensor, momentum: Tensor, average: Tensor, beta: float, share: float, out: Tensor) -> None:
     """The outer step of methods/long_run.py on flat vectors. The new weights overwrite `average`, and the new momentum
-    is written to `out`. The weights take this `share` of the momentum's step."""
+    is written to `out`, rounded to one byte. The weights take this `share` of the momentum's step."""
     torch.add(momentum, average, out=out).mul_(beta)
     if share:
         average.add_(out if share == 1 else out * share)
     torch.sub(weights, average, out=average)
-    if rounds_momentum:
-        byte_floats.round_(out, noise=average)
+    byte_floats.round_(out, noise=average)

@@ -1,7 +1,7 @@
 """An owner's peer that trains nothing: it keeps a spare copy of every fragment, and collects the result.
 
-Its status is that of a trainer without fragments, marked `collects`, so peers of any release send it
-amendments and results as usual.
+Its status is that of a trainer without fragments, marked `collects`, so the others send it amendments and results as
+usual.
 """
 
 from __future__ import annotations

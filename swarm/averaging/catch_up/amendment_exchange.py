@@ -18,7 +18,6 @@ from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.rules import rules_of
 from swarm.errors import NetworkError, PeerRefused, StateError
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
@@ -45,7 +44,7 @@ class AmendmentExchange:
     ) -> None:
         self._synchroniser = synchroniser
         self._context, self._known, self._states = context, context.amendments, states
-        self._is_amendable = rules_of(context.run).is_amendable and context.run.access is not None
+        self._is_amendable = context.run.access is not None
         self._told: dict[str, int] = {}
         """living peer -> number of the amendment that it has, or that is on its way there"""
         self._fetch_at: dict[int, float] = {}

@@ -1,5 +1,5 @@
 """Asks other peers who has trained how much of a fragment (state/credit.py): for a state that is being downloaded, and
-for people who watch a swarm. Peers of release 0.1 do not know the answer."""
+for people who watch a swarm."""
 
 from __future__ import annotations
 

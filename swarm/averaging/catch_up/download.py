@@ -147,7 +147,7 @@ class Download(ChunkTransfer):
         return self._windows.reserve([source], chunk_length(self._shape.numel, 0))
 
     async def request(self, source: str, index: int) -> bytes:
-        header = {"fragment": self._shape.fragment, "digest": self.manifest.digest, "index": index, "packed": True}
+        header = {"fragment": self._shape.fragment, "digest": self.manifest.digest, "index": index}
         size = chunk_length(self._shape.numel, index)
         _, data = await self._endpoint.call(source, "chunk", header, deadline_s=CHUNK_S, max_answer=size)
         if 4 * len(data) == size:

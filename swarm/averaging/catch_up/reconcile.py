@@ -39,7 +39,7 @@ async def reconcile_with(
     after a while, silence is taken for an answer."""
     outstanding, recent = applier.ledger.outstanding(), applier.ledger.recent()
     needed = [version for version in {*outstanding.values(), *recent.values()} if version <= tip.version]
-    oldest = min([*needed, tip.version - applier.voters.compared_versions(has_drift=applier.ledger.pending_tokens > 0)])
+    oldest = min([*needed, tip.version - history.KEPT_COMMITS])
     commits: dict[int, Commit] = {}
     if not (applier.ledger.state.tokens or applier.ledger.pending_tokens) and applier.voters.is_newcomer:
         waited_s = UNANSWERED_RETRY_S  # this peer has nothing to lose, so silent peers must not delay its join
@@ -64,7 +64,7 @@ async def reconcile_with(
 
     def has(proposal_id: str, version: int) -> bool:
         commit = commits.get(version)
-        return commit is not None and me in commit.contributions and commit.contributions[me].proposal_id == proposal_id
+        return commit is not None and me in commit.contributions and commit.proposal.id == proposal_id
 
     absorbed = [key for key, made in outstanding.items() if made > version and has(key, made)]
     kept = {key: commits[outstanding[key]].kept_of(me) for key in absorbed}
@@ -95,7 +95,7 @@ async def _unattested_signers(
     def is_known(peer_id: str) -> bool:
         return peer_id in applier.known or peer_id in context.colleagues
 
-    signers = applier.voters.voting(filter(is_known, {peer_id for commit in commits for peer_id in commit.signers}))
+    signers = frozenset(peer_id for commit in commits for peer_id in commit.signers if is_known(peer_id))
     if not signers or any(map(context.run.trusts, donors)):
         return frozenset()
     witnesses = [

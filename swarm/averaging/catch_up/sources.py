@@ -16,7 +16,6 @@ from swarm.averaging.catch_up.tips import ATTEST_S, MAX_TIP_QUERIES, TIP_RETRY_S
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.rules import rules_of
 from swarm.errors import NetworkError, StateError
 from swarm.events import Warning
 from swarm.network.wire.records import Tip
@@ -26,8 +25,8 @@ class Sources:
     def __init__(self, context: Context, appliers: Callable[[], Iterable[Applier]]) -> None:
         self._context = context
         self._appliers = appliers
-        self.has_strangers = rules_of(context.run).is_protected and not context.run.is_private
-        """False if every peer is believed: in format 1, and where all were invited"""
+        self.has_strangers = not context.run.is_private
+        """False if all peers were invited, and are therefore believed"""
         self.attested_by_one = False
         """a state was taken that only one peer attests, because there was no other to ask"""
         self.failed: Counter[str] = Counter()

@@ -265,8 +265,6 @@ class Synchroniser:
         """How that history is related to this peer's, or None if this peer stays in its own."""
         if applier.is_damaged:
             return Reconciliation() if manifest.tokens >= applier.ledger.state.tokens else None
-        if applier.start_is_valid and not _outranks(manifest, applier.voters.must_outrank(applier.ledger.state)):
-            return None
         found = await self._reconcile(applier, manifest.tip, donors)
         if applier.start_is_valid and not applier.prefers_history(manifest, found):
             self.departures.on_refused(applier, manifest.tip, found)
@@ -310,7 +308,7 @@ class Synchroniser:
         except StateError:
             now = asyncio.get_running_loop().time()
             self._unanswered[applier.fragment] = here, first, now
-            if not applier.voters.is_stranger(is_known=any(map(applier.history.has_contributor, donors))):
+            if any(map(applier.history.has_contributor, donors)):
                 self._doubted_at[applier.fragment] = now  # a stranger's claim stops no rounds
             raise
 

@@ -26,7 +26,7 @@ from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_fetcher import OversizedResult, ResultFetcher, check_sizes
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.commits.stale_work import DriftAge
-from swarm.averaging.commits.voters import Candidate, make_voters
+from swarm.averaging.commits.voters import Candidate, Voters
 from swarm.averaging.decisions import finality
 from swarm.averaging.state import agreement, outer_step, result_size, vectors
 from swarm.averaging.state.contribution import KeptShares
@@ -91,7 +91,7 @@ class Applier:
         self.roster_before: Roster | None = None
         """under which the commit was made that was applied last"""
         self.max_claimed_tokens = max_claimed_tokens(context.run)
-        self.voters = make_voters(context, fragment, is_new_run=ledger.state.version == 0)
+        self.voters = Voters(context, fragment, is_new_run=ledger.state.version == 0)
         self.known = KnownPeers(context, ledger, history, self.voters)
         result_log = ResultLog(context.spool, fragment, ledger.state.num_bytes, context.precautions)
         self.results = ResultFetcher(context, layout, result_log, gets_results_pushed)
@@ -151,11 +151,9 @@ class Applier:
             )
 
     def has_majority(self, commit: Commit, backers: Collection[str] = ()) -> bool:
-        """Whether enough recent contributors support a commit that leads on from this peer's version: its signers,
-        `backers`, and this peer if it contributed through a subgroup."""
-        me = self.context.keypair.peer_id
-        is_mine = me in commit.contributions and commit.contributions[me].proposal_id in self.ledger.outstanding()
-        return self.voters.accept(self.ledger.state, {*commit.signers, *backers, *([me] if is_mine else [])})
+        """Whether enough recent contributors support a commit that leads on from this peer's version: its signers and
+        `backers`."""
+        return self.voters.accept(self.ledger.state, {*commit.signers, *backers})
 
     async def try_apply(
         self,
@@ -216,8 +214,7 @@ class Applier:
         self.last_apply_s = clock() - asked_at
         self._on_applied(commit, base)
         seconds = clock() - began_at
-        claimed = {peer_id: share.tokens for peer_id, share in commit.contributions.items()}
-        supported = commit.supported_tokens
+        claimed, supported = commit.contributions, commit.supported_tokens
         recent = {entry.peer_id for entry in state.contributor_history}
         self.context.work_report.on_commit(self.fragment, state.control.agreement.flagged, claimed, supported, recent)
         speed = supported.get(self.context.keypair.peer_id, 0) / statistics.median(supported.values())
@@ -244,8 +241,7 @@ class Applier:
         elif not self.has_majority(commit, backers):
             log.info("fragment %d: version %d has no majority of its contributors", self.fragment, proposal.version)
             return None
-        is_final = finality.is_final(run, base, proposal.amendment)
-        if is_final and self._progress_of(commit, base) >= finality.max_closing_tokens(run, base, commit.contributions):
+        if finality.is_final(run, base, proposal.amendment):
             return None
         self._check_proposal(commit, base)
         return base
@@ -254,7 +250,7 @@ class Applier:
         proposal = commit.proposal
         if not proposal.has_right_bits(self.run_at(base), base.tokens):
             raise BadMessage("a commit of a round with other bits a value")
-        if not proposal.has_right_seating(self.context.run, base):
+        if not proposal.has_right_seating(base):
             raise BadMessage("a commit of a round with another roster")
         self.context.amendments.check_proposal(proposal, base)
 
@@ -330,8 +326,7 @@ class Applier:
         """Move the ledger to the `state` that a commit has made. Returns the shares of this peer's contribution in
         it."""
         me, run = self.context.keypair.peer_id, self.run_at(state)
-        share = commit.contributions.get(me)
-        kept = () if share is None else commit.kept_of(me)
+        kept = commit.kept_of(me) if me in commit.contributions else ()
         taken = self._own_share.leaving_drift(kept) if kept else ()
         abandoned: KeptShares = ()
         if self.ledger.has_drift:  # taking off what was sent would leave its quantization error
@@ -341,8 +336,7 @@ class Applier:
         def move() -> int:
             if replaces:
                 self.ledger.undo_commit()
-            proposal_id = commit.proposal.id if share is None else share.proposal_id
-            self.ledger.apply(state, proposal_id, included=bool(kept), kept=taken, shift=shift)
+            self.ledger.apply(state, commit.proposal.id, included=bool(kept), kept=taken, shift=shift)
             if abandoned:
                 self.ledger.discard_parts(abandoned)
             return self._drift_age.on_commit(run, took_part=bool(kept) or me in commit.signers, replaces=replaces)

@@ -74,13 +74,11 @@ class ForkView:
     remembers_voters: bool = True
     """the peer still has the commits that name those voters"""
     has_votes: bool = True
-    """False in format 1, for a peer that is still joining, and for a fragment that was just rebuilt"""
+    """False for a peer that is still joining, and for a fragment that was just rebuilt"""
     is_invite_only: bool = False
     is_owner_there: bool = False
-    has_older_peers: bool = False
-    """a live peer knows only the rules from F5 on, and ranks histories by their tokens"""
-    closing_tokens: float | None = None
-    """None unless `own` is final; then the tokens that may still follow it (decisions/finality.py)"""
+    is_final: bool = False
+    """`own` is the fragment's final version (decisions/finality.py)"""
     fresh_tokens: float = math.inf
     """a larger difference in tokens makes a fork among invited peers long (decisions/staleness.py)"""
     is_outvoted: bool = False
@@ -103,7 +101,7 @@ def choose(view: ForkView) -> ForkChoice:
         return ForkChoice(False, Rule.F1)
     if own.rollback > other.rollback or (own.rollback < other.rollback and is_credible):
         return ForkChoice(own.rollback < other.rollback, Rule.F2)
-    if is_continuation and view.closing_tokens is not None and other.tokens - own.tokens >= view.closing_tokens:
+    if is_continuation and view.is_final:
         return ForkChoice(False, Rule.F3)
     if own.is_finished > other.is_finished or (own.is_finished < other.is_finished and is_credible):
         return ForkChoice(other.is_finished, Rule.F4)
@@ -143,9 +141,9 @@ def _are_siblings(view: ForkView) -> bool:
 
 
 def _has_full_rank(view: ForkView) -> bool:
-    """Whether more than tokens enter the rank: it takes a real fork, and peers that all rank alike."""
+    """Whether more than tokens enter the rank, which takes a real fork."""
     is_fork = view.common not in (view.own.version, view.other.version)
-    return is_fork and not view.has_older_peers and not _are_siblings(view)
+    return is_fork and not _are_siblings(view)
 
 
 def _ranks_models(view: ForkView) -> bool:

@@ -13,8 +13,7 @@ from typing import Any
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.contributor_history import PRESENT_VERSIONS
-from swarm.config import SPOKEN_FORMATS
-from swarm.errors import BadMessage, PeerRefused
+from swarm.errors import BadMessage
 from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
 from swarm.network.wire.timeouts import wait_for
@@ -176,7 +175,7 @@ class CommitHistory:
         for number in range(version - PRESENT_VERSIONS + 1, version + 1):
             commit = self.commit(number)
             if commit is not None:
-                tokens |= {peer_id: commit.contributions[peer_id].tokens for peer_id in sorted(commit.used)}
+                tokens |= {peer_id: commit.contributions[peer_id] for peer_id in sorted(commit.used)}
         return tokens
 
     def since(self, version: int, *, limit: int) -> list[Commit]:
@@ -209,10 +208,9 @@ class CommitHistory:
         if [commit.proposal.version for commit in commits] == list(range(version - len(commits) + 1, version + 1)):
             self._follow(commits, digest)
 
-    def answer(self, asked: Mapping[str, Any], *, newest_format: int = SPOKEN_FORMATS[1]) -> bytes:
+    def answer(self, asked: Mapping[str, Any]) -> bytes:
         """Answer a request for the commits `since` a version, or for those that led `to` a version with this `digest`.
-        Raises BadMessage, and PeerRefused where one of them is newer than the `newest_format` of the asker: it then
-        downloads the state."""
+        Raises BadMessage."""
         since, to, digest = asked.get("since"), asked.get("to"), asked.get("digest")
         if type(since) is int and since >= 0:
             commits = self.since(since, limit=COMMITS_AT_ONCE)
@@ -220,8 +218,6 @@ class CommitHistory:
             commits = self.leading_to(to, digest, include_reported=True)
         else:
             raise BadMessage("a request for commits that does not say which ones")
-        if any(commit.proposal.format > newest_format for commit in commits):
-            raise PeerRefused("these commits are of a newer format")
         return json.dumps({"commits": [commit.document for commit in commits]}, separators=(",", ":")).encode()
 
     def switch_history(self, found: Reconciliation, version: int, digest: str) -> None:

@@ -19,10 +19,6 @@ class KnownPeers:
         named = named or peer_id in self._voters.newest_committee
         return named or self._history.has_contributor(peer_id) or peer_id in self._context.trusted
 
-    def is_stranger(self, peer_id: str) -> bool:
-        """Whether the run is protected and that peer is not known to have contributed."""
-        return self._voters.is_stranger(is_known=peer_id in self)
-
     def proven(self, peers: list[str]) -> list[str]:
         """Those of `peers` that may reduce parts in the next round of any opener (`standing.proven`)."""
         if (roster := self._ledger.state.control.roster) is not None:
@@ -34,4 +30,4 @@ class KnownPeers:
         """Whether that peer may open a round even if known contributors are available."""
         if (roster := self._ledger.state.control.roster) is not None:
             return peer_id in roster.committee
-        return not self.is_stranger(peer_id) and (peer_id in self._context.trusted or bool(self.proven([peer_id])))
+        return peer_id in self and (peer_id in self._context.trusted or bool(self.proven([peer_id])))

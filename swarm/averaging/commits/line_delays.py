@@ -72,7 +72,7 @@ class LineDelays:
             while peer_id in self._directory.alive():
                 probe.sent_at = _now()
                 timeout_s = min(2 * max(probe.round_trip_s, 2 * PROMPT_S), MAX_DELAY_S)
-                # Every release answers this request from memory, and a refusal takes a round trip too.
+                # This request is answered from memory, and a refusal takes a round trip too.
                 request = {"fragment": 0, "version": 0, "digest": ""}
                 with contextlib.suppress(NetworkError):
                     await self._endpoint.call(peer_id, "knows", request, deadline_s=timeout_s)

@@ -7,7 +7,7 @@ the living peers on each side.
 - The history with more tokens wins, unless the other one has more than twice as many peers.
 - Token counts are claims, so a peer only follows a side on which it knows at least half as many peers as its own side
   has. Keys that have never trained with it do not count, however many there are.
-- From format 3 on, keys that have trained next to nothing count on neither side.
+- Keys that have trained next to nothing count on neither side, except in `sync` runs, which record no contributors.
 - A peer does not count those that it has caught lying on its own side, where they could keep the swarm split.
 
 Two sides that count alike never both decide to move. Both stay if the winning side consists mostly of peers that joined
@@ -24,7 +24,6 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.decisions import standing
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 
 SHORT_FORK_VERSIONS = 8
@@ -55,7 +54,7 @@ def trained_with(run: RunConfig, state: GlobalState, commits: Sequence[Commit], 
     """The peers whose training this one has witnessed: in its own `state`, or in those `commits` of the other history
     that it has signed. After a crash its state may lack rounds that it took part in."""
     found = standing.substantial(run, {entry.peer_id: entry.tokens for entry in state.contributor_history})
-    least = max(state.credit.values(), default=0) / standing.NEGLIGIBLE_RATIO if rules_of(run).requires_standing else 0
+    least = 0 if run.averaging.method.is_exact else max(state.credit.values(), default=0) / standing.NEGLIGIBLE_RATIO
     found |= {peer_id for peer_id, tokens in state.credit.items() if tokens >= least}
     for commit in commits:
         if me in commit.signers and me in commit.contributions:
@@ -66,7 +65,7 @@ def trained_with(run: RunConfig, state: GlobalState, commits: Sequence[Commit], 
 def idle_keys(run: RunConfig, state: GlobalState, found: history.Reconciliation, peers: Set[str]) -> set[str]:
     """Those of `peers` that have lately trained next to nothing, in this peer's history and in the other one. Both
     histories are read equally far back, or the two sides would count each other differently."""
-    if not rules_of(run).requires_standing:
+    if run.averaging.method.is_exact:
         return set()
     versions = min(contributor_history.KEPT_VERSIONS, history.KEPT_COMMITS)
     tokens = _used_tokens(found.commits[-versions:])
@@ -82,7 +81,7 @@ def _used_tokens(commits: Iterable[Commit]) -> dict[str, int]:
     tokens: dict[str, int] = {}
     for commit in commits:
         for peer_id in commit.used:
-            tokens[peer_id] = max(commit.contributions[peer_id].tokens, tokens.get(peer_id, 0))
+            tokens[peer_id] = max(commit.contributions[peer_id], tokens.get(peer_id, 0))
     return tokens
 
 

@@ -3,8 +3,8 @@
 A commit proves itself: the opener signs it, the reducer of each part has signed the part's result, and it names the
 digest of the version that it builds on. So any peer can pass it on.
 
-Field names are part of the wire format. Code reads `opening`, `owner` and `party` through the properties `proposal`,
-`reducer` and `subgroup`.
+Commits are also stored, and a peer that was killed replays them. So the keys of a commit, and the bytes that its
+signatures cover, are a stored format.
 """
 
 from __future__ import annotations
@@ -15,18 +15,17 @@ import re
 import statistics
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Annotated, ClassVar, Literal, NamedTuple
+from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import ConfigDict, Field
 
 from swarm.averaging.decisions import standing
 from swarm.averaging.state.agreement import Cosine
 from swarm.averaging.state.contribution import KeptShare, KeptShares
 from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, MAX_SUBGROUP_PEERS, round_bits
+from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, round_bits
 from swarm.averaging.state.roster import Roster, RoundOutcome, next_roster
-from swarm.averaging.state.rules import FormatRules, rules_of, rules_of_format
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.config.averaging import MAX_SEATS
 from swarm.errors import BadMessage
@@ -41,26 +40,23 @@ BUSY_REASON = "busy"
 """the answer of a peer that is already in the round of a better-ranked opener"""
 MAX_MEASURED_PARTS = 8
 """results of a round that say what their reducer has measured; more would only lengthen the commit"""
+_ALIASED = ConfigDict(validate_by_name=True, serialize_by_alias=True)
 _canonical_json = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
 class Part(Hashed):
     """Consecutive blocks, from `start` up to but not including `end`, and the member that reduces them."""
 
+    model_config = _ALIASED
+
     start: Block
     end: Block
-    owner: MemberIndex
-
-    @property
-    def reducer(self) -> int:
-        return self.owner
+    reducer: Annotated[MemberIndex, Field(alias="owner")]
 
 
 class Seating(Hashed):
     """What a proposal says about seats (state/roster.py). Members compare it with their state before they sign, so it
     tells a peer without that state how far the run is."""
-
-    ADDED: ClassVar = {"rotates": False, "flops_to_beat": 0.0}
 
     roster: Digest | Literal[""]
     """hash of the roster of the version before; empty if there is none"""
@@ -77,8 +73,6 @@ class RoundProposal(Hashed):
     """One attempt at a round: its members, and who reduces which part. The opener makes it and sends it to all
     members."""
 
-    ADDED: ClassVar = {"format": 1, "amendment": None, "seating": None}
-
     fragment: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
     version: Annotated[int, Field(ge=1, le=2**40)]
     """the version that the round makes"""
@@ -93,12 +87,7 @@ class RoundProposal(Hashed):
     bits: Annotated[int, Field(ge=1, le=32)]
     """bits of a value on the wire; see `policy.round_bits`"""
     crowded: bool = False
-    """the fragment has more holders than a round has places, so members bring contributions of subgroups"""
-    party_of: PeerIdText | None = None
-    """None: this opens a round. Otherwise it opens a subgroup, whose first member takes the average of these members to
-    the round of the opener that is named here"""
-    format: Annotated[int, Field(ge=1, le=10_000)] = 1
-    """codec, outer step and rules of the round (swarm/config/run.py, `SPOKEN_FORMATS`)"""
+    """the fragment has more holders than a round has places, so they take turns"""
     amendment: Amendment | None = None
     """holds from the version that the round makes"""
     seating: Seating | None = None
@@ -107,34 +96,19 @@ class RoundProposal(Hashed):
     def has_roster(self) -> bool:
         return self.seating is not None and bool(self.seating.roster)
 
-    def has_right_seating(self, run: RunConfig, base: GlobalState) -> bool:
+    def has_right_seating(self, base: GlobalState) -> bool:
         roster = base.control.roster
         if self.seating is None:
-            return roster is None or self.party_of is not None
-        said = self.seating.roster, self.seating.tokens
-        return rules_of(run).has_seats and said == (roster.hash if roster else "", base.tokens)
+            return roster is None
+        return (self.seating.roster, self.seating.tokens) == (roster.hash if roster else "", base.tokens)
 
     def is_endorsement(self, value: object) -> bool:
         """Whether `value` is a set of this proposal's applicants, with one bit for each."""
         return type(value) is int and 0 <= value < 2 ** len(self.seating.applicants if self.seating else ())
 
-    @property
-    def rules(self) -> FormatRules:
-        return rules_of_format(self.format)
-
-    @property
-    def has_subgroups(self) -> bool:
-        """Whether a member's contribution may be the weighted average of a subgroup."""
-        return self.crowded and self.party_of is None
-
-    @property
-    def round_opener(self) -> str:
-        """The peer whose rank decides between this proposal and others."""
-        return self.party_of or self.opener
-
     def has_right_bits(self, run: RunConfig, tokens: int) -> bool:
         """Whether `bits` follows the run's rule for a round after a state with `tokens`."""
-        return self.bits == round_bits(run, tokens, crowded=self.crowded, alone=len(self.members) == 1)
+        return self.bits == round_bits(run, tokens, alone=len(self.members) == 1)
 
     def reducer_of(self, part: Part) -> str:
         return self.members[part.reducer]
@@ -147,8 +121,6 @@ class RoundProposal(Hashed):
     @cached_property
     def measured_parts(self) -> list[int]:
         """The parts whose results have `supported` and `cosines`: one of each reducer, spread over the fragment."""
-        if not self.rules.measures_work or self.crowded or self.party_of:
-            return []
         by_reducer: dict[int, list[int]] = {}
         for index, part in enumerate(self.parts):
             by_reducer.setdefault(part.reducer, []).append(index)
@@ -179,57 +151,25 @@ class RoundProposal(Hashed):
 class Invitation(Strict):
     """What the opener sends to each member: the proposal, and addresses of the other members, which it may not know."""
 
-    opening: RoundProposal
+    proposal: RoundProposal
     contacts: Annotated[list[Contact], Field(max_length=MAX_MEMBERS)] = []
-
-    @property
-    def proposal(self) -> RoundProposal:
-        return self.opening
-
-
-class Subgroup(Hashed):
-    """Peers whose average one member contributed to a crowded round, the member included if it had trained."""
-
-    opening: Digest
-    """id of the subgroup's own proposal"""
-    tokens: Annotated[dict[PeerIdText, Tokens], Field(min_length=1, max_length=MAX_SUBGROUP_PEERS)]
-
-    @property
-    def proposal_id(self) -> str:
-        return self.opening
 
 
 class Contributor(Hashed):
     member: MemberIndex
     tokens: Tokens
-    """of its whole subgroup, if it brings one"""
-    party: Subgroup | None = None
-
-    @property
-    def subgroup(self) -> Subgroup | None:
-        return self.party
-
-
-class CommittedContribution(NamedTuple):
-    """What one peer contributed to a commit."""
-
-    proposal_id: str
-    """id of the proposal that it contributed to: the round's or its subgroup's"""
-    tokens: int
 
 
 class PartResult(Hashed):
     """The SHA-256 of a part's result, signed by its reducer."""
 
-    ADDED: ClassVar = {"worksheet": "", "kept": [], "supported": [], "cosines": []}
-
     hash: Digest
     signature: Signature
-    worksheet: Digest | Literal[""] = ""
-    """SHA-256 of the list of what the result was made from (round/worksheet.py); none in format 1 and in subgroups"""
+    worksheet: Digest
+    """SHA-256 of the list of what the result was made from (round/worksheet.py)"""
     kept: Annotated[list[Annotated[int, Field(ge=0, le=100)]], Field(max_length=MAX_MEMBERS)] = []
     """percent of each contribution that is in the result, ordered by member; the rest stays in that peer's drift. Empty
-    if all count in full, and before format 3"""
+    if all count in full"""
     supported: Annotated[list[Tokens], Field(max_length=MAX_MEMBERS)] = []
     """tokens that the size of each contribution supports (reduce/trust.py). Empty if it supports all claims"""
     cosines: Annotated[list[Cosine | None], Field(max_length=MAX_MEMBERS)] = []
@@ -241,30 +181,22 @@ class PartResult(Hashed):
             proposal_id, part, contributors, self.hash, self.worksheet, self.kept, self.supported, self.cosines
         )
 
-    def fits(self, proposal: RoundProposal, num_contributors: int) -> bool:
-        """Whether its lists are valid in this round."""
-        for measured in (self.supported, self.cosines):
-            if measured and not (proposal.rules.measures_work and len(measured) == num_contributors):
-                return False
-        return not self.kept or (proposal.rules.holds_back and len(self.kept) == num_contributors)
+    def fits(self, num_contributors: int) -> bool:
+        """Whether each of its lists is empty, or has an item for every contributor."""
+        return all(len(items) in (0, num_contributors) for items in (self.kept, self.supported, self.cosines))
 
 
 class Commit(Hashed):
-    ADDED: ClassVar = {"signatures": [], "endorsements": []}
+    model_config = _ALIASED
 
-    opening: RoundProposal
+    proposal: Annotated[RoundProposal, Field(alias="opening")]
     contributors: Annotated[list[Contributor], Field(min_length=1, max_length=MAX_MEMBERS)]
     results: Annotated[list[PartResult], Field(min_length=1, max_length=MAX_PARTS)]
     signature: Signature
-    signatures: Annotated[list[Signature | Literal[""]], Field(max_length=MAX_MEMBERS)] = []
-    """of the proposal's members, for the tokens that they contributed, 0 included; "" where one did not answer. None in
-    format 1"""
+    signatures: Annotated[list[Signature | Literal[""]], Field(max_length=MAX_MEMBERS)]
+    """of the proposal's members, for the tokens that they contributed, 0 included; "" where one did not answer"""
     endorsements: Annotated[list[int], Field(max_length=MAX_MEMBERS)] = []
     """of each member, signed with its tokens (`RoundProposal.is_endorsement`). Empty if no member endorses anybody"""
-
-    @property
-    def proposal(self) -> RoundProposal:
-        return self.opening
 
     @property
     def tokens(self) -> int:
@@ -272,43 +204,23 @@ class Commit(Hashed):
 
     @cached_property
     def signers(self) -> frozenset[str]:
-        """The members that have signed that they took part. In format 1 these are the opener and the reducers."""
-        proposal = self.proposal
-        if not proposal.rules.signs_work:
-            return frozenset({proposal.opener, *(proposal.reducer_of(part) for part in proposal.parts)})
-        return frozenset(
-            peer_id for peer_id, signature in zip(proposal.members, self.signatures, strict=False) if signature
-        )
+        """The members that have signed that they took part."""
+        signatures = zip(self.proposal.members, self.signatures, strict=False)
+        return frozenset(peer_id for peer_id, signature in signatures if signature)
 
     @cached_property
     def hash(self) -> str:
         return hashlib.sha256(canonical_bytes(self)).hexdigest()
 
     @cached_property
-    def contributions(self) -> dict[str, CommittedContribution]:
-        """By peer id, for every peer whose contribution is included, also through a subgroup."""
-        found = {}
-        for one in self.contributors:
-            if one.subgroup is None:
-                found[self.proposal.members[one.member]] = CommittedContribution(self.proposal.id, one.tokens)
-            else:
-                found |= {
-                    peer: CommittedContribution(one.subgroup.proposal_id, tokens)
-                    for peer, tokens in one.subgroup.tokens.items()
-                }
-        return found
-
-    def subgroup_with(self, peer_id: str) -> tuple[str, Subgroup] | None:
-        """(the member that contributed for this peer, their subgroup); None: it contributed by itself or not at all."""
-        for one in self.contributors:
-            if one.subgroup is not None and peer_id in one.subgroup.tokens:
-                return self.proposal.members[one.member], one.subgroup
-        return None
+    def contributions(self) -> dict[str, int]:
+        """Peer id -> the tokens that it has claimed, in the order of the members and of the lists of a result."""
+        in_order = sorted(self.contributors, key=lambda one: one.member)
+        return {self.proposal.members[one.member]: one.tokens for one in in_order}
 
     def kept_of(self, peer_id: str) -> KeptShares:
         """The share of this contributor's drift that is in each part of the result."""
-        leader, _ = self.subgroup_with(peer_id) or (peer_id, None)
-        place = sorted(one.member for one in self.contributors).index(self.proposal.members.index(leader))
+        place = list(self.contributions).index(peer_id)
         return tuple(
             KeptShare(part.start, part.end, result.kept[place] / 100 if result.kept else 1.0)
             for part, result in zip(self.proposal.parts, self.results, strict=True)
@@ -317,22 +229,18 @@ class Commit(Hashed):
     @cached_property
     def used(self) -> frozenset[str]:
         """The contributors that at least one reducer has not left out."""
-        if not all(result.kept for result in self.results):
-            return frozenset(self.contributions)
-        in_order = sorted(self.contributors, key=lambda one: one.member)
         return frozenset(
             peer_id
-            for place, one in enumerate(in_order)
-            if any(result.kept[place] for result in self.results)
-            for peer_id in (one.subgroup.tokens if one.subgroup is not None else [self.proposal.members[one.member]])
+            for place, peer_id in enumerate(self.contributions)
+            if any(not result.kept or result.kept[place] for result in self.results)
         )
 
     @cached_property
     def supported_tokens(self) -> dict[str, int]:
         """Peer id -> the tokens of its contribution, as far as at least half of the measured parts support them."""
-        tokens = {peer_id: share.tokens for peer_id, share in self.contributions.items()}
+        tokens = dict(self.contributions)
         results = [self.results[index] for index in self.proposal.measured_parts]
-        for place, peer_id in enumerate(self._contributors_in_order() if results else ()):
+        for place, peer_id in enumerate(self.contributions):
             found = [result.supported[place] if result.supported else tokens[peer_id] for result in results]
             tokens[peer_id] = min(tokens[peer_id], statistics.median_high(found))
         return tokens
@@ -343,14 +251,11 @@ class Commit(Hashed):
         cannot accuse a peer. Empty unless all of these parts were compared."""
         tables = [self.results[index].cosines for index in self.proposal.measured_parts]
         means = {}
-        for place, peer_id in enumerate(self._contributors_in_order() if tables and all(tables) else ()):
+        for place, peer_id in enumerate(self.contributions if all(tables) else ()):
             found = sorted(cosine for table in tables if (cosine := table[place]) is not None)
             if middle := found[1:-1] or found:
                 means[peer_id] = sum(middle) // len(middle)
         return means
-
-    def _contributors_in_order(self) -> list[str]:
-        return [self.proposal.members[member] for member in sorted(one.member for one in self.contributors)]
 
     def counted_tokens(self, run: RunConfig, base: GlobalState) -> dict[str, int]:
         """Peer id -> its tokens that count when this commit is applied to `base`."""
@@ -358,7 +263,7 @@ class Commit(Hashed):
 
     def roster_after(self, run: RunConfig, roster: Roster | None) -> Roster | None:
         """The roster of the version that this commit makes from one with `roster`."""
-        if not rules_of(run).has_seats:
+        if run.averaging.method.is_exact:  # the exact mean needs the gradients of all peers
             return None
         used = {peer_id: self.supported_tokens[peer_id] for peer_id in self.used}
         workers = used.keys() - standing.negligible(used, run.averaging.tokens_per_round)
@@ -378,14 +283,9 @@ class Commit(Hashed):
         """Check form, limits and all signatures, but not the base. Raises BadMessage."""
         proposal = self.proposal
         proposal.check(num_blocks)
-        if proposal.party_of:
-            raise BadMessage("a commit of a subgroup instead of a round")
-        if not proposal.rules.has_seats and (proposal.seating is not None or self.endorsements):
-            raise BadMessage("a commit about seats in a format that has none")
         members = [contributor.member for contributor in self.contributors]
         if len(set(members)) != len(members) or max(members) >= len(proposal.members):
             raise BadMessage("a commit with a contributor that is not a member or is named twice")
-        self._check_subgroups()
         if max(contributor.tokens for contributor in self.contributors) > max_claim:
             raise BadMessage("a commit with a contribution of too many tokens", why=f"the limit is {max_claim}")
         if len(self.results) != len(proposal.parts):
@@ -397,13 +297,12 @@ class Commit(Hashed):
         """Raises BadMessage if a signature is missing or wrong."""
         proposal = self.proposal
         for index, (result, part) in enumerate(zip(self.results, proposal.parts, strict=True)):
-            if not result.fits(proposal, len(self.contributors)):
+            if not result.fits(len(self.contributors)):
                 raise BadMessage("a commit with a result whose lists do not match its contributors")
             message = result.message(proposal.id, index, self.contributors)
             if not verify(proposal.members[part.reducer], message, bytes.fromhex(result.signature)):
                 raise BadMessage("a commit with a result that its reducer did not sign")
-        if proposal.rules.signs_work:
-            self._check_signatures()
+        self._check_signatures()
         message = commit_message(proposal.id, self.contributors, self.results)
         if not verify(proposal.opener, message, bytes.fromhex(self.signature)):
             raise BadMessage("a commit that its opener did not sign")
@@ -423,15 +322,6 @@ class Commit(Hashed):
             if signature and not verify(self.proposal.members[member], message, bytes.fromhex(signature)):
                 raise BadMessage("a commit with a contribution that its member did not sign")
 
-    def _check_subgroups(self) -> None:
-        subgroups = [(one.tokens, one.subgroup.tokens) for one in self.contributors if one.subgroup is not None]
-        if subgroups and not self.proposal.has_subgroups:
-            raise BadMessage("a commit with a subgroup, although the round had a place for every peer")
-        if any(sum(by_peer.values()) != tokens for tokens, by_peer in subgroups):
-            raise BadMessage("a commit with a subgroup whose tokens do not add up")
-        if len(self.contributions) != len(self.contributors) + sum(len(by_peer) - 1 for _, by_peer in subgroups):
-            raise BadMessage("a commit that counts a contributor twice")
-
 
 def canonical_bytes(message: Hashed) -> bytes:
     """The canonical encoding of a message, so that all peers compute the same hash."""
@@ -443,18 +333,18 @@ def member_message(proposal_id: str, tokens: int, endorsed: int = 0) -> bytes:
     return _signed("member", proposal_id, tokens, *([endorsed] if endorsed else []))
 
 
-def push_message(proposal_id: str, part: int, tokens: int, peers: int, data_hash: str) -> bytes:
+def push_message(proposal_id: str, part: int, tokens: int, data_hash: str) -> bytes:
     """What a member signs when it sends its contribution to a part. `data_hash`: SHA-256 of its bytes."""
-    return _signed("push", proposal_id, part, tokens, peers, data_hash)
+    return _signed("push", proposal_id, part, tokens, data_hash)
 
 
 def is_signed_push(
-    proposal_id: str, part: int, peer_id: str, *, tokens: int, peers: int, data_hash: str, signature: object
+    proposal_id: str, part: int, peer_id: str, *, tokens: int, data_hash: str, signature: object
 ) -> bool:
     """Whether that member has signed this contribution."""
     if not isinstance(signature, str) or not re.fullmatch("[0-9a-f]{128}", signature):
         return False
-    return verify(peer_id, push_message(proposal_id, part, tokens, peers, data_hash), bytes.fromhex(signature))
+    return verify(peer_id, push_message(proposal_id, part, tokens, data_hash), bytes.fromhex(signature))
 
 
 def result_message(
@@ -462,14 +352,14 @@ def result_message(
     part: int,
     contributors: Sequence[Contributor],
     result_hash: str,
-    worksheet: str = "",
+    worksheet: str,
     kept: Sequence[int] = (),
     supported: Sequence[int] = (),
     cosines: Sequence[int | None] = (),
 ) -> bytes:
-    """What the reducer of a part signs. It knows the members of the round, but not their subgroups."""
+    """What the reducer of a part signs. Empty lists at the end are left out."""
     made_from: list[object] = [worksheet, list(kept), list(supported), list(cosines)]
-    while made_from and not made_from[-1]:  # earlier formats sign fewer fields
+    while made_from[-1] == []:
         made_from.pop()
     return _signed("result", proposal_id, part, [(c.member, c.tokens) for c in contributors], result_hash, *made_from)
 
@@ -485,17 +375,17 @@ def make_commit(
     proposal: RoundProposal,
     contributors: list[Contributor],
     results: list[PartResult],
-    signatures: list[str] | None = None,
+    signatures: list[str],
     endorsements: Sequence[int] = (),
 ) -> Commit:
     """`signatures`, `endorsements`: see `Commit`."""
     signature = keypair.sign(commit_message(proposal.id, contributors, results)).hex()
     return Commit(
-        opening=proposal,
+        proposal=proposal,
         contributors=contributors,
         results=results,
         signature=signature,
-        signatures=signatures or [],
+        signatures=signatures,
         endorsements=list(endorsements) if any(endorsements) else [],
     )
 

@@ -10,7 +10,6 @@ from collections.abc import Set
 
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.fork_choice import ForkView
-from swarm.averaging.state.rules import rules_of
 
 
 class ModelRank:
@@ -25,7 +24,7 @@ class ModelRank:
         """Whether the other side has the model with the most tokens. None if only the fragment can decide."""
         context = self._context
         sides = view.sides
-        if not (context.run.is_private and rules_of(context.run).ranks_whole_models and sides.there):
+        if not context.run.is_private or context.run.averaging.method.is_exact or not sides.there:
             return None
         models = {peer_id: status.tips for peer_id, status in context.directory.alive().items()}
         models[context.keypair.peer_id] = context.own_tips()

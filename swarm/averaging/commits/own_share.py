@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Callable
 
 from swarm.averaging.state.contribution import KeptShare, KeptShares, mean_share
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.events import Event, Warning
 
@@ -24,7 +23,7 @@ PRIVATE_REASON = "it is abnormally large. Check this peer's loss, its text and i
 
 class OwnShare:
     def __init__(self, run: RunConfig, *, fragment: int, emit: Callable[[Event], None]) -> None:
-        self._is_reported = rules_of(run).holds_back
+        self._is_reported = not run.averaging.method.is_exact
         self._reason = PRIVATE_REASON if run.is_private else OPEN_REASON
         self._fragment, self._emit = fragment, emit
         self._recent: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)

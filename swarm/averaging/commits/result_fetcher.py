@@ -118,20 +118,18 @@ class ResultFetcher:
         result_hash = commit.results[index].hash
         size = self.part_bytes(commit.proposal, commit.proposal.parts[index])
         deadline_s = FETCH_S + size / SLOW_BYTES_PER_S
-        sources, relay = sources_of_part(commit, index, me=me, source=source)
+        sources = sources_of_part(commit, index, me=me, source=source)
         holders = [peer_id for peer_id in dict.fromkeys(sources) if peer_id != me]
         problem: NetworkError | None = None
         while holders:
             alive = context.directory.alive()  # dialling a dead peer takes long
             candidates = [peer_id for peer_id in holders if peer_id in alive] or holders
-            if relay in candidates:
-                candidates = [relay]
             async with context.windows.reserve(candidates, size, is_urgent=True) as holder:
                 holders.remove(holder)
                 if (data := context.results.get(result_hash)) is not None:
                     return data
                 try:
-                    header = {"hash": result_hash, "wait": holder == relay}
+                    header = {"hash": result_hash}
                     _, data = await context.call(holder, "result", header, deadline_s=deadline_s, max_answer=size)
                     if hashlib.sha256(data).hexdigest() != result_hash:
                         raise BadMessage(f"{holder[-6:]} sent other bytes than the hash says")
@@ -163,27 +161,17 @@ async def _all_or_none(fetches: Iterable[Awaitable[T]]) -> list[T]:
             task.cancel()
 
 
-def sources_of_part(commit: Commit, part: int, *, me: str, source: str = "") -> tuple[list[str], str]:
-    """(peers that should have a part's result, in the order in which to ask them; the one of them that may be about to
-    receive it, so that it pays to wait for its answer, or ""). `source`: the peer that sent the commit.
+def sources_of_part(commit: Commit, part: int, *, me: str, source: str = "") -> list[str]:
+    """The peers that should have a part's result, in the order in which to ask them. `source` has sent the commit.
 
     Members of a round are sent all results and rarely miss one. A peer without a place in a crowded round is sent none.
-    It asks the peer that sent the commit, then the members, in an order that differs from peer to peer. In a subgroup
-    (averaging/round/subgroup.py) each part is fetched from the leader by one peer, and by the others from that one.
-    Otherwise the leader would send the whole fragment to each of six peers.
+    It asks the members in an order that differs from peer to peer, so that they share the work.
     """
-    proposal = commit.proposal
+    proposal, senders = commit.proposal, [source] if source else []
     if not proposal.crowded or me in proposal.members:
-        everybody = [proposal.reducer_of(proposal.parts[part]), *proposal.members, *([source] if source else [])]
-        return everybody, ""
+        return [proposal.reducer_of(proposal.parts[part]), *proposal.members, *senders]
     others = sorted(proposal.members, key=lambda peer_id: hashlib.sha256(f"{part}/{me}/{peer_id}".encode()).digest())
-    found = commit.subgroup_with(me)
-    if found is None:
-        return [*([source] if source else []), *others], ""
-    leader, subgroup = found
-    relays = sorted(subgroup.tokens.keys() - {leader})
-    relay = relays[part % len(relays)]
-    return ([leader, *others], "") if relay == me else ([relay, leader, *others], relay)
+    return [*senders, *others]
 
 
 class OversizedResult(BadMessage):

@@ -65,7 +65,7 @@ class DriftAge:
         tokens = left.tokens - _progress(run, abandoned)
         if found.absorbed and not found.lost:  # what remains was trained during the round that has absorbed the rest
             for number, commit in enumerate(found.commits, start=1):
-                if any(share.proposal_id in found.absorbed for share in commit.contributions.values()):
+                if commit.proposal.id in found.absorbed:
                     tokens += _progress(run, found.commits[:number])
                     return Position(commit.proposal.version, tokens, self._base.parallelism)
         return Position(min(self._base.version, found.common), min(self._base.tokens, tokens), self._base.parallelism)
@@ -73,7 +73,7 @@ class DriftAge:
 
 def _progress(run: RunConfig, commits: Iterable[Commit]) -> int:
     """What these commits add to the run's token count, if all of their contributions count."""
-    claims = ({peer_id: share.tokens for peer_id, share in commit.contributions.items()} for commit in commits)
+    claims = (commit.contributions for commit in commits)
     return sum(sum(outer_step.progress_of_commit(run, claimed).values()) for claimed in claims)
 
 

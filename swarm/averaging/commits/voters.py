@@ -24,10 +24,10 @@ from __future__ import annotations
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 
-from swarm.averaging.commits import history, long_forks
+from swarm.averaging.commits import long_forks
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.fork_choice import Branch, ForkView, votes_of, weigh
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
@@ -36,7 +36,6 @@ from swarm.averaging.state import policy, scaling
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState, Manifest
-from swarm.averaging.state.rules import rules_of, rules_of_format
 from swarm.network.wire.records import Status, Tip
 
 ABSTAIN_S = 30.0
@@ -95,10 +94,6 @@ class Voters:
         or the peer that begins the run. Empty: it knows none of them, and all count alike."""
         return standing.vote_weights(self._context.run, contributions) or dict.fromkeys(self._context.trusted, 1.0)
 
-    def is_stranger(self, *, is_known: bool) -> bool:
-        """Whether a peer's claims and delays count for less than those of a known contributor."""
-        return not is_known
-
     # -- one commit -------------------------------------------------------------------------------------------------
 
     def committee(self, state: GlobalState, holders: Iterable[str]) -> list[str]:
@@ -109,10 +104,6 @@ class Voters:
         return policy.select_members(
             voters, fragment=self._fragment, version=state.version + 1, most=policy.known_places()
         )
-
-    def stops_round(self, members: Collection[str], silent: Collection[str]) -> bool:
-        """Whether an opener gives up because these live members do not answer. With votes, `accept` decides later."""
-        return False
 
     def accept(self, state: GlobalState, supporters: Collection[str], *, is_half_enough: bool = False) -> bool:
         """Whether a version that leads on from `state`, where this peer is, has enough supporters."""
@@ -153,30 +144,16 @@ class Voters:
         weights = self._weights(recent_contributors(before.contributor_history, before.version))
         if weights and not weigh(weights, other.signers):
             return False
-        return _outranks(other, mine, lambda signers: votes_of(weights, signers))
+        # More votes count first, then more tokens, then the lower digest. An empty digest is the lowest.
+        theirs, ours = votes_of(weights, other.signers), votes_of(weights, mine.signers)
+        return (theirs, other.tokens, mine.digest) > (ours, mine.tokens, other.digest)
 
     # -- two histories ----------------------------------------------------------------------------------------------
-
-    def is_news(self, own: CommitHistory, state: GlobalState, tip: Tip, *, was_refused: bool) -> bool:
-        """Whether this peer, which is at `state`, may have to move to `tip`. `was_refused`: a moment ago."""
-        return not was_refused and (not own.includes(tip.version, tip.digest) or self.is_outvoted_at(own, state, tip))
-
-    def must_outrank(self, state: GlobalState) -> GlobalState | None:
-        """The state that another history must outrank to be compared at all. With votes, a shorter one can win."""
-        return None
-
-    def compared_versions(self, *, has_drift: bool) -> int:
-        """How far back a comparison looks for the common version, whose voters decide."""
-        return history.KEPT_COMMITS
-
-    def voting(self, signers: Iterable[str]) -> frozenset[str]:
-        """Those of another history's signers that count as votes."""
-        return frozenset(signers)
 
     def view_of(self, own: CommitHistory, state: GlobalState, other: Manifest, found: Reconciliation) -> ForkView:
         """What this peer, which is at `state`, sees of the history that leads to `other`. `found`: how they are
         related."""
-        run, newest, holders = self._context.run, self._context.amendments.newest, self._holders()
+        run = self._context.run
         is_ancestor = own.includes(other.version, other.digest)
         common = other.version if is_ancestor else found.common
         there = self.standing_at({other.digest})
@@ -192,7 +169,6 @@ class Voters:
             versions = range(common + 1, min(state.version, common + long_forks.SHORT_FORK_VERSIONS) + 1)
             ours = {self._me, *here}.union(*(commit.signers for number in versions if (commit := own.commit(number))))
         is_rebuilt = common is None and state.tokens > 0 and not state.contributor_history
-        is_final = finality.is_final(run, state, newest)
         changes = self._context.amendments.newest_changes([state])
         return ForkView(
             own=self._branch(Manifest.of(state), changes, ours),
@@ -204,9 +180,7 @@ class Voters:
             has_votes=not (self.is_newcomer or is_rebuilt),
             is_invite_only=run.is_private,
             is_owner_there=run.access is not None and run.access.owner in there,
-            has_older_peers=not rules_of(run).has_final_versions
-            and not all(rules_of_format(status.formats[1]).has_final_versions for status in holders.values()),
-            closing_tokens=finality.max_closing_tokens(run, state) if is_final else None,
+            is_final=finality.is_final(run, state, self._context.amendments.newest),
             fresh_tokens=staleness.max_fresh_tokens(run),
             is_outvoted=is_ancestor and self.is_outvoted_at(own, state, other.tip),
             is_confirmed=other.digest in self._confirmed,
@@ -302,45 +276,6 @@ class Voters:
         return status.tip(self._fragment) is not None and not status.is_dormant
 
 
-class Format1Voters(Voters):
-    """Peers of format 1 do not vote, and all must decide alike. So in a run that admits them, every correctly signed
-    commit counts, and the history with more tokens wins."""
-
-    def is_stranger(self, *, is_known: bool) -> bool:
-        return False
-
-    def committee(self, state: GlobalState, holders: Iterable[str]) -> list[str]:
-        return []
-
-    def stops_round(self, members: Collection[str], silent: Collection[str]) -> bool:
-        return len(silent) >= len({*members} - {*silent})  # they may be in a round of their own
-
-    def accept(self, state: GlobalState, supporters: Collection[str], *, is_half_enough: bool = False) -> bool:
-        return True
-
-    def prefers(self, before: GlobalState, mine: Candidate, other: Candidate) -> bool:
-        return _outranks(other, mine, lambda signers: 0.0)
-
-    def is_news(self, own: CommitHistory, state: GlobalState, tip: Tip, *, was_refused: bool) -> bool:
-        return tip.digest != state.digest and tip.tokens >= state.tokens
-
-    def must_outrank(self, state: GlobalState) -> GlobalState | None:
-        return state
-
-    def compared_versions(self, *, has_drift: bool) -> int:
-        return staleness.STALE_VERSIONS if has_drift else -1  # a drift is kept only after a recent common version
-
-    def voting(self, signers: Iterable[str]) -> frozenset[str]:
-        return frozenset()
-
-    def view_of(self, own: CommitHistory, state: GlobalState, other: Manifest, found: Reconciliation) -> ForkView:
-        return replace(super().view_of(own, state, other, found), has_votes=False)
-
-
-def make_voters(context: Context, fragment: int, *, is_new_run: bool) -> Voters:
-    return (Voters if rules_of(context.run).is_protected else Format1Voters)(context, fragment, is_new_run=is_new_run)
-
-
 @dataclass(frozen=True)
 class Candidate:
     """A commit, and who has signed it."""
@@ -348,8 +283,3 @@ class Candidate:
     signers: Collection[str]
     tokens: int
     digest: str
-
-
-def _outranks(other: Candidate, mine: Candidate, votes: Callable[[Collection[str]], float]) -> bool:
-    """More votes count first, then more tokens, then the lower digest. An empty digest is the lowest."""
-    return (votes(other.signers), other.tokens, mine.digest) > (votes(mine.signers), mine.tokens, other.digest)

@@ -11,7 +11,6 @@ from collections.abc import Collection, Mapping
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.policy import is_last_round
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 
 NEGLIGIBLE_RATIO = 64
@@ -27,16 +26,21 @@ def negligible(tokens: Mapping[str, int], tokens_per_round: int) -> set[str]:
     return {peer_id for peer_id, count in tokens.items() if count * NEGLIGIBLE_RATIO < reference}
 
 
+def _minor(run: RunConfig, tokens: Mapping[str, int]) -> set[str]:
+    """The `negligible` contributors. An exact mean has none, since every gradient counts."""
+    return set() if run.averaging.method.is_exact else negligible(tokens, run.averaging.tokens_per_round)
+
+
 def substantial(run: RunConfig, tokens: Mapping[str, int]) -> set[str]:
-    """Those of these contributors that are not negligible or that the run trusts. In older formats these are all."""
-    minor = negligible(tokens, run.averaging.tokens_per_round) if rules_of(run).requires_standing else set()
+    """Those of these contributors that are not negligible or that the run trusts."""
+    minor = _minor(run, tokens)
     return {peer_id for peer_id in tokens if peer_id not in minor or run.trusts(peer_id)}
 
 
 def proven(run: RunConfig, state: GlobalState, peers: list[str]) -> list[str]:
     """Those of `peers` that the run trusts, or that have a recent contribution that is not negligible. Before the first
-    commit, and in older formats, these are all."""
-    if not rules_of(run).requires_standing or not state.contributor_history:
+    commit, and in `sync` runs, which record no contributors, these are all."""
+    if not state.contributor_history:
         return peers
     recent = {entry.peer_id: entry.tokens for entry in state.contributor_history}
     known = recent.keys() - negligible(recent, run.averaging.tokens_per_round)
@@ -47,7 +51,7 @@ def vote_weights(run: RunConfig, tokens: Mapping[str, int]) -> dict[str, float]:
     """Peer id -> weight of its vote, from the `tokens` of its newest contribution. No peer weighs more than the median,
     since peers count their tokens themselves. Negligible contributors do not move the median, and together they weigh
     as much as one of them."""
-    minor = negligible(tokens, run.averaging.tokens_per_round) if rules_of(run).requires_standing else set()
+    minor = _minor(run, tokens)
     usual = statistics.median_low(count for peer_id, count in tokens.items() if peer_id not in minor) if tokens else 0
     return {
         peer_id: count / len(minor) if peer_id in minor else float(min(count, usual))
@@ -64,7 +68,7 @@ def counted_tokens(
     A contribution that was left out does not count. One that was used in part counts in full, since the rest follows in
     later rounds. If none was used, as when the learning rate has fallen to 0, the run must still reach its end:
     then proven contributors count, and in the last round others too. There none counts for more than the run lacks."""
-    if not rules_of(run).requires_standing:
+    if run.averaging.method.is_exact:
         return dict(claimed)
     known = proven(run, state, list(claimed))
     counting = [peer_id for peer_id in claimed if peer_id in used]

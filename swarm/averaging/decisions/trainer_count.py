@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarm.averaging.methods import method_of
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 
 FEWEST_ROUND_BYTES = 500_000
@@ -23,7 +22,7 @@ FEWEST_ROUND_BYTES = 500_000
 def limits_trainers(run: RunConfig) -> bool:
     """Whether peers of this run stand by if they would slow it. Nobody else could read a peer's own text, and in an
     open run, a stranger could displace the others by claiming tokens."""
-    return rules_of(run).limits_trainers and run.averaging.pace.follows_peers and run.is_private and run.has_common_text
+    return run.averaging.pace.follows_peers and run.is_private and run.has_common_text
 
 
 def upload_share(members: int) -> float:

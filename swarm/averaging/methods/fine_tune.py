@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 from swarm.averaging.methods.base import Method, RoundResult, Stepped, descend
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.scaling import Limits, last_parallelism, parallelism
 from swarm.config import RunConfig
 
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
     from swarm.averaging.state.layout import FragmentLayout
     from swarm.averaging.state.whitening import Whitening
 
-FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf)
 FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
 LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1)
 """adapters tolerate a higher speed-up than all weights in short rounds, and overshoot sooner in long ones"""
@@ -56,14 +54,12 @@ length, unless the run would have too few rounds"""
 class FineTune(Method):
     @property
     def length_share(self) -> float:
-        """The steps of the run as a share of `SHORT_RUN_STEPS`, at most 1. No run of format 3 is short."""
-        return min(1.0, self.run.train.steps / SHORT_RUN_STEPS) if rules_of(self.run).limits_speed_up else 1.0
+        """The steps of the run as a share of `SHORT_RUN_STEPS`, at most 1."""
+        return min(1.0, self.run.train.steps / SHORT_RUN_STEPS)
 
     @property
     def limits(self) -> Limits:
         """The square is a fit to the speed-ups at which short runs end at the score of one peer."""
-        if not rules_of(self.run).limits_speed_up:
-            return FORMAT_3_LIMITS
         limits = FULL_LIMITS if self.run.model.lora is None else LORA_LIMITS
         short = LORA_LIMITS.critical_peers * self.length_share * self.length_share
         return limits._replace(critical_peers=min(limits.critical_peers, short))
@@ -77,8 +73,6 @@ class FineTune(Method):
 
         if not whitens(history):
             return None
-        if not rules_of(self.run).bounds_whitening:
-            return Whitening()
         share = self.length_share
         bound = 1 / (1 - share * share) if share < 1 else math.inf
         return Whitening(NARROW_COLUMNS, bound)

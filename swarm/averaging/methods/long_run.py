@@ -17,12 +17,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from swarm.averaging.methods.base import Method, NewRun, RoundResult, Stepped
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.scaling import Limits
 from swarm.config import RunConfig
 
@@ -60,6 +58,7 @@ class RoundDefaults(NamedTuple):
 
 class LongRun(Method):
     num_buffers = 1
+    buffer_bytes = 1
     rounds = RoundDefaults(bits=2, fewest_steps=13, most_steps=30, usual_count=4000, highest_count=16_000)
     steps_per_squared_peer = 36
     """The critical batch size grows with the square root of the run's steps"""
@@ -67,10 +66,6 @@ class LongRun(Method):
     """Less than in a fine-tune, since momentum takes several rounds to apply an average"""
     lm_head_share = 0.25
     """The share of the momentum's step that the LM head takes"""
-
-    @property
-    def buffer_bytes(self) -> int:
-        return 1 if rules_of(self.run).rounds_momentum else 4
 
     @property
     def limits(self) -> Limits:
@@ -98,7 +93,7 @@ class LongRun(Method):
         weights, momentum = (vector[:] for vector in state.vectors)
         average = result.average
         velocity = torch.empty_like(average)
-        step = partial(arithmetic_for(average).nesterov_step, rounds_momentum=self.buffer_bytes == 1)
+        step = arithmetic_for(average).nesterov_step
         for span, share in self._velocity_shares(layout):
             step(weights[span], momentum[span], average[span], beta, share, velocity[span])
         return average, (velocity,)
@@ -163,10 +158,8 @@ def _with_rounds(run: RunConfig, new: NewRun, rounds: RoundDefaults) -> RunConfi
     step = run.train.step_tokens
     steps = run.train.total_tokens // step
     tokens = step * min(max(steps // rounds.usual_count, rounds.fewest_steps), rounds.most_steps)
-    has_own_rounds = "averaging.tokens_per_round" in new.given
-    if rules_of(run).bounds_round_count:
-        tokens = max(tokens, steps // rounds.highest_count * step)
-        has_own_rounds &= run.averaging.tokens_per_round != tokens
+    tokens = max(tokens, steps // rounds.highest_count * step)
+    has_own_rounds = "averaging.tokens_per_round" in new.given and run.averaging.tokens_per_round != tokens
     return new.fill(
         run,
         "averaging",

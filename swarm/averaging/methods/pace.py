@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.policy import target_tokens
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.scaling import Limits, last_contributions, parallelism
 from swarm.config import RunConfig
 
@@ -51,10 +50,8 @@ class Pace:
 
     def credible_tokens(self, states: Collection[GlobalState]) -> int:
         """The most pending tokens that are believed of others: one round, which a slow line can make much longer."""
-        lengths = [self.run.averaging.tokens_per_round]
-        if rules_of(self.run).follows_pending_work:
-            lengths += [sum(last_contributions(state.contributor_history).values()) for state in states]
-        return max(lengths)
+        last_rounds = (sum(last_contributions(state.contributor_history).values()) for state in states)
+        return max([self.run.averaging.tokens_per_round, *last_rounds])
 
     def speed_up(self, tokens: Collection[float]) -> float:
         """The speed-up of a commit whose contributions have these token counts."""

@@ -280,14 +280,6 @@ def _weighting(
     )
 
 
-def tokens_of_one_peer(tokens: Mapping[str, int], peers: Mapping[str, int], *, exact: bool = False) -> dict[str, int]:
-    """Tokens of a single peer whose contribution would be as long as each of these, some of which are means of several
-    `peers` (averaging/round/subgroup.py). It is the tokens of one peer of the mean, over the root of their number. That
-    is half-way between a mean of pure noise, whose length falls with that root, and one of pure signal."""
-    power = -0.5 if exact else 0.5
-    return {p: max(1, round(count / peers.get(p, 1) ** (1 + power))) for p, count in tokens.items()}
-
-
 def cache_strides(numel: int, rows: int) -> Iterator[slice]:
     """Slices of vectors with `numel` values, so short that a slice of `rows` vectors fits into the cache."""
     step = max(MIN_STRIDE, STRIDE_VALUES // rows)

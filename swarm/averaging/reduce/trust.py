@@ -10,14 +10,12 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-from swarm.averaging.commits.messages import Commit
 from swarm.averaging.decisions import standing
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, MIN_FOR_NORM, Products, RobustWeighting, usual_cosine
 from swarm.averaging.state import agreement, policy, result_size, scaling
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import Vector
-from swarm.config import AveragingConfig, RunConfig
+from swarm.config import RunConfig
 from swarm.events import Event, Warning
 from swarm.network.access.peer_names import UNKNOWN_NAMES, PeerNames
 
@@ -121,45 +119,17 @@ class Trust:
     """Weights the contributions to one fragment, at one of its reducers."""
 
     def __init__(
-        self,
-        averaging: AveragingConfig,
-        *,
-        fragment: int,
-        emit: Callable[[Event], None],
-        trusts: Callable[[str], bool] = lambda peer_id: False,
-        requires_standing: bool = False,
-        detects_faults: bool = False,
-        measures_work: bool = False,
-        names: PeerNames = UNKNOWN_NAMES,
+        self, run: RunConfig, *, fragment: int, emit: Callable[[Event], None], names: PeerNames = UNKNOWN_NAMES
     ) -> None:
-        """`trusts`: see `RunConfig.trusts`; `requires_standing`, `measures_work`: see `FormatRules`; `detects_faults`:
-        whether to leave out `robust.faulty_peers`."""
-        self._fragment, self._emit, self._trusts = fragment, emit, trusts
-        self._averaging, self._is_exact = averaging, averaging.method.is_exact
-        self._is_robust = averaging.robust and not self._is_exact
-        self._requires_standing = requires_standing and self._is_robust
-        self._detects_faults = detects_faults and self._is_robust
-        self._measures_work = measures_work and self._is_robust
+        self._fragment, self._emit, self._trusts = fragment, emit, run.trusts
+        self._averaging, self._is_exact = run.averaging, run.averaging.method.is_exact
+        self._is_robust = run.averaging.robust and not self._is_exact
+        self._measures_work = self._is_robust and run.loop is None
+        """The optimizer of a training script can take steps of any length"""
+        self._detects_faults = self._measures_work and run.is_private
         self._names = names
         self._paces = PaceTracker()
         self._reported: set[str] = set()
-
-    @classmethod
-    def for_run(
-        cls, run: RunConfig, *, fragment: int, emit: Callable[[Event], None], names: PeerNames = UNKNOWN_NAMES
-    ) -> Trust:
-        rules = rules_of(run)
-        return cls(
-            run.averaging,
-            fragment=fragment,
-            emit=emit,
-            trusts=run.trusts,
-            requires_standing=rules.requires_standing,
-            # The optimizer of a training script can take steps of any length.
-            detects_faults=rules.limits_invited_peers and run.is_private and run.loop is None,
-            measures_work=rules.measures_work and run.loop is None,
-            names=names,
-        )
 
     def believed(self, tokens: Mapping[str, int], *, version: int) -> dict[str, int]:
         """Peer id -> tokens that are believed, of those that each contributor to the round to `version` claims."""
@@ -168,7 +138,7 @@ class Trust:
 
     def _compared(self, tokens: Mapping[str, int]) -> dict[str, int]:
         """The contributors that are compared with each other: all, unless negligible ones would decide the medians."""
-        minor = standing.negligible(tokens, self._averaging.tokens_per_round) if self._requires_standing else set()
+        minor = standing.negligible(tokens, self._averaging.tokens_per_round) if self._is_robust else set()
         minor = {peer_id for peer_id in minor if not self._trusts(peer_id)}
         return {p: count for p, count in tokens.items() if p not in minor or 2 * len(minor) < len(tokens)}
 
@@ -177,7 +147,6 @@ class Trust:
         contributions: Mapping[str, Vector],
         believed: Mapping[str, int],
         warmth: Mapping[str, float],
-        peers: Mapping[str, int] | None = None,
         claimed: Mapping[str, int] | None = None,
         empty_below: float = 0.0,
         plausible_below: float = 0.0,
@@ -185,10 +154,8 @@ class Trust:
         recent: Collection[str] = (),
     ) -> RobustWeighting:
         """The weighting of these contributions. Changes nothing, so it may run in another thread. `warmth`: see
-        `policy.counted`; `peers`: the number of peers of whose work each contribution is the mean; `claimed`: the
-        tokens that the commit will name, by default the believed ones; `empty_below`: see `result_size.empty_below`;
-        `plausible_below`: see `result_size.plausible_below`; `has_roster`: of the round; `recent`: see
-        `robust.faulty_peers`.
+        `policy.counted`; `claimed`: the tokens that the commit will name, by default the believed ones; `empty_below`
+        and `plausible_below`: see result_size.py; `has_roster`: of the round; `recent`: see `robust.faulty_peers`.
 
         An adaptive run gives all drifts the same factor, since a drift already grows with its tokens. Their sum is
         divided by the parallelism, so the result is about as long as the drift of the fastest peer (scaling.py)."""
@@ -196,19 +163,19 @@ class Trust:
         with_work = {
             p: claimed[p]
             for p, values in contributions.items()
-            if not self._requires_standing or self._trusts(p) or _exceeds(values, empty_below * claimed[p] ** 0.5)
+            if not self._is_robust or self._trusts(p) or _exceeds(values, empty_below * claimed[p] ** 0.5)
         }
         faulty = self._faulty(contributions, claimed, empty_below, plausible_below, recent)
         with_work = {p: count for p, count in with_work.items() if p not in faulty}
         major = self._compared(with_work)
         if len(major) == len(contributions):
-            return self._compare(contributions, believed, warmth, peers, claimed, plausible_below, has_roster)
+            return self._compare(contributions, believed, warmth, claimed, plausible_below, has_roster)
         nothing = dict.fromkeys(contributions, 0.0)
         if not major:
             return RobustWeighting(nothing, nothing)
         warm = {p: warmth[p] for p in major if p in warmth}
         values = {p: contributions[p] for p in major}
-        found = self._compare(values, {p: believed[p] for p in major}, warm, peers, major, has_roster=has_roster)
+        found = self._compare(values, {p: believed[p] for p in major}, warm, major, has_roster=has_roster)
         factors, kept = nothing | found.factors, nothing | found.kept
         norm_per_token = statistics.median(float(contributions[p][:].norm()) / count for p, count in major.items())
         for p in with_work.keys() - major.keys():
@@ -240,26 +207,23 @@ class Trust:
         contributions: Mapping[str, Vector],
         believed: Mapping[str, int],
         warmth: Mapping[str, float],
-        peers: Mapping[str, int] | None,
         claimed: Mapping[str, int],
         plausible_below: float = 0.0,
         has_roster: bool = False,
     ) -> RobustWeighting:
         is_sum = self._averaging.pace.sums_drifts
         trusted = [peer_id for peer_id in believed if self._trusts(peer_id)]
-        has_subgroups = max((peers or {}).values(), default=1) > 1
         products = None
         supported = claimed
-        if self._measures_work and len(contributions) >= MIN_CONTRIBUTORS and not has_subgroups:
+        if self._measures_work and len(contributions) >= MIN_CONTRIBUTORS:
             products = robust.inner_products(contributions)
             supported = supported_tokens(products, claimed, warmth, has_roster=has_roster)
         weights = {p: 1 if is_sum else min(count, supported[p]) for p, count in believed.items()}
         shares = policy.contribution_shares(weights, warmth, trusted)
-        tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._is_exact)
         weighting = robust.plain(shares)
         if self._averaging.robust:
             weighting = robust.robust_weighting(
-                contributions, tokens, shares, warmth, exact=self._is_exact, trusted=trusted, products=products
+                contributions, believed, shares, warmth, exact=self._is_exact, trusted=trusted, products=products
             )
         large = weighting.too_large if plausible_below else ()
         if large and all(result_size.size_of(contributions[peer_id]) < plausible_below for peer_id in large):
@@ -295,12 +259,6 @@ class Trust:
                     100 * kept,
                     peer_id[-6:],
                 )
-
-    def on_commit(self, commit: Commit) -> None:
-        """A commit was applied."""
-        members = commit.proposal.members
-        tokens = {members[contributor.member]: contributor.tokens for contributor in commit.contributors}
-        self.record(tokens, version=commit.proposal.version)
 
     def record(self, tokens: Mapping[str, int], *, version: int) -> None:
         """Remember the tokens that each peer claimed in the commit of `version`."""

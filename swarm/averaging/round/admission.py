@@ -32,7 +32,6 @@ from swarm.averaging.state.roster import (
     reserve_places,
     trial_places,
 )
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.config.averaging import MAX_SEATS
 from swarm.network.transport.connection_limits import network_of
@@ -88,7 +87,7 @@ def seating_for(context: Context, state: GlobalState) -> Seating | None:
     """What an opener adds to the round that follows `state`."""
     run, roster = context.run, state.control.roster
     applicants = ranked_applicants(context, state)
-    rotates = rules_of(run).seats_by_speed and context.has_personal_texts()
+    rotates = context.has_personal_texts()
     if roster is None:
         return Seating(roster="", tokens=state.tokens, applicants=applicants, rotates=rotates) if applicants else None
     if roster.by_speed:

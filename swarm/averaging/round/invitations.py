@@ -9,16 +9,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import BUSY_REASON, Invitation, RoundProposal, Subgroup, member_message
+from swarm.averaging.commits.messages import BUSY_REASON, Invitation, RoundProposal, member_message
 from swarm.averaging.round.deadlines import MIN_REPLY_S, RoundDeadlines
+from swarm.averaging.round.stragglers import Stragglers
 from swarm.averaging.state import policy
-from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
-from swarm.network.wire import records
+from swarm.errors import NetworkError, PeerGone, PeerRefused
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import verify
 
@@ -35,11 +36,9 @@ class Replies:
     tokens: dict[int, int] = field(default_factory=dict)
     """member -> tokens that it contributes"""
     signatures: dict[int, str] = field(default_factory=dict)
-    """member -> its signature for these tokens; none in rounds of format 1 and in subgroups"""
+    """member -> its signature for these tokens"""
     endorsements: dict[int, int] = field(default_factory=dict)
     """member -> the applicants that it has endorsed with that signature"""
-    subgroups: dict[int, Subgroup] = field(default_factory=dict)
-    """member -> the subgroup that it leads, if any"""
     failed: set[str] = field(default_factory=set)
     silent: set[str] = field(default_factory=set)
     """those of `failed` that did not answer at all"""
@@ -52,22 +51,11 @@ class Replies:
 
 
 class Invitations:
-    """Of one fragment, for the opener of its rounds or the leader of a subgroup."""
+    """Of one fragment, for the opener of its rounds."""
 
-    def __init__(
-        self,
-        context: Context,
-        deadlines: RoundDeadlines,
-        *,
-        max_tokens: int,
-        is_stranger: Callable[[str], bool] = lambda peer_id: False,
-        extra_s: Callable[[Collection[str]], float] = lambda peers: 0.0,
-    ) -> None:
-        """`max_tokens` is the most that one contribution may claim. Peers for which `is_stranger` is true get only the
-        time to send `coming`. `extra_s` returns the additional time that the lines of some peers need."""
-        self._context, self._deadlines, self._max_tokens = context, deadlines, max_tokens
-        self._is_stranger = is_stranger
-        self._extra_s = extra_s
+    def __init__(self, context: Context, applier: Applier, deadlines: RoundDeadlines, stragglers: Stragglers) -> None:
+        self._context, self._deadlines, self._stragglers = context, deadlines, stragglers
+        self._known, self._max_tokens = applier.known, applier.max_claimed_tokens
         self._coming: tuple[str, set[str]] = "", set()
         """(id of the newest proposal, members that have sent `coming`)"""
 
@@ -80,19 +68,17 @@ class Invitations:
         self,
         proposal: RoundProposal,
         take_part: Callable[[RoundProposal], Awaitable[dict[str, Any]]],
-        *,
-        dispensable: Collection[str] = (),
     ) -> Replies:
-        """Invite all members and return their answers. `take_part` is called for this peer itself. The
-        `dispensable` members count as failed unless they answer before the last of the others."""
+        """Invite all members and return their answers. `take_part` is called for this peer itself. Dispensable
+        stragglers count as failed unless they answer before the last of the others."""
         clock, me = asyncio.get_running_loop().time, self._context.keypair.peer_id
         began, replies = clock(), Replies()
         self._coming = proposal.id, set()
-        reducers = {proposal.reducer_of(part) for part in proposal.parts}
+        reducers, dispensable = set(proposal.reducers), self._stragglers.dispensable(proposal.members)
         contacts = self._context.directory.contacts(proposal.members, max_maddrs=MADDRS_PER_MEMBER)
-        invitation = Invitation(opening=proposal, contacts=contacts).model_dump()
+        invitation = Invitation(proposal=proposal, contacts=contacts).model_dump()
         # idle keys must not lengthen the wait, but before the first commit all members are strangers
-        known = sum(proposal.version == 1 or not self._is_stranger(peer_id) for peer_id in proposal.members)
+        known = sum(proposal.version == 1 or peer_id in self._known for peer_id in proposal.members)
         least_s = MIN_REPLY_S * policy.crowd_factor(known)
         tasks = {
             asyncio.ensure_future(
@@ -122,14 +108,14 @@ class Invitations:
 
     async def _ask(self, peer_id: str, invitation: dict[str, Any], push_s: float, least_s: float) -> dict[str, Any]:
         """Raises PeerGone if the peer does not answer in time. A stranger gets `least_s`."""
-        silence_s = least_s if self._is_stranger(peer_id) else max(least_s, self._deadlines.max_silence_s(push_s))
+        silence_s = max(least_s, self._deadlines.max_silence_s(push_s)) if peer_id in self._known else least_s
         longest_s = max(silence_s, self._deadlines.longest_s(push_s))
         asking = asyncio.ensure_future(
             self._context.ask(peer_id, "open", invitation, deadline_s=longest_s + policy.MAX_WAIT_S)
         )
         try:
             await asyncio.wait([asking], timeout=silence_s)
-            if not asking.done() and (extra_s := self._extra_s([peer_id])):  # it may have been measured meanwhile
+            if not asking.done() and (extra_s := self._stragglers.extra_s([peer_id])):  # perhaps measured meanwhile
                 await asyncio.wait([asking], timeout=extra_s)
             if not asking.done() and peer_id in self._coming[1] and self._deadlines.believes(peer_id):
                 await asyncio.wait([asking], timeout=longest_s - silence_s)
@@ -147,7 +133,7 @@ class Invitations:
     ) -> None:
         peer_id = proposal.members[member]
         # with a roster the committee's majority decides, so that no single seat can hold up the rounds
-        one_can_stop = not proposal.party_of and not proposal.has_roster
+        one_can_stop = not proposal.has_roster
         try:
             answer = answered.result()
         except NetworkError as error:
@@ -165,9 +151,6 @@ class Invitations:
         elif (
             type(tokens) is int
             and 0 <= tokens <= self._max_tokens
-            and self._is_subgroup(  # True is an int
-                answer.get("party"), proposal, member, tokens, replies
-            )
             and self._is_signed(answer, proposal, member, tokens, replies)
         ):
             replies.tokens[member] = tokens
@@ -177,9 +160,7 @@ class Invitations:
     def _is_signed(
         self, answer: dict[str, Any], proposal: RoundProposal, member: int, tokens: int, replies: Replies
     ) -> bool:
-        """Record a member's signature. Returns False if the commit needs one and it is missing or invalid."""
-        if not proposal.rules.signs_work or proposal.party_of:
-            return True
+        """Record a member's signature. Returns False if it is missing or invalid."""
         said, endorsed = answer.get("signature", ""), answer.get("endorsed", 0)
         if not proposal.is_endorsement(endorsed):
             return False
@@ -189,18 +170,3 @@ class Invitations:
                 replies.signatures[member], replies.endorsements[member] = said.lower(), endorsed
                 return True
         return False
-
-    def _is_subgroup(self, said: Any, proposal: RoundProposal, member: int, tokens: int, replies: Replies) -> bool:
-        """Record the subgroup that a member leads, if any. Returns False if the subgroup is invalid."""
-        if said is None:
-            return True
-        try:
-            subgroup = records.parse(Subgroup, said)
-        except BadMessage:
-            return False
-        taken = {*proposal.members, *(peer for other in replies.subgroups.values() for peer in other.tokens)}
-        led = set(subgroup.tokens) - {proposal.members[member]}
-        if not proposal.has_subgroups or sum(subgroup.tokens.values()) != tokens or led & taken:
-            return False
-        replies.subgroups[member] = subgroup
-        return True

@@ -34,7 +34,6 @@ from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.in_parts import ContributionEncoder
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
 from swarm.averaging.round.stragglers import Stragglers
-from swarm.averaging.round.subgroup import SubgroupLeader
 from swarm.averaging.round.uplinks import RoundUplinks
 from swarm.averaging.state import policy
 from swarm.averaging.state.contribution import OfferedContribution
@@ -64,17 +63,12 @@ class _Current:
     proposal: RoundProposal
     began: float
     until: float
-    subgroups: list[RoundProposal] = field(default_factory=list)
-    """those that this peer has led in this round, the newest last"""
     pushing: list[asyncio.Task[None]] = field(default_factory=list)
-    sent: dict[tuple[str, str, int], tuple[dict[str, Any], Blob]] = field(default_factory=dict)
-    """(reducer, proposal id, part) -> a push that has left this peer"""
+    sent: dict[tuple[str, int], tuple[dict[str, Any], Blob]] = field(default_factory=dict)
+    """(reducer, part) -> a push that has left this peer"""
     reduced_parts: set[int] = field(default_factory=set)
     is_overdue: bool = False
     """its opener has timed out, and that was recorded"""
-
-    def ids(self) -> list[str]:
-        return [self.proposal.id, *(subgroup.id for subgroup in self.subgroups)]
 
 
 class Member:
@@ -95,10 +89,7 @@ class Member:
         self._context, self._applier = context, applier
         self._fragment, self._me = applier.fragment, context.keypair.peer_id
         self._layout: FragmentLayout = applier.layout
-        self.reducer = PartReducer(
-            context, applier, is_current=self._is_current, on_result=self._has_result, send=context.notify
-        )
-        self.subgroup_leader = SubgroupLeader(context, applier, self.reducer)
+        self.reducer = PartReducer(context, applier, is_current=self._is_current, on_result=self._has_result)
         self._on_joined, self._on_result, self._usual_push_s = on_joined, on_result, usual_push_s
         self.stragglers = Stragglers(applier)
         self.uplinks = RoundUplinks(applier)
@@ -118,29 +109,24 @@ class Member:
             return f"this peer is at version {state.version}"
         if not proposal.has_right_bits(self._applier.run, state.tokens):
             return "that round has a different bit width"
-        if not proposal.has_right_seating(self._context.run, state):
+        if not proposal.has_right_seating(state):
             return "that round has a different roster"
         self._context.amendments.check_proposal(proposal, state)
-        if proposal.rules.has_final_versions and self._is_final(proposal):
+        if self._is_final(proposal):
             return "the run is complete"
-        lowest, newest = self._context.run.lowest_format, self._context.run.newest_format
-        if not lowest <= proposal.format <= newest:
-            return f"a round of format {proposal.format}: this peer takes part in formats {lowest} to {newest}"
         if proposal.opener != self._me:
             reason = self._distrusts(proposal)
             if reason is not None:
                 return reason
-        if proposal.party_of and not self._knows_a_crowd():
-            return "the round needs no subgroups"  # else any peer could keep others from a round with a subgroup
         is_busy = self._current is not None and self.in_round()
-        current = self._current.proposal.round_opener if self._current and is_busy else proposal.round_opener
+        current = self._current.proposal.opener if self._current and is_busy else proposal.opener
         if proposal.opener != self._me and not self._context.has_room_for(self._fragment):
             return f"{BUSY_REASON} with the round of another fragment: no memory for both"
-        order = admission.opener_order(state, [current, proposal.round_opener])
+        order = admission.opener_order(state, [current, proposal.opener])
         # a straggler's proposal arrives late, and must not displace a round that is under way
         stragglers = self.stragglers.among(proposal.members)
         order.sort(key=lambda peer_id: peer_id in stragglers)
-        return None if order[0] == proposal.round_opener else f"{BUSY_REASON} with the round of {current[-6:]}"
+        return None if order[0] == proposal.opener else f"{BUSY_REASON} with the round of {current[-6:]}"
 
     def _is_final(self, proposal: RoundProposal) -> bool:
         return finality.is_final(self._context.run, self._applier.ledger.state, proposal.amendment)
@@ -153,11 +139,7 @@ class Member:
             return "only holders of the fragment open its rounds"
         if self._context.reputation.is_caught(proposal.opener):
             return "its work has failed verification"
-        if (
-            not self._applier.known.may_lead(proposal.opener)
-            and not proposal.party_of
-            and self._has_known_leaders(statuses)
-        ):
+        if not self._applier.known.may_lead(proposal.opener) and self._has_known_leaders(statuses):
             return "a known contributor will open it"
         if admission.has_too_many_guests(self._context, self._applier.ledger.state, proposal):
             return "too many of its members have no seat"
@@ -165,9 +147,7 @@ class Member:
             proposal.opener, version=proposal.version, limit_s=self._patience_s(proposal), now=now
         ):
             return "its last round did not finish"
-        allowed = (
-            proposal.members if proposal.party_of else [proposal.opener, *self._applier.known.proven(proposal.members)]
-        )
+        allowed = [proposal.opener, *self._applier.known.proven(proposal.members)]
         blocks: Counter[str] = Counter()
         for part in proposal.parts:
             blocks[proposal.reducer_of(part)] += part.end - part.start
@@ -200,10 +180,6 @@ class Member:
             push_s = min(push_s, usual_s + self.stragglers.extra_s(proposal.members))
         return 2 * push_s + 4.0
 
-    def _knows_a_crowd(self) -> bool:
-        others = self._context.directory.alive().values()
-        return sum(status.tip(self._fragment) is not None for status in others) >= policy.MAX_MEMBERS
-
     def in_round(self) -> bool:
         """Whether this peer is in a round whose opener is alive."""
         if self._current is None:
@@ -234,7 +210,7 @@ class Member:
         return self.reducer.proposal(proposal_id) is not None
 
     def _is_current(self, proposal_id: str) -> bool:
-        return self._current is not None and proposal_id in self._current.ids()
+        return self._current is not None and self._current.proposal.id == proposal_id
 
     def abort(self, proposal_id: object, *, by: str) -> None:
         """Handle an abort by the opener. Nothing was committed, so the drift is unchanged."""
@@ -248,11 +224,9 @@ class Member:
         """Leave the current round, which has failed. A commit may be on its way all the same, so what was sent is kept.
         Everything else is dropped, or repeated failures would fill the memory."""
         if self._current is not None:
-            proposal_ids = self._current.ids()
+            proposal_id = self._current.proposal.id
             self._leave_current()
-            self.subgroup_leader.give_up()
-            for proposal_id in proposal_ids:
-                self.reducer.drop_contributions(proposal_id)
+            self.reducer.drop_contributions(proposal_id)
 
     def _leave_current(self) -> None:
         if self._current is None:
@@ -291,48 +265,27 @@ class Member:
         self._context.queue.on_round(self._fragment, proposal.version, transfer_s=transfer_s, now=now)
 
     async def _contribute(self, current: _Current) -> dict[str, Any]:
-        """Contribute this peer's drift or, if a round has no room for all holders, its subgroup's average."""
+        """Returns the answer to the opener, with this peer's signature for the commit."""
         proposal = current.proposal
         await self.reducer.expect(proposal)
-        average = None
-        if proposal.has_subgroups:
-            average = await self.subgroup_leader.average_subgroup(
-                proposal, partial(self._contribute_to_subgroup, current)
-            )
-        if average is None:
-            return self._signed(proposal, {"tokens": await self._contribute_to(proposal, current)})
-        self._push_all(current, proposal, average.tokens, average.encoded, peers=len(average.subgroup.tokens))
-        return self._signed(proposal, {"tokens": average.tokens, "party": average.subgroup.document})
-
-    def _signed(self, proposal: RoundProposal, answer: dict[str, Any]) -> dict[str, Any]:
-        """The answer to an opener, with this peer's signature for the commit."""
-        if not proposal.rules.signs_work:
-            return answer
+        tokens = await self._send_drift(current)
         endorsed = admission.endorsement(self._context, self._applier.ledger.state, proposal)
-        signature = self._context.keypair.sign(member_message(proposal.id, answer["tokens"], endorsed)).hex()
-        return {**answer, "signature": signature, **({"endorsed": endorsed} if endorsed else {})}
+        signature = self._context.keypair.sign(member_message(proposal.id, tokens, endorsed)).hex()
+        return {"tokens": tokens, "signature": signature, "endorsed": endorsed}
 
-    async def _contribute_to_subgroup(self, current: _Current, subgroup: RoundProposal) -> dict[str, Any]:
-        current.subgroups.append(subgroup)
-        await self.reducer.expect(subgroup)
-        # a task of its own: the caller may give up waiting, and the contribution is still sent in full
-        contributing = self._context.spawn(self._contribute_to(subgroup, current))
-        return {"tokens": await shield(contributing)}
-
-    async def _contribute_to(self, proposal: RoundProposal, current: _Current) -> int:
-        """Send this peer's drift to the reducers and return its tokens. `proposal` is that of the current round or of a
-        subgroup in it."""
-        ledger = self._applier.ledger
+    async def _send_drift(self, current: _Current) -> int:
+        """Send this peer's drift to the reducers, and return its tokens."""
+        proposal, ledger = current.proposal, self._applier.ledger
         if ledger.state.control.is_rolled_back_by(proposal.amendment):
             ledger.discard_drift()  # it may not be finite, and the round's average is not used
             self._context.schedule_at_boundary(ledger.write_pending_updates)
             ledger.trained(int(proposal.opener == self._me))  # a commit needs a contributor
         if ledger.pending_tokens == 0 or self._is_final(proposal) or self.uplinks.passes(proposal):
-            self._push_all(current, proposal, 0, dict.fromkeys(range(len(proposal.parts)), b""))
+            self._push_all(current, 0, dict.fromkeys(range(len(proposal.parts)), b""))
             return 0
         try:
-            contribution = await self._read_weights(partial(self._offer_drift, proposal, current))
-            await self._encode_and_push(proposal, current, contribution)
+            contribution = await self._read_weights(partial(self._offer_drift, current))
+            await self._encode_and_push(current, contribution)
         except NotFinite:
             self._discard_broken_drift()
             raise
@@ -361,12 +314,10 @@ class Member:
                 )
             )
 
-    async def _encode_and_push(
-        self, proposal: RoundProposal, current: _Current, contribution: OfferedContribution
-    ) -> None:
+    async def _encode_and_push(self, current: _Current, contribution: OfferedContribution) -> None:
         """Encode some parts while those before them are on their way. Raises PeerRefused where the proposal ends
         before all of them are encoded."""
-        ledger = self._applier.ledger
+        proposal, ledger = current.proposal, self._applier.ledger
         keep = self._context.states.lasting.keep
         make_encoder = cache(
             partial(ContributionEncoder, self._applier.run, self._layout, contribution, proposal.bits, keep)
@@ -391,12 +342,12 @@ class Member:
             else:
                 encoded = await self._context.compute(partial(encode, wave), num_values=self._layout.numel)
             if self._current is current:  # another round may have come first
-                self._push_all(current, proposal, contribution.tokens, encoded)
+                self._push_all(current, contribution.tokens, encoded)
 
-    def _offer_drift(self, proposal: RoundProposal, current: _Current) -> OfferedContribution:
+    def _offer_drift(self, current: _Current) -> OfferedContribution:
         """Raises PeerRefused if the proposal has ended, or if this peer has moved to another version, whose drift does
         not belong to this round."""
-        ledger = self._applier.ledger
+        proposal, ledger = current.proposal, self._applier.ledger
 
         def check() -> None:
             if self._current is not current or ledger.state.digest != proposal.base:
@@ -405,19 +356,15 @@ class Member:
         limit = self._applier.max_claimed_tokens
         return ledger.contribute(proposal.id, proposal.version, max_tokens=limit, check=check)
 
-    def _push_all(
-        self, current: _Current, proposal: RoundProposal, tokens: int, encoded: Mapping[int, Blob], *, peers: int = 1
-    ) -> None:
+    def _push_all(self, current: _Current, tokens: int, encoded: Mapping[int, Blob]) -> None:
+        proposal_id = current.proposal.id
         for index, data in encoded.items():
-            header = {"fragment": self._fragment, "id": proposal.id, "part": index, "tokens": tokens}
-            if peers > 1:
-                header["peers"] = peers
-            if proposal.rules.signs_work:
-                message = push_message(proposal.id, index, tokens, peers, sha256_of(data))
-                header["signature"] = self._context.keypair.sign(message).hex()
-            current.pushing.append(self._context.spawn(self._push(current, proposal, header, data)))
+            signature = self._context.keypair.sign(push_message(proposal_id, index, tokens, sha256_of(data))).hex()
+            header = dict(fragment=self._fragment, id=proposal_id, part=index, tokens=tokens, signature=signature)
+            current.pushing.append(self._context.spawn(self._push(current, header, data)))
 
-    async def _push(self, current: _Current, proposal: RoundProposal, header: dict[str, Any], data: Blob) -> None:
+    async def _push(self, current: _Current, header: dict[str, Any], data: Blob) -> None:
+        proposal = current.proposal
         reducer = proposal.reducer_of(proposal.parts[header["part"]])
         clock = asyncio.get_running_loop().time
         deadline_s = 2 * proposal.push_s * (len(proposal.parts) if self._applier.is_large else 1)
@@ -427,7 +374,7 @@ class Member:
                     await self.reducer.receive_contribution(header, data, sender=reducer)
                 else:
                     await self._context.notify(reducer, "push", header, data, deadline_s)
-                    current.sent[reducer, proposal.id, header["part"]] = header, data
+                    current.sent[reducer, header["part"]] = header, data
                 return
             except PeerGone:  # the round can still succeed over a new link
                 await asyncio.sleep(PUSH_RETRY_S)
@@ -437,7 +384,9 @@ class Member:
     async def resend(self, header: dict[str, Any], *, reducer: str) -> None:
         """Repeat a push that its reducer lacks, but only once. Raises NetworkError."""
         current, part = self._current, header.get("part")
-        if current and type(part) is int and (push := current.sent.pop((reducer, str(header.get("id")), part), None)):
+        if current is None or current.proposal.id != header.get("id") or type(part) is not int:
+            return
+        if push := current.sent.pop((reducer, part), None):
             await self._context.notify(reducer, "push", *push, current.proposal.push_s)
 
     def receive_result(self, header: dict[str, Any], data: bytes, *, sender: str) -> None:
@@ -462,9 +411,6 @@ class Member:
     def _has_result(
         self, proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult
     ) -> None:
-        if proposal.party_of:
-            self.subgroup_leader.result_collector.on_result(proposal, part, contributors, result)
-            return
         data = self._context.results.get(result.hash)
         if data is not None and self._is_current(proposal.id):
             self._applier.results.hold(part, data, result.hash)
@@ -480,5 +426,4 @@ class Member:
         self._joined = {key: taken for key, taken in self._joined.items() if taken[0] > commit.proposal.version}
         if self._current is not None and self._current.proposal.version <= commit.proposal.version:
             self._leave_current()
-            self.subgroup_leader.on_commit(commit)
         self._patience.on_commit(commit.proposal.opener, version=commit.proposal.version)

@@ -47,13 +47,7 @@ class Opener:
         self._announced = ""
         """id of the newest proposal whose commit this peer has sent out"""
         self.deadlines = RoundDeadlines(member.uplinks.contribution_bytes, applier.slowest_compute_s)
-        self.invitations = Invitations(
-            context,
-            self.deadlines,
-            max_tokens=applier.max_claimed_tokens,
-            is_stranger=applier.known.is_stranger,
-            extra_s=member.stragglers.extra_s,
-        )
+        self.invitations = Invitations(context, applier, self.deadlines, member.stragglers)
         self.result_collector = ResultCollector(context, member.reducer, is_large=applier.is_large)
         self._attempting: tuple[str, asyncio.Task[tuple[Commit | None, set[str]]]] | None = None
 
@@ -111,18 +105,12 @@ class Opener:
     def _make_proposal(self, members: list[str], reducers: list[str]) -> RoundProposal:
         run, state = self._applier.run, self._applier.ledger.state
         everyone = [self._me, *members]
-        # one that leaves without a contribution takes no part in this round, nor in a later one
-        formats = [
-            status.formats
-            for peer_id, status in self._context.directory.alive().items()
-            if status.tip(self._fragment) is not None and (peer_id in members or not status.leaving)
-        ]
         uplinks = self._member.uplinks
         self._known_slow |= uplinks.slow(everyone)
         equal = policy.split_into_parts(self._layout.num_blocks, reducers or [self._me], fragment=self._fragment)
         assigned = uplinks.assign([reducer for _, _, reducer in equal], everyone)
         parts = [
-            Part(start=start, end=end, owner=everyone.index(reducer))
+            Part(start=start, end=end, reducer=everyone.index(reducer))
             for (start, end, _), reducer in zip(equal, assigned, strict=True)
         ]
         push_s = max(self.deadlines.push_s(), uplinks.deadline_s(assigned, everyone))
@@ -136,9 +124,8 @@ class Opener:
             parts=parts,
             nonce=self._context.nonce(),
             push_s=min(push_s + extra_s, policy.MAX_WAIT_S),
-            bits=policy.round_bits(run, state.tokens, crowded=self._crowded, alone=not members),
+            bits=policy.round_bits(run, state.tokens, alone=not members),
             crowded=self._crowded,
-            format=policy.round_format(run, formats),
             amendment=self._context.amendments.next_for(state),
             seating=seating_for(self._context, state),
         )
@@ -149,12 +136,10 @@ class Opener:
         clock = asyncio.get_running_loop().time
         began = clock()
         reducers = set(proposal.reducers)
-        dispensable = self._member.stragglers.dispensable(proposal.members)
-        replies = await self.invitations.send(proposal, self._member.take_part, dispensable=dispensable)
+        replies = await self.invitations.send(proposal, self._member.take_part)
         self.missing = set(replies.failed)
         self.at_other_version, failed = replies.at_other_version, replies.failed
-        silent = replies.silent & set(self._context.directory.alive())
-        if replies.busy or self._applier.voters.stops_round(proposal.members, silent):
+        if replies.busy:
             return None, set()
         is_rollback = self._applier.ledger.state.control.is_rolled_back_by(proposal.amendment)
         if not is_rollback and self._context.lacks_text(failed):
@@ -176,19 +161,12 @@ class Opener:
             self._back_off(left_out)
             return None, set()
         self.deadlines.committed(clock() - began)
-        named = [
-            Contributor(member=member, tokens=tokens, party=replies.subgroups.get(member))
-            for member, tokens in contributors
-        ]
+        named = [Contributor(member=member, tokens=tokens) for member, tokens in contributors]
         tokens_in = dict(contributors)
-        signatures = (
-            [
-                replies.signatures.get(member, "") if replies.tokens.get(member) == tokens_in.get(member, 0) else ""
-                for member in range(len(proposal.members))
-            ]
-            if proposal.rules.signs_work
-            else []
-        )
+        signatures = [
+            replies.signatures.get(member, "") if replies.tokens.get(member) == tokens_in.get(member, 0) else ""
+            for member in range(len(proposal.members))
+        ]
         endorsements = [replies.endorsements[member] if said else 0 for member, said in enumerate(signatures)]
         commit = make_commit(self._context.keypair, proposal, named, results, signatures, endorsements)
         if not self._applier.has_majority(commit):

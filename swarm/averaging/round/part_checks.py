@@ -17,7 +17,7 @@ import hashlib
 import logging
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import zip_longest
 
 import torch
@@ -28,11 +28,9 @@ from swarm.averaging.commits.messages import Commit, Part, RoundProposal, is_sig
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import in_parts
-from swarm.averaging.round.reducer import contributors_of
 from swarm.averaging.round.worksheet import KEPT_S, MAX_FEEDBACK_VERSIONS, Worksheet, committed_result
 from swarm.averaging.state import contributor_history, policy, result_size, vectors
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress, quantise
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.codec.seekable import PartShape
@@ -86,11 +84,11 @@ class PartChecker:
         """A commit was applied. Call this before `trust` hears of it."""
         before, proposal = self._applier.ledger.previous, commit.proposal
         is_busy = self._checking is not None and not self._checking.done()
-        if is_busy or before is None or self._context.run.averaging.method.is_exact or not proposal.rules.signs_work:
+        if is_busy or before is None or self._context.run.averaging.method.is_exact:
             return
         part = self._choose(proposal)
         if part is not None and before.digest == proposal.base:
-            claimed = {proposal.members[one.member]: one.tokens for one in commit.contributors}
+            claimed = commit.contributions
             seen = _Before(
                 before.contributor_history,
                 self._trust.believed(claimed, version=proposal.version),
@@ -149,25 +147,19 @@ class PartChecker:
         if _moved_weight(work.believed, before.believed) > MOST_MOVED:
             raise WrongWork("it used the wrong weights for the contributors")
         num_blocks, fine = part.end - part.start, self._applier.layout.fine_in(part.start, part.end)
-        known, bits = before.contributor_history, proposal.bits
-        in_order = contributors_of({one.member: one.tokens for one in commit.contributors})
-        claimed = {proposal.members[member]: tokens for member, tokens in in_order}
+        known, bits, claimed = before.contributor_history, proposal.bits, commit.contributions
         warm = {} if proposal.crowded else contributor_history.warmth(known, work.believed, self._context.run)
 
         def is_same() -> bool:
             shape = PartShape(num_blocks, fine, bits)
             values = in_parts.open_contributions(work.contributions, shape, self._context.states.transient.keep)
             bounds = before.empty_below, result_size.plausible_below(self._context.run, before.size_limit)
-            weighting = self._trust.judge(
-                values, work.believed, warm, work.peers, claimed, *bounds, proposal.has_roster
-            )
+            weighting = self._trust.judge(values, work.believed, warm, claimed, *bounds, proposal.has_roster)
             feedback = None if work.feedback is None else vectors.dequantised(work.feedback)
             made, left, weighting = reduce_part(
                 values, work.believed, feedback, num_fine=fine, bits=bits, weighting=weighting, limit=before.size_limit
             )
-            if rules_of(self._context.run).holds_back and not _is_same_kept(
-                result.kept, weighting.kept_percent(claimed)
-            ):
+            if not _is_same_kept(result.kept, weighting.kept_percent(claimed)):
                 return False
             supported = weighting.supported_tokens(claimed) if index in proposal.measured_parts else []
             if not _is_same_support(result.supported, supported):
@@ -204,29 +196,25 @@ class PartChecker:
 
         header, _ = await ask("worksheet")
         worksheet = records.parse(Worksheet, header.get("worksheet"))
-        contributors = contributors_of({one.member: one.tokens for one in commit.contributors})
         if worksheet.hash != result.worksheet or (worksheet.proposal_id, worksheet.part) != (proposal.id, index):
             raise WrongWork("its worksheet differs from the signed one")
-        if not len(worksheet.contributions) == len(worksheet.believed) == len(contributors):
+        if not len(worksheet.contributions) == len(worksheet.believed) == len(commit.contributions):
             raise WrongWork("its contributors differ from the commit's")
         if bool(worksheet.left) != (proposal.bits < 32):
             raise WrongWork("it does not report its quantisation error")
         if worksheet.feedback and not self._knows_feedback(proposal, part, worksheet, header.get("earlier")):
             return None
-        work = _Work({}, {}, {}, None, None)
-        for number, (member, tokens) in enumerate(contributors):
-            peer_id, data_hash = proposal.members[member], worksheet.contributions[number]
+        contributions = {}
+        for number, (peer_id, tokens) in enumerate(commit.contributions.items()):
+            data_hash = worksheet.contributions[number]
             header, data = await ask(number, size=self._applier.results.part_bytes(proposal, part), data_hash=data_hash)
-            peers, signature = header.get("peers"), header.get("signature")
-            if type(peers) is not int or not is_signed_push(
-                proposal.id, index, peer_id, tokens=tokens, peers=peers, data_hash=data_hash, signature=signature
-            ):
+            signature = header.get("signature")
+            if not is_signed_push(proposal.id, index, peer_id, tokens=tokens, data_hash=data_hash, signature=signature):
                 raise WrongWork("it shows a contribution that its member did not sign")
-            work.believed[peer_id], work.peers[peer_id] = worksheet.believed[number], peers
-            work.contributions[peer_id] = self._context.hold(data)
-        return replace(
-            work, feedback=await quantised("feedback", worksheet.feedback), left=await quantised("left", worksheet.left)
-        )
+            contributions[peer_id] = self._context.hold(data)
+        believed = dict(zip(contributions, worksheet.believed, strict=True))
+        feedback = await quantised("feedback", worksheet.feedback)
+        return _Work(contributions, believed, feedback, await quantised("left", worksheet.left))
 
     def _knows_feedback(self, proposal: RoundProposal, part: Part, worksheet: Worksheet, earlier: object) -> bool:
         """Whether the feedback is what an earlier result has left. False: this peer has not seen that commit. Raises
@@ -245,11 +233,10 @@ class PartChecker:
 
 @dataclass(frozen=True)
 class _Work:
-    """What a result was made from. The first three are by peer id."""
+    """What a result was made from. The first two are by peer id."""
 
     contributions: dict[str, Blob]
     believed: dict[str, int]
-    peers: dict[str, int]
     feedback: QuantisedVector | None
     left: QuantisedVector | None
 

@@ -88,11 +88,6 @@ class FragmentRounds:
             used = {proposal.members[m]: tokens for (m, tokens), share in zip(contributors, kept, strict=True) if share}
             self._context.colleagues.add(sorted(standing.substantial(self._context.run, used)))
 
-    def on_coming(self, proposal_id: object, peer_id: str) -> None:
-        """Handle `coming`: a member of this peer's proposal will take part, but needs more time."""
-        for invitations in (self.opener.invitations, self.member.subgroup_leader.invitations):
-            invitations.on_coming(proposal_id, peer_id)
-
     def _measure_absent(self, commit: Commit) -> None:
         """Find out whether members have missed this commit because of their lines, or this peer because of its own."""
         members = commit.proposal.members

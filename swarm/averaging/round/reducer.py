@@ -3,8 +3,8 @@
 It does so as soon as all members of a proposal have sent their values of a part, or have reported that they have none.
 So the result is there before the commit that names it, which saves two trips over the network, and contributions to the
 next part arrive meanwhile. If a member stays silent, the opener asks for a result without it (`reduce`).
-averaging/reduce/trust.py weights the contributors. The results of a subgroup go to its leader alone (subgroup.py).
-worksheet.py keeps what a result was made from, for those who check it.
+averaging/reduce/trust.py weights the contributors. worksheet.py keeps what a result was made from, for those who
+check it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -36,8 +36,7 @@ from swarm.averaging.round import in_parts
 from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribution, WorkArchive, Worksheet
 from swarm.averaging.state import contributor_history, result_size, vectors
 from swarm.averaging.state.agreement import COSINE_UNIT
-from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS, MAX_WAIT_S
-from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.policy import MAX_WAIT_S
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.codec.seekable import WirePart
 from swarm.errors import BadMessage, NetworkError, PeerRefused
@@ -62,26 +61,13 @@ def contributors_of(answers: dict[int, int]) -> ContributorTokens:
 
 
 @dataclass(frozen=True)
-class Received:
-    """One member's contribution to one part."""
-
-    tokens: int
-    """0: it has nothing to contribute"""
-    data: Blob = field(repr=False)
-    peers: int = 1
-    """number of peers that these values are the mean of: in a crowded round there may be several"""
-    signed: SignedContribution | None = None
-    """as received; None in format 1"""
-
-
-@dataclass(frozen=True)
 class _Reduced:
     """The result of a part."""
 
     result: PartResult
     left: QuantisedVector | None
     """the feedback that it leaves"""
-    worksheet: Worksheet | None
+    worksheet: Worksheet
 
 
 @dataclass
@@ -89,7 +75,7 @@ class _Gathered:
     """What one member has of one proposal: the contributions to the parts that it reduces, if any."""
 
     proposal: RoundProposal
-    received: dict[int, dict[int, Received]] = field(default_factory=dict)
+    received: dict[int, dict[int, SignedContribution]] = field(default_factory=dict)
     """part -> member -> what it has sent"""
     results: dict[tuple[int, ContributorTokens], _Reduced] = field(default_factory=dict)
     """by the part and its contributors"""
@@ -108,18 +94,17 @@ class PartReducer:
         *,
         is_current: Callable[[str], bool],
         on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
-        send: Callable[[str, str, dict[str, Any], Blob, float], Awaitable[None]],
     ) -> None:
         """`is_current(proposal id)` says whether this peer takes part in that proposal. `on_result` is called with each
-        result made here. `send(peer_id, method, header, body, deadline_s)` sends a one-way message."""
+        result made here."""
         self._context, self._applier, self._layout = context, applier, applier.layout
-        self._is_current, self._on_result, self._send = is_current, on_result, send
+        self._is_current, self._on_result = is_current, on_result
         self._gathered: dict[str, _Gathered] = {}
         self._changed = asyncio.Condition()
         self._feedback: dict[tuple[int, int], Feedback] = {}
         """by the first and the end block of a part"""
         self.archive = WorkArchive(context)
-        self.trust = Trust.for_run(context.run, fragment=applier.fragment, emit=context.emit, names=context.names)
+        self.trust = Trust(context.run, fragment=applier.fragment, emit=context.emit, names=context.names)
 
     async def expect(self, proposal: RoundProposal) -> None:
         """Take contributions to `proposal` from now on: this peer takes part in it."""
@@ -147,43 +132,34 @@ class PartReducer:
     async def receive_contribution(self, header: dict[str, Any], data: Blob, *, sender: str) -> None:
         """Accept a member's contribution to a part that this peer reduces. Raises NetworkError if it is invalid; the
         sender gets no answer, but the opener sees that it is missing."""
-        proposal_id, tokens, peers = header.get("id"), header.get("tokens"), header.get("peers", 1)
+        proposal_id, tokens, signature = header.get("id"), header.get("tokens"), header.get("signature")
         if (
             not isinstance(proposal_id, str)
             or type(tokens) is not int
             or not 0 <= tokens <= self._applier.max_claimed_tokens
         ):
             raise BadMessage("a push without id, or with an impossible number of tokens")
-        if type(peers) is not int or not 1 <= peers <= MAX_SUBGROUP_PEERS:
-            raise BadMessage("a push of an impossible number of peers")
         if not await self._comes_to(lambda: proposal_id in self._gathered, PROPOSAL_KNOWN_S):
             raise PeerRefused("this peer does not know that proposal")
-        await self._keep(
-            proposal_id, header.get("part"), sender, tokens, data, peers=peers, signature=header.get("signature")
-        )
-
-    async def _keep(
-        self, proposal_id: str, index: object, sender: str, tokens: int, data: Blob, *, peers: int, signature: object
-    ) -> None:
         gathered = self._gathered.get(proposal_id)
         if gathered is None:
             raise PeerRefused("that proposal is over")
         if not self._is_current(proposal_id):
             raise PeerRefused(IN_OTHER_ROUND)
         proposal = gathered.proposal
-        part_index, part = self._my_part(proposal, index)
+        part_index, part = self._my_part(proposal, header.get("part"))
         received = gathered.received.setdefault(part_index, {})
         if sender not in proposal.members or proposal.members.index(sender) in received:
             raise PeerRefused("not a member of that proposal, or a second push")
         data = self._context.hold(data)
-        signed = None
-        if proposal.rules.signs_work:
-            signed = _check_signature(proposal, part_index, sender, tokens, peers, data, signature)
+        data_hash = sha256_of(data)
+        if not is_signed_push(proposal.id, part_index, sender, tokens=tokens, data_hash=data_hash, signature=signature):
+            raise BadMessage("a contribution that its member did not sign")
         if tokens:
             sent = WirePart(data, self._layout.part_shape(part.start, part.end, proposal.bits))
             async with gathered.checking:  # one at a time, since each is decompressed
                 await self._context.compute(sent.check, num_values=sent.shape.num_blocks * BLOCK_VALUES)
-        received[proposal.members.index(sender)] = Received(tokens, data, peers, signed)
+        received[proposal.members.index(sender)] = SignedContribution(tokens, data, data_hash, str(signature))
         async with self._changed:
             self._changed.notify_all()
         if len(received) == len(proposal.members):
@@ -224,7 +200,7 @@ class PartReducer:
         header = {"fragment": proposal.fragment, "id": proposal.id, "part": index}
         if peer_id != self._context.keypair.peer_id:
             with contextlib.suppress(NetworkError):
-                await self._send(peer_id, "resend", header, b"", proposal.push_s)
+                await self._context.notify(peer_id, "resend", header, b"", proposal.push_s)
 
     async def _reduce(self, gathered: _Gathered, index: int, contributors: ContributorTokens) -> PartResult:
         async with gathered.reducing:
@@ -237,12 +213,10 @@ class PartReducer:
             span, num_values = (part.start, part.end), (part.end - part.start) * BLOCK_VALUES
             before = self._feedback_for(proposal, part)
             heard = {proposal.members[member]: gathered.received[index][member] for member, _ in contributors}
-            peers = {peer_id: one.peers for peer_id, one in heard.items()}
             claimed = {proposal.members[member]: count for member, count in contributors}
             tokens = self.trust.believed(claimed, version=proposal.version)
             state, run = self._applier.ledger.state, self._applier.run
-            max_size = result_size.size_limit(run, state, claimed.values(), proposal.members)
-            limit = math.inf if proposal.party_of else max_size
+            limit = result_size.size_limit(run, state, claimed.values(), proposal.members)
             recent = [entry.peer_id for entry in state.contributor_history]
             # the history does not know all peers of a crowded round
             warm = {} if proposal.crowded else contributor_history.warmth(state.contributor_history, tokens, run)
@@ -255,8 +229,8 @@ class PartReducer:
                 feedback = None if before is None else vectors.dequantised(before.values)
                 if feedback is not None and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before = feedback = None
-                bounds = result_size.empty_below(state), result_size.plausible_below(run, max_size)
-                verdict = self.trust.judge(values, tokens, warm, peers, claimed, *bounds, proposal.has_roster, recent)
+                bounds = result_size.empty_below(state), result_size.plausible_below(run, limit)
+                verdict = self.trust.judge(values, tokens, warm, claimed, *bounds, proposal.has_roster, recent)
                 data, left, verdict = reduce_part(
                     values,
                     tokens,
@@ -266,7 +240,7 @@ class PartReducer:
                     weighting=verdict,
                     limit=limit,
                 )
-                plausible = [p for p in verdict.too_large if result_size.size_of(values[p]) <= max_size < math.inf]
+                plausible = [p for p in verdict.too_large if result_size.size_of(values[p]) <= limit < math.inf]
                 return (
                     self._context.states.transient.keep(data),
                     self._next_feedback(proposal, left),
@@ -279,8 +253,8 @@ class PartReducer:
             worksheet = self._show(proposal, index, heard, tokens, before, left)
             result_hash = self._context.results.put(data)
             named = [Contributor(member=member, tokens=count) for member, count in contributors]
-            listed = worksheet.hash if worksheet is not None else ""
-            kept = verdict.kept_percent(claimed) if rules_of(run).holds_back else []
+            listed = worksheet.hash
+            kept = [] if run.averaging.method.is_exact else verdict.kept_percent(claimed)
             supported: list[int] = []
             cosines: list[int | None] = []
             if index in proposal.measured_parts:
@@ -300,7 +274,7 @@ class PartReducer:
             "contributors": [{"member": member, "tokens": count} for member, count in contributors],
             **result.model_dump(),
         }
-        for peer_id in [proposal.opener] if proposal.party_of else proposal.members:
+        for peer_id in proposal.members:
             if peer_id != self._context.keypair.peer_id:
                 gathered.sending.append(self._context.spawn(self._hand_over(peer_id, header, data)))
         return result
@@ -323,9 +297,7 @@ class PartReducer:
     def _feedback_for(self, proposal: RoundProposal, part: Part) -> Feedback | None:
         """The quantisation error of this part's last result, if it may be added to the next one."""
         feedback, history = self._feedback.get((part.start, part.end)), self._applier.history
-        if feedback is None or proposal.party_of:
-            return None
-        if proposal.rules.signs_work and not feedback.fits(part, proposal.reducer_of(part), proposal.version, history):
+        if feedback is None or not feedback.fits(part, proposal.reducer_of(part), proposal.version, history):
             return None
         return feedback
 
@@ -333,22 +305,20 @@ class PartReducer:
         self,
         proposal: RoundProposal,
         index: int,
-        heard: Mapping[str, Received],
+        heard: Mapping[str, SignedContribution],
         believed: Mapping[str, int],
         before: Feedback | None,
         left: QuantisedVector | None,
-    ) -> Worksheet | None:
+    ) -> Worksheet:
         """Archive the inputs of a result for checks by other peers, and return their worksheet. `heard`, `believed`: by
         contributor."""
-        contributions = [received.signed for received in heard.values() if received.signed is not None]
-        if not proposal.rules.signs_work or proposal.party_of or len(contributions) < len(heard):
-            return None
+        contributions = list(heard.values())
         worksheet = Worksheet(
-            opening=proposal.id,
+            proposal_id=proposal.id,
             part=index,
             contributions=[one.hash for one in contributions],
             believed=[believed[peer_id] for peer_id in heard],
-            feedback=before.worksheet.left if before is not None and before.worksheet is not None else "",
+            feedback=before.worksheet.left if before is not None else "",
             feedback_version=before.version if before is not None else 0,
             left=sha256_of(left.data) if left is not None else "",
         )
@@ -359,13 +329,13 @@ class PartReducer:
         proposal = self.proposal(header["id"]) if self._applier.is_large else None
         deadline_s = MAX_WAIT_S * (len(proposal.parts) if proposal else 1)  # the other parts may be queued before it
         try:
-            await self._send(peer_id, "reduced", header, data, deadline_s)
+            await self._context.notify(peer_id, "reduced", header, data, deadline_s)
         except NetworkError:
             return  # it fetches the bytes by their hash once it hears of the commit
 
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied: keep the feedback of this peer's parts in it, and drop all proposals of its version."""
-        self.trust.on_commit(commit)
+        self.trust.record(commit.contributions, version=commit.proposal.version)
         gathered = self._gathered.get(commit.proposal.id)
         if gathered is not None:
             contributors = contributors_of({c.member: c.tokens for c in commit.contributors})
@@ -405,15 +375,3 @@ class PartReducer:
             if proposal.reducer_of(part) == self._context.keypair.peer_id:
                 return index, part
         raise PeerRefused("this peer does not reduce that part of that proposal")
-
-
-def _check_signature(
-    proposal: RoundProposal, part: int, sender: str, tokens: int, peers: int, data: Blob, signature: object
-) -> SignedContribution:
-    """Raises BadMessage where the sender has not signed this contribution."""
-    data_hash = sha256_of(data)
-    if not is_signed_push(
-        proposal.id, part, sender, tokens=tokens, peers=peers, data_hash=data_hash, signature=signature
-    ):
-        raise BadMessage("a contribution that its member did not sign")
-    return SignedContribution(data, data_hash, str(signature), peers)

@@ -1,7 +1,4 @@
-"""Collects a result for each part of a proposal, all of the same contributors.
-
-The opener of a round does so once its members have answered, and so does the leader of a subgroup (subgroup.py).
-"""
+"""Collects a result for each part of a proposal, all of the same contributors."""
 
 from __future__ import annotations
 
@@ -158,4 +155,4 @@ def is_signed(proposal: RoundProposal, part: int, contributors: ContributorToken
     """Whether the reducer of this part has signed this result for these contributors."""
     named = [Contributor(member=member, tokens=tokens) for member, tokens in contributors]
     reducer, message = proposal.reducer_of(proposal.parts[part]), result.message(proposal.id, part, named)
-    return result.fits(proposal, len(named)) and verify(reducer, message, bytes.fromhex(result.signature))
+    return result.fits(len(named)) and verify(reducer, message, bytes.fromhex(result.signature))

@@ -79,6 +79,6 @@ class Stragglers:
 
     def _believed_delay_s(self, peer_id: str) -> float:
         delay_s = self._context.delays.delay_s(peer_id)
-        if delay_s and self._applier.known.is_stranger(peer_id) and not self._context.run.trusts(peer_id):
+        if delay_s and peer_id not in self._applier.known and not self._context.run.trusts(peer_id):
             return min(delay_s, MAX_STRANGER_DELAY_S)
         return delay_s

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal
 
 from pydantic import Field
@@ -36,7 +36,7 @@ MAX_FEEDBACK_VERSIONS = 16
 class Worksheet(Hashed):
     """Lists have one item for each contributor of the commit, by member."""
 
-    opening: Digest
+    proposal_id: Digest
     part: Annotated[int, Field(ge=0, lt=MAX_PARTS)]
     contributions: Annotated[list[Digest], Field(min_length=1, max_length=MAX_MEMBERS)]
     believed: Annotated[list[Tokens], Field(min_length=1, max_length=MAX_MEMBERS)]
@@ -49,10 +49,6 @@ class Worksheet(Hashed):
     """of the quantisation error that this result leaves"""
 
     @property
-    def proposal_id(self) -> str:
-        return self.opening
-
-    @property
     def hash(self) -> str:
         return hashlib.sha256(canonical_bytes(self)).hexdigest()
 
@@ -61,10 +57,11 @@ class Worksheet(Hashed):
 class SignedContribution:
     """One member's contribution to a part, as received."""
 
-    data: Blob
+    tokens: int
+    """0: it has nothing to contribute"""
+    data: Blob = field(repr=False)
     hash: str
     signature: str
-    peers: int
 
 
 @dataclass(frozen=True)
@@ -73,15 +70,14 @@ class Feedback:
 
     values: QuantisedVector
     version: int
-    worksheet: Worksheet | None
-    """of that result; None in format 1"""
+    worksheet: Worksheet
+    """of that result"""
 
     def fits(self, part: Part, reducer: str, version: int, history: CommitHistory) -> bool:
         """Whether others can tell that a result for `version` may contain it: `history` has the commit, in which
         `reducer` made that result of the same blocks."""
         return (
-            self.worksheet is not None
-            and version - self.version <= MAX_FEEDBACK_VERSIONS
+            version - self.version <= MAX_FEEDBACK_VERSIONS
             and committed_result(history, self.version, part, reducer, self.worksheet) is not None
         )
 
@@ -116,7 +112,7 @@ class ShownWork:
     def answer(self, item: object) -> Answer:
         """Answer a request for one item: "worksheet", "feedback", "left", or the number of a contribution."""
         if item == "worksheet":
-            earlier = self.feedback.worksheet.document if self.feedback and self.feedback.worksheet else None
+            earlier = self.feedback.worksheet.document if self.feedback else None
             return {"worksheet": self.worksheet.document, "earlier": earlier}, b""
         if item == "feedback" and self.feedback is not None:
             return {}, self.feedback.values.data[:]
@@ -124,7 +120,7 @@ class ShownWork:
             return {}, self.left[:]
         if type(item) is int and 0 <= item < len(self.contributions):
             contribution = self.contributions[item]
-            return {"signature": contribution.signature, "peers": contribution.peers}, contribution.data[:]
+            return {"signature": contribution.signature}, contribution.data[:]
         raise BadMessage("a request for an item that a worksheet does not have")
 
 

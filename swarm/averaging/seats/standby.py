@@ -26,7 +26,6 @@ from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.seats.surplus import SurplusWatch
 from swarm.averaging.seats.view import RosterView
 from swarm.averaging.state.roster import is_owner
-from swarm.averaging.state.rules import rules_of
 from swarm.network.wire.records import DORMANT_DUTIES, Duty, Status
 
 STANDBY_LOOK_S = 1.0
@@ -85,7 +84,7 @@ class Standby:
 
     def poll(self) -> None:
         self._looked_at = now = asyncio.get_running_loop().time()
-        if not rules_of(self._context.run).has_seats:
+        if self._context.run.averaging.method.is_exact:
             return
         statuses, watches = self._context.directory.alive(), self._watches()
         for watch in watches:

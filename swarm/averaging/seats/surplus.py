@@ -20,7 +20,6 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.decisions import trainer_count
 from swarm.averaging.decisions.trainer_count import run_duration, upload_share
 from swarm.averaging.state.roster import is_owner
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.events import Warning
 from swarm.network.wire.records import Duty, Status
@@ -51,8 +50,7 @@ def dependence_of(
     run: RunConfig, held: Collection[int], statuses: Mapping[str, Status], *, total_tokens: int
 ) -> Dependence | None:
     """None unless the holder of these fragments needs whole peers, and these could complete the run without it."""
-    may_stand_by = rules_of(run).limits_trainers and run.averaging.pace.follows_peers and run.has_common_text
-    if not held or not may_stand_by:
+    if not (held and run.averaging.pace.follows_peers and run.has_common_text):
         return None
     whole_peers = set()
     uncovered = set(range(run.fragments)).difference(held)
@@ -133,7 +131,7 @@ class SurplusWatch:
         if self.stands_by or not trainer_count.limits_trainers(run) or self._context.has_personal_texts():
             return
         before = self._last_tokens
-        tokens = Counter({peer_id: share.tokens for peer_id, share in commit.contributions.items() if share.tokens})
+        tokens = Counter(commit.contributions)
         self._last_tokens = tokens
         if len(before) < 2 or self._me not in before.keys() & tokens.keys():
             return

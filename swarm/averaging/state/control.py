@@ -1,5 +1,5 @@
-"""What the commits of a fragment have established besides weights and contributors. From format 3 on it is part of the
-state and of its digest, so a peer that downloads a state decides like one that has applied every commit (I1).
+"""What the commits of a fragment have established besides weights and contributors. It is part of the state and of
+its digest, so a peer that downloads a state decides like one that has applied every commit (I1).
 
 The owner of a run changes it with an `Amendment`. An opener adds the newest one to its round, and it holds from the
 version that this round makes. Each amendment repeats what earlier ones have changed, so only the newest one matters.
@@ -16,7 +16,6 @@ from pydantic import Field
 
 from swarm.averaging.state.agreement import NO_AGREEMENT, Agreement
 from swarm.averaging.state.roster import Roster
-from swarm.averaging.state.rules import rules_of
 from swarm.config import MAX_FRAGMENTS, PhaseConfig, RunConfig, TrainConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.wire.keys import Keypair, verify
@@ -78,6 +77,11 @@ class RunText(DeclaredText):
         return 0 if self.is_suspended else min(self.tokens, self.limit)
 
     @property
+    def lacks_fingerprint(self) -> bool:
+        """A stored list may know a text by its size alone. Only the owner can sign another list."""
+        return not self.is_shared and not self.fingerprint
+
+    @property
     def label(self) -> str:
         return "(shared)" if self.is_shared else self.name
 
@@ -123,10 +127,11 @@ class Changes(Strict):
 
 def _with_length(run: RunConfig, total_tokens: int) -> TrainConfig:
     """A shortened run keeps the share of its warm-up. An extended one keeps its tokens, so that the rate does not drop
-    back into it. The weights of a long run decay by the same total at any length."""
+    back into it. The weights of a long run decay by the same total at any length. In a `sync` run, only the length
+    changes."""
     train = dataclasses.replace(run.train, total_tokens=total_tokens)
     planned = run.train.total_tokens
-    if not rules_of(run).rescales_schedule:
+    if run.averaging.method.is_exact:
         return train
     if total_tokens < planned:
         train = dataclasses.replace(train, warmup_tokens=train.warmup_tokens * total_tokens // planned)
@@ -138,7 +143,7 @@ def _with_length(run: RunConfig, total_tokens: int) -> TrainConfig:
 
 def _phases_with_length(run: RunConfig, total_tokens: int) -> list[PhaseConfig]:
     """The phases keep their shares of a shortened run. In an extended one, only the last phase grows."""
-    if len(run.phases) < 2 or not rules_of(run).moves_phases:
+    if len(run.phases) < 2 or run.averaging.method.is_exact:
         return run.phases
     planned = run.train.total_tokens
     lengths = [max(1, tokens * min(total_tokens, planned) // planned) for tokens in run.phase_lengths()[:-1]]
@@ -149,18 +154,18 @@ class Amendment(Strict):
     changes: Changes
     rollback_digests: Annotated[list[Digest], Field(max_length=MAX_FRAGMENTS)] = []
     """of the state of each fragment to which the rollback returns"""
-    texts: Annotated[list[RunText], Field(max_length=MAX_TEXTS, exclude_if=lambda texts: not texts)] = []
-    """not among the `changes`, since no commit depends on them. Left out if empty, as in earlier formats"""
+    texts: Annotated[list[RunText], Field(max_length=MAX_TEXTS), OMITTED_IF_EMPTY] = []
+    """not among the `changes`, since no commit depends on them"""
     signature: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
 
     def check(self, run: RunConfig) -> None:
         """Raises BadMessage unless the owner has signed it for this run, and the run can be changed in this way."""
-        owner = run.access.owner if run.access is not None and rules_of(run).is_amendable else None
+        owner = run.access.owner if run.access is not None else None
         message = _amendment_message(run, self.changes, self.rollback_digests, self.texts)
         if owner is None or not verify(owner, message, bytes.fromhex(self.signature)):
             raise BadMessage("an amendment that the owner of this run did not sign")
         is_rollback = self.changes.rollback_number > 0
-        is_allowed = not is_rollback or rules_of(run).allows_rollback
+        is_allowed = not is_rollback or not run.averaging.method.is_exact
         if len(self.rollback_digests) != run.fragments * is_rollback or not is_allowed:
             raise BadMessage("an amendment with a rollback that does not fit the run")
         if self.changes.added_text is not None and not run.text_digest:
@@ -230,7 +235,7 @@ class ControlState(Strict):
         ]
 
     def canonical(self) -> bytes:
-        """The same bytes on every peer; empty if nothing is established, as in formats 1 and 2."""
+        """The same bytes on every peer; empty if nothing is established."""
         document = self.model_dump(exclude_defaults=True)
         return json.dumps(document, sort_keys=True, separators=(",", ":")).encode() if document else b""
 

@@ -13,7 +13,6 @@ from swarm.averaging.state import contributor_history, credit, result_size
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.state_source import Window
 from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.vectors import LazyVector, Vector
@@ -58,11 +57,11 @@ def advance(
         state.contributor_history, history, version=version, limit=run.averaging.momentum_restart
     )
     control = state.control
-    if rules_of(run).bounds_results and contributions:
-        peaks = result_size.block_peaks(average) if peaks is None else peaks
-        control = control.model_copy(update={"result_size": result_size.usual_size(control.result_size, peaks)})
-    if rules_of(run).hashes_with_blake3:
+    if not run.averaging.method.is_exact:  # an exact mean has no size limit, and its states keep SHA-256
         control = control.model_copy(update={"chunk_hash": "blake3"})
+        if contributions:
+            peaks = result_size.block_peaks(average) if peaks is None else peaks
+            control = control.model_copy(update={"result_size": result_size.usual_size(control.result_size, peaks)})
     method = method_of(run)
     trained = list(contributions.values())
     shell = state.with_vectors([torch.empty(0)])  # a step must not keep the vectors of its base alive

@@ -6,9 +6,8 @@ from __future__ import annotations
 import hashlib
 import math
 import statistics
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
-from swarm.averaging.state.rules import rules_of
 from swarm.config import AveragingConfig, RunConfig
 
 PARTS_PER_REDUCER = 4
@@ -27,15 +26,10 @@ MAX_MEMBERS = 64
 """of one round: every member sends to every reducer, and the commit names all of them"""
 FEW_MEMBERS, MAX_CROWD_FACTOR = 16, 4.0
 """see `crowd_factor`"""
-MAX_SUBGROUP_PEERS = 7
-"""peers whose average one member contributes to a crowded round, itself included (averaging/round/subgroup.py). The
-commit names all of them, and must still fit into one message"""
 MIN_TIMED_ROUNDS = 3
 """deadlines follow from the times of earlier rounds once there are this many"""
 MAX_WAIT_S = 600.0
 """the longest wait for any step of a round"""
-CROWDED_BITS = 4
-"""the fewest bits of a value in a crowded round"""
 LONE_BITS = 8
 WEIGHT_CAP = 2.0
 """a contribution weighs at most this many times the median, so that no peer dominates a round by claiming tokens"""
@@ -67,9 +61,8 @@ def select_members(
     peers: Sequence[str], *, first: Collection[str] = (), fragment: int, version: int, most: int
 ) -> list[str]:
     """The peers that are members of the round to `version`: all of them if they are at most `most`. Otherwise those in
-    `first` come first, then the order changes with each version, so that peers take turns. A peer without a place may
-    contribute through a member (`select_subgroup`). If not, it applies the result like all others, and its drift waits
-    for a later round."""
+    `first` come first, then the order changes with each version, so that peers take turns. A peer without a place
+    applies the result like all others, and its drift waits for a later round."""
     if len(peers) <= most:
         return list(peers)
     order = rendezvous_order(peers, fragment=fragment, version=version)
@@ -80,20 +73,6 @@ def known_places() -> int:
     """Places in a round for peers that have contributed lately, where there are too few for all. So a crowd of others
     cannot keep them out, nor they all newcomers."""
     return MAX_MEMBERS * 3 // 4
-
-
-def select_subgroup(
-    peers: Collection[str], members: Sequence[str], leader: str, *, fragment: int, version: int
-) -> list[str]:
-    """The peers that contribute through the member `leader` to the round to `version`, in which they have no place.
-    Each peer is assigned to one member, in a way that does not depend on which other peers one knows. If a member gets
-    too many, the best-ranked ones contribute."""
-    mine = [
-        peer_id
-        for peer_id in peers
-        if members[int.from_bytes(_weight(peer_id, fragment, version)[-4:], "big") % len(members)] == leader
-    ]
-    return rendezvous_order(mine, fragment=fragment, version=version)[: MAX_SUBGROUP_PEERS - 1]
 
 
 def target_tokens(run: RunConfig, *, fragment: int, version: int, tokens: int, staggered: bool) -> int:
@@ -123,19 +102,16 @@ def round_tokens(averaging: AveragingConfig, tokens: int) -> int:
     return first + (full - first) * tokens // averaging.ramp_tokens
 
 
-def round_bits(run: RunConfig, tokens: int, *, crowded: bool = False, alone: bool = False) -> int:
+def round_bits(run: RunConfig, tokens: int, *, alone: bool = False) -> int:
     """Bits of a value in the round that follows a state with `tokens`.
 
     The last round of a run, and any after it, have at least `last_bits`, since no later round can correct their
     quantisation error through error feedback. In a run of 35 rounds with 1 bit, 4 cost a seventeenth of the bytes and
-    improve the loss by 0.2 % (eight peers, one seed). A `crowded` round has at least 4, since no peer keeps the
-    quantisation error of the subgroups' averages. A peer that is `alone` in a round of an adaptive run sends nothing,
-    so it keeps 8, and a training script all 32.
+    improve the loss by 0.2 % (eight peers, one seed). A peer that is `alone` in a round of an adaptive run sends
+    nothing, so it keeps 8, and a training script all 32.
     """
-    if crowded:
-        return max(run.averaging.bits, run.averaging.last_bits, CROWDED_BITS)
     if alone and run.averaging.pace.follows_peers:
-        return 32 if run.loop and rules_of(run).trusts_scripts else max(run.averaging.bits, LONE_BITS)
+        return 32 if run.loop else max(run.averaging.bits, LONE_BITS)
     return max(run.averaging.bits, run.averaging.last_bits) if is_last_round(run, tokens) else run.averaging.bits
 
 
@@ -144,16 +120,9 @@ def is_last_round(run: RunConfig, tokens: int) -> bool:
     return 2 * (run.train.total_tokens - tokens) < 3 * run.averaging.tokens_per_round
 
 
-def round_format(run: RunConfig, formats: Iterable[Sequence[int]]) -> int:
-    """The format of the next round of a fragment: the newest one that this version and all living holders speak.
-    `formats`: the oldest and the newest one of each holder. A holder that cannot speak the run's lowest format has no
-    say, and cannot take part."""
-    return min([run.newest_format, *(newest for _, newest in formats if newest >= run.lowest_format)])
-
-
 def max_bits(run: RunConfig) -> int:
     """The most bits of a value in any round of the run."""
-    return max(round_bits(run, 0, crowded=True), round_bits(run, 0, alone=True))
+    return max(run.averaging.bits, run.averaging.last_bits, round_bits(run, 0, alone=True))
 
 
 def max_reducers(num_blocks: int) -> int:

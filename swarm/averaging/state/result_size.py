@@ -20,7 +20,6 @@ import torch
 from swarm.averaging.methods import method_of
 from swarm.averaging.state import vectors
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import LazyVector, Vector
 from swarm.codec.compiled import arithmetic_for
 from swarm.codec.quantise import BLOCK_VALUES
@@ -61,9 +60,9 @@ def usual_size(before: float, peaks: torch.Tensor) -> float:
 
 def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int], members: Collection[str] = ()) -> float:
     """The largest size of an average of contributions with these `tokens`, in a round of `members` after `state`."""
-    if not rules_of(run).bounds_results or run.is_buffer_fragment(state.fragment):  # no learning rate moves buffers
-        return math.inf
-    if run.loop and rules_of(run).trusts_scripts and members and all(map(run.trusts, members)):
+    if run.averaging.method.is_exact or run.is_buffer_fragment(state.fragment):
+        return math.inf  # no learning rate bounds gradients or buffers
+    if run.loop and members and all(map(run.trusts, members)):
         return math.inf  # a script's optimizer can take steps of any length, whatever its learning rate was at first
     train = run.train
     rate = train.learning_rate * max(1.0, train.embedding_rate)

@@ -7,9 +7,9 @@ follow it too.
 
     applicant --endorsed by most of the committee--> reserve --a free seat, a trial or a turn--> trainer --> leaving
 
-From format 9 on, the fastest peers keep the seats. A peer that announces a much higher speed than the slowest trainer's
-gets a *trial* beside the others, after which the one with the fewest supported tokens leaves. In earlier formats, and
-where peers have different texts, seats *rotate*: the oldest turn ends.
+The fastest peers keep the seats. A peer that announces a much higher speed than the slowest trainer's gets a *trial*
+beside the others, after which the one with the fewest supported tokens leaves. Where peers have different texts, seats
+*rotate*: the oldest turn ends.
 
 The *committee* are the trainers whose work a commit has used. Only they open rounds, reduce, vote and admit others, and
 a seat passes on only when a successor has joined them. So keys that do not train decide nothing and displace nobody.
@@ -26,13 +26,12 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.turns import MAX_PASSES
 from swarm.config import RunConfig
 from swarm.network.wire.records import OMITTED_IF_EMPTY, Digest, PeerIdText, Strict
 
 MAX_LISTED_PEERS = 64
-"""all of them fit into one round without subgroups"""
+"""all of them fit into one round"""
 MISSED_ROUNDS = 3
 """a seat ends after this many rounds in a row without work, and a place in the reserve after as many without answer"""
 ARRIVAL_ROUNDS = 8
@@ -189,14 +188,14 @@ def lot(seed: str, peer_id: str) -> float:
 
 def next_roster(run: RunConfig, roster: Roster | None, outcome: RoundOutcome) -> Roster | None:
     """The roster after a commit."""
-    by_speed = rules_of(run).seats_by_speed and run.has_common_text and not outcome.rotates
+    by_speed = run.has_common_text and not outcome.rotates
     if roster is None:
         return _first_roster(run, outcome, by_speed=by_speed)
     if not outcome.workers:  # as in a rollback: such a commit must not end the seats of those who have trained
         return roster
     most = run.averaging.seats
     length = _round_length(roster, outcome) if by_speed else 0.0
-    aged = [_aged(run, seat, outcome, length) for seat in roster.seats]
+    aged = [_aged(seat, outcome, length) for seat in roster.seats]
     trainers, reserve, leaving = (
         [seat for seat in aged if seat.role == role and not seat.is_over] for role in ("trainer", "reserve", "leaving")
     )
@@ -252,11 +251,11 @@ def _round_length(roster: Roster, outcome: RoundOutcome) -> float:
     return min(statistics.median([outcome.tokens[seat.peer_id] / seat.speed for seat in steady] or [1.0]), MAX_AMOUNT)
 
 
-def _aged(run: RunConfig, seat: Seat, outcome: RoundOutcome, length: float) -> Seat:
+def _aged(seat: Seat, outcome: RoundOutcome, length: float) -> Seat:
     has_signed = seat.peer_id in outcome.signers
     if seat.role != "trainer":
         return seat.after_round(is_active=has_signed)
-    may_pass = rules_of(run).seats_by_speed and seat.was_active and seat.passed < MAX_PASSES
+    may_pass = seat.was_active and seat.passed < MAX_PASSES
     has_sent = seat.peer_id in outcome.tokens
     return seat.after_round(
         is_active=seat.peer_id in outcome.workers,

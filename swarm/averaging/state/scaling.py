@@ -8,9 +8,9 @@ directions of high curvature, in which each peer has already reached the minimum
 the step of one peer, which levels off like the gain of a larger batch (https://arxiv.org/abs/1812.06162).
 
 The longer a round is, the more of the error each peer removes by itself, and the later the average arrives, since the
-next round is trained while this one travels. A multiple of the average then overshoots in most directions. So from
-format 4 on, the speed-up of a commit times the share of the run that it covers is at most `Limits.round_share`. On slow
-lines both learning rates and the progress thus shrink together, down to those of one peer.
+next round is trained while this one travels. A multiple of the average then overshoots in most directions. So the
+speed-up of a commit times the share of the run that it covers is at most `Limits.round_share`. On slow lines both
+learning rates and the progress thus shrink together, down to those of one peer.
 """
 
 from __future__ import annotations

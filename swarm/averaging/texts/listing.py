@@ -1,4 +1,4 @@
-"""Decides whose text a peer has, and how the owner's list follows what peers declare (format 6).
+"""Decides whose text a peer has, and how the owner's list follows what peers declare.
 
 The run lists one text per person, and a person is the name that the invitation gave to a peer. Peers with the same rows
 read one text, whoever they belong to. Rows that a person has not brought before become the new version of their text.
@@ -73,6 +73,8 @@ def _updated(
     if (is_holder and peer.key == text.key) or (is_removed(text.holder) and peer.has_rows_of(text)):
         return text.model_copy(update={"holder": peer.peer_id, "name": peer.name})
     own = paces[peer].own
+    if own is not None and text.lacks_fingerprint:  # the holder's first fingerprint is no edit
+        return text.model_copy(update=own.model_dump()) if is_holder else text
     new_tokens = paces[peer].new_tokens.get(text.key)  # None until the peer has seen the listed version
     if own is None or new_tokens is None or peer.key == text.key:
         return text

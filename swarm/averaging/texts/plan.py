@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from swarm.averaging.state.control import MAX_TEXTS, RunText
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.network.wire.records import MAX_TOKENS
 
@@ -33,7 +32,6 @@ EMPHASIS_POWER = 1 / 3
 larger gradients than the others; each peer's own AdamW normalizes that away"""
 MAX_EMPHASIS = 5.0
 """Reached at a ratio of 125. Smaller texts were not measured, and risk being memorized"""
-FORMAT_5_MAX_EMPHASIS = 1.5
 MIN_REMAINING_ROUNDS = 2
 SMALL_EDIT_SHARE = 0.1
 """A peer reads all its rows equally often, so new rows get their epochs only if the whole text does. An edit of less
@@ -50,7 +48,7 @@ def balances_texts(run: RunConfig) -> bool:
     reads_files = run.loop is None and all(
         source.files and not source.commit for source in run.named_sources().values()
     )
-    return rules_of(run).balances_texts and run.is_private and run.averaging.pace.follows_peers and reads_files
+    return run.is_private and run.averaging.pace.follows_peers and reads_files
 
 
 def tokens_per_epoch(run: RunConfig, run_tokens: float) -> int:
@@ -85,11 +83,11 @@ def replan(run: RunConfig, before: TextPlan, texts: Sequence[RunText], *, tokens
     if not epochs:
         return TextPlan(_with_shares(texts, sizes), before.total_tokens)
     left = max(1, before.total_tokens - tokens)
-    olds = [_previous_version(text, before.texts, texts) for text in texts]
+    olds = [_previous_version(text, before.texts) for text in texts]
     known = [_known_tokens(text, old) for text, old in zip(texts, olds, strict=True)]
-    epochs_left = [left * old.share / max(1, _emphasized(run, old, before.texts)) if old else 0.0 for old in olds]
-    replay = epochs * _replay_share(run, sizes, known)
-    weights = [_emphasized(run, text, texts) for text in texts]
+    epochs_left = [left * old.share / max(1, _emphasized(old, before.texts)) if old else 0.0 for old in olds]
+    replay = epochs * _replay_share(sizes, known)
+    weights = [_emphasized(text, texts) for text in texts]
     budgets = [
         weight / max(1, size) * (max(planned / _stretch(before.texts), replay) * old_size + epochs * (size - old_size))
         for planned, old_size, size, weight in zip(epochs_left, known, sizes, weights, strict=True)
@@ -108,14 +106,13 @@ def with_added_text(run: RunConfig, texts: Sequence[RunText], *, share: float, l
     return _with_shares(grown, [(1 - share) * text.share + share * text.is_shared for text in texts])
 
 
-def _previous_version(text: RunText, before: Sequence[RunText], texts: Sequence[RunText]) -> RunText | None:
+def _previous_version(text: RunText, before: Sequence[RunText]) -> RunText | None:
     by_key = {old.key: old for old in before}
     if text.key in by_key:
         return by_key[text.key]
-    if text.fingerprint:
-        return by_key.get(text.earlier[0]) if text.earlier else None
-    kept = {one.key for one in texts}
-    return next((old for old in before if old.holder == text.holder and old.key not in kept), None)
+    if text.earlier:
+        return by_key.get(text.earlier[0])
+    return next((old for old in before if old.holder == text.holder and old.lacks_fingerprint), None)
 
 
 def _known_tokens(text: RunText, old: RunText | None) -> float:
@@ -126,19 +123,16 @@ def _known_tokens(text: RunText, old: RunText | None) -> float:
     return min((1 - restarted) * text.counted_tokens, old.counted_tokens)
 
 
-def _replay_share(run: RunConfig, sizes: Sequence[int], known: Sequence[float]) -> float:
+def _replay_share(sizes: Sequence[int], known: Sequence[float]) -> float:
     """The share of their epochs that known tokens get at least, beside those that start again."""
     share = min(1.0, REPLAY_RATIO * (sum(sizes) - sum(known)) / max(1, sum(known)))
     has_new_text = any(size and not old_size for size, old_size in zip(sizes, known, strict=True))
-    if has_new_text and rules_of(run).fits_all_texts:
-        return max(share, MIN_REPLAY_SHARE)
-    return share
+    return max(share, MIN_REPLAY_SHARE) if has_new_text else share
 
 
-def _emphasized(run: RunConfig, text: RunText, texts: Sequence[RunText]) -> float:
+def _emphasized(text: RunText, texts: Sequence[RunText]) -> float:
     ratio = max(other.counted_tokens for other in texts) / max(1, text.counted_tokens)
-    most = MAX_EMPHASIS if rules_of(run).fits_all_texts else FORMAT_5_MAX_EMPHASIS
-    return text.counted_tokens * min(most, math.pow(ratio, EMPHASIS_POWER))
+    return text.counted_tokens * min(MAX_EMPHASIS, math.pow(ratio, EMPHASIS_POWER))
 
 
 def _stretch(texts: Sequence[RunText]) -> float:

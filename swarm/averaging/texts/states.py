@@ -1,7 +1,7 @@
 """The state of each text, which decides the pace, the timeouts, the placement of stages and what the screens say.
 
 A state is not stored. Every peer derives it from the owner's list, the live peers and the announced pauses, so any
-state can follow any other. Format 5 has only READ, DROPPED and GONE.
+state can follow any other.
 """
 
 from __future__ import annotations
@@ -103,10 +103,10 @@ def paced_texts(views: Sequence[TextView], statuses: Mapping[str, Status]) -> li
 
 
 def _readers(text: RunText, peers: Mapping[TextPeer, Status], statuses: Mapping[str, Status]) -> list[str]:
-    """From format 6 on, a person's peer with other rows stands in while no peer has the listed ones."""
+    """A person's peer with other rows stands in while no peer has the listed ones."""
     if text.is_shared:
         return [peer_id for peer_id, status in statuses.items() if status.pace is not None]
     readers = [peer.peer_id for peer in peers if peer.has_rows_of(text)]
-    if text.fingerprint and all(statuses[peer_id].leaving for peer_id in readers):
+    if all(statuses[peer_id].leaving for peer_id in readers):
         return [peer.peer_id for peer in peers if peer.key]
     return readers

@@ -29,7 +29,7 @@ def serve_blocks(endpoint: Endpoint, blocks: Blocks) -> None:
 
 
 async def ask_blocks(endpoint: Endpoint, peer_id: str, num_fragments: int) -> Blocks:
-    """Return no blocks if the answer is missing or invalid. Earlier releases and users' own loops give none."""
+    """Return no blocks if the answer is missing or invalid. Users' own loops give none."""
     try:
         answer, _ = await endpoint.call(peer_id, "layers", deadline_s=ASK_S)
         counts = records.parse(_LayerCounts, answer).layers

@@ -39,7 +39,7 @@ async def ask_provenance(run: RunConfig, network: Network, joined_through: Itera
     owner = run.access.owner if run.access is not None else None
     believed = [one for one in network.directory.alive() if run.trusts(one) or one in named]
     for peer_id in sorted(believed, key=lambda one: one != owner)[:MAX_ASKED]:
-        with contextlib.suppress(NetworkError, ValueError):  # it has none, or is of an earlier release
+        with contextlib.suppress(NetworkError, ValueError):  # it has none
             _, body = await network.endpoint.call(peer_id, "provenance", deadline_s=CALL_S, max_answer=MAX_CARD_CHARS)
             return Provenance.model_validate_json(body)
     return None

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 from swarm.config import RunConfig
 from swarm.network.wire.records import Status, Tip
-from swarm.participant.result.result_exchange import exchanges_results
 from swarm.train.storage.result_file import RunResult, is_preferred, overtakes
 
 OFFERS_S = 20.0
@@ -48,7 +47,7 @@ class Agreement:
     """Whether the owner has changed the run, so that it may continue"""
     has_several_texts: bool = False
     owner_has_weights: bool = False
-    """An owner that may never sign has been seen with the final states"""
+    """The owner of a script, which may never sign, has been seen with the final states"""
 
     @property
     def owner(self) -> str | None:
@@ -203,9 +202,6 @@ class Agreement:
 
     def _is_complete(self, peer_id: str) -> bool:
         status = self.partners[peer_id]
-        if not exchanges_results(self.run, status):
-            has_ended = self.is_stopped or self._has_all_tokens(status)
-            return has_ended and not any(status.pending) and not status.tokens_per_s
         offer = self._current_offer(peer_id)
         return offer is not None and status.held().items() <= dict(enumerate(offer.final)).items()
 
@@ -216,8 +212,6 @@ class Agreement:
         offer = self._current_offer(peer_id)
         if self.wants_all and not set(status.held()).isdisjoint(self.missing_fragments):
             return False
-        if not exchanges_results(self.run, status):
-            return self.has_final_states(status)
         if self.told.get(peer_id) is not own:
             return False
         if self.run.loop is not None and not status.leaving and offer is None:

@@ -285,7 +285,7 @@ async def collect_earlier_runs(
                         network.endpoint, member, run, RunStore(folder), ticket=ticket
                     ):
                         emit(Check("result", f"{name} has delivered {model}", 0.0))
-                except PeerRefused as error:  # it was not in that run, or has an earlier release
+                except PeerRefused as error:  # it was not in that run
                     log.debug("%s does not deliver %s: %s", name, run.run_id, error)
                 except SwarmError as error:
                     emit(Warning(f"cannot get {name}'s copy of {run.run_id}, which may be further: {error.summary}"))

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from swarm.averaging.catch_up.download import DownloadTarget, download
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Check, Warning
@@ -20,7 +19,7 @@ from swarm.network.chunk_transfer import Patience
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.participant.result.agreement import Agreement
-from swarm.participant.result.result_exchange import ResultExchange, exchanges_results
+from swarm.participant.result.result_exchange import ResultExchange
 from swarm.participant.result.result_server import ResultServer
 from swarm.participant.result.stored_weights import StoredWeights
 from swarm.train.storage.checkpoint import Checkpoint, all_checkpoints
@@ -35,7 +34,7 @@ RECONNECT_S = 60.0
 def resumable_result(run: RunConfig, store: RunStore) -> RunResult | None:
     """The stored result with which a peer starts instead of training. In a run without an owner, or while this peer is
     known to be behind, only averaging can bring it the final weights."""
-    result = load_result(store, run) if rules_of(run).is_amendable and run.access is not None else None
+    result = load_result(store, run) if run.access is not None else None
     return result if result is not None and result.tokens >= store.stopped_tokens() else None
 
 
@@ -145,11 +144,11 @@ class Handover:
         self._served_at = time.monotonic()
 
     def _look_at_owner(self) -> None:
-        """Earlier releases do not sign, and a script does so only at its next step, so the owner's status counts."""
+        """A script signs only at its next step, so the owner's status counts."""
         agreement = self.agreement()
         statuses = {**self._network.directory.silent(), **agreement.partners}
         status = statuses.get(agreement.owner or "")
-        if status is not None and (self._run.loop is not None or not exchanges_results(self._run, status)):
+        if status is not None and self._run.loop is not None:
             self._owner_has_weights |= agreement.has_final_states(status)
 
     @contextlib.contextmanager

@@ -19,8 +19,6 @@ RESULT_CALLS = CallRate(10.0, burst=20)
 RESULT_CALL_S = 10.0
 MAX_PARTNERS = 32
 """Peers that one peer exchanges results with. In a large swarm the owner's result spreads from peer to peer"""
-FIRST_FORMAT_WITH_RESULTS = 4
-FIRST_FORMAT_WITH_SCRIPT_RESULTS = 6
 
 log = logging.getLogger(__name__)
 
@@ -53,12 +51,12 @@ class ResultExchange:
 
     async def exchange(self) -> None:
         """Exchange statuses with all partners, and results with those that are not up to date."""
-        await asyncio.gather(*(self._exchange(peer_id, status) for peer_id, status in self.partners().items()))
+        await asyncio.gather(*map(self._exchange, self.partners()))
 
-    async def _exchange(self, peer_id: str, status: Status) -> None:
+    async def _exchange(self, peer_id: str) -> None:
         directory, own = self._network.directory, self.own
         await directory.exchange_status(peer_id)
-        if not exchanges_results(self._run, status) or (self.told.get(peer_id) is own and peer_id in self.offers):
+        if self.told.get(peer_id) is own and peer_id in self.offers:
             return
         try:
             _, body = await self._network.endpoint.call(
@@ -81,12 +79,6 @@ class ResultExchange:
         if body:
             offers = {key: one for key, one in self.offers.items() if key in keep or one.signature}
             self.offers = dict([*{**offers, peer_id: parse_result(body, self._run)}.items()][-2 * MAX_PARTNERS :])
-
-
-def exchanges_results(run: RunConfig, status: Status) -> bool:
-    """False for peers of earlier releases, which only follow the final states."""
-    first = FIRST_FORMAT_WITH_RESULTS if run.loop is None else FIRST_FORMAT_WITH_SCRIPT_RESULTS
-    return status.formats[1] >= first
 
 
 def _encode(result: RunResult | None) -> bytes:

@@ -1,6 +1,6 @@
 """Takes the place of a peer's averager once its run is complete: serves states from disk, and takes part in no round.
 
-To other peers of any release it looks like a holder that is leaving, so they catch up with it in the usual way.
+To other peers it looks like a holder that is leaving, so they catch up with it in the usual way.
 """
 
 from __future__ import annotations

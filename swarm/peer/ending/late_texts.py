@@ -13,7 +13,6 @@ from typing import Protocol
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import MAX_TEXTS, RunText
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.texts.listing import TextPeer, text_of
 from swarm.errors import HomeError
 from swarm.events import Activity, Bus, Check, Warning
@@ -130,7 +129,7 @@ class LateTexts:
         """Why the run does not continue by itself, and what the owner can do. Empty if it does."""
         if len(self._texts()) >= MAX_TEXTS:
             return f"A run takes at most {MAX_TEXTS} texts."
-        if self._run.train.epochs and rules_of(self._run).fits_all_texts and not self._averager.changes().is_stopped:
+        if self._run.train.epochs and not self._averager.changes().is_stopped:
             return ""
         length = max(2 * self._averager.swarm_tokens(), self._averager.total_tokens())
         command = f"{start_words('run')} set --total-tokens {length}"
