@@ -3,7 +3,6 @@
 
     scripts/faults.py                    1,000 schedules on all cores; the slow tests play the same ones
     scripts/faults.py --count 100000     more
-    scripts/faults.py --format 3         in runs of an older format instead of the newest
     scripts/faults.py --liar             with a stranger who tells lies
     scripts/faults.py --busy-line        with a queue of 1.5 to 8 s on one uplink
     scripts/faults.py --texts            friends with their own texts: edits, pauses, new computers, slow lines
@@ -34,7 +33,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from swarm.config import SPOKEN_FORMATS
 from swarm.errors import ConfigError
 from swarm.host.program import guarded, quiet_libraries, start
 
@@ -42,8 +40,6 @@ if TYPE_CHECKING:
     from simulators.faults.scenario import Outcome
 
 PROGRESS_S = 10.0
-PROTECTED_FORMAT = 2
-"""What `protected` selects, which earlier releases had instead of `format`"""
 MOST_PLACES = 64
 AT_ONCE = 20
 """schedules that a process is given at a time"""
@@ -118,7 +114,6 @@ def _outcome(
     seed: int,
     *,
     places: int,
-    format: int,
     liar: bool,
     long: bool,
     busy: bool,
@@ -131,9 +126,9 @@ def _outcome(
     from simulators.faults.schedule import draw, with_busy_line
 
     if long:
-        schedule = draw_long(seed, format=format, liar=liar or seed % 3 == 2)
+        schedule = draw_long(seed, liar=liar or seed % 3 == 2)
     else:
-        schedule = draw(seed, places=places, format=format, liar=liar)
+        schedule = draw(seed, places=places, liar=liar)
     schedule = replace(schedule, in_files=in_files, homes=homes)
     return outcome_of(with_busy_line(schedule) if busy else schedule, notes=notes)
 
@@ -142,20 +137,15 @@ def play_one(
     seed: int,
     *,
     places: int = MOST_PLACES,
-    format: int = SPOKEN_FORMATS[1],
     liar: bool = False,
     long: bool = False,
     busy: bool = False,
     in_files: bool = False,
     homes: bool = False,
-    protected: bool = False,
 ) -> Played:
-    format = PROTECTED_FORMAT if protected else format
     began = time.process_time()
     try:
-        outcome = _outcome(
-            seed, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files, homes=homes
-        )
+        outcome = _outcome(seed, places=places, liar=liar, long=long, busy=busy, in_files=in_files, homes=homes)
     except Exception as error:  # one schedule must not end a run of hours; --seed shows the traceback
         return Played(seed, f"the simulation has raised {error!r}", 0, 0, 0, 0.0, 0.0, 0.0)
     return Played(
@@ -177,23 +167,18 @@ def play_many(
     *,
     processes: int,
     places: int,
-    format: int = SPOKEN_FORMATS[1],
     liar: bool = False,
     long: bool = False,
     busy: bool = False,
     in_files: bool = False,
     homes: bool = False,
-    protected: bool = False,
 ) -> int:
-    format = PROTECTED_FORMAT if protected else format
     began = said = time.monotonic()
     total = Sum()
     context = multiprocessing.get_context("spawn")
-    play = partial(
-        play_one, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files, homes=homes
-    )
+    play = partial(play_one, places=places, liar=liar, long=long, busy=busy, in_files=in_files, homes=homes)
     flags = (f" --places {places}" if places < MOST_PLACES else "") + (" --long" if long else "")
-    flags += f" --format {format}" + (" --liar" if liar else "") + (" --busy-line" if busy else "")
+    flags += (" --liar" if liar else "") + (" --busy-line" if busy else "")
     flags += " --in-files" if in_files else ""
     flags += " --homes" if homes else ""
     try:
@@ -237,19 +222,14 @@ def play_with_log(
     seed: int,
     *,
     places: int,
-    format: int = SPOKEN_FORMATS[1],
     liar: bool = False,
     long: bool = False,
     busy: bool = False,
     in_files: bool = False,
     homes: bool = False,
-    protected: bool = False,
 ) -> int:
-    format = PROTECTED_FORMAT if protected else format
     _quiet()
-    outcome = _outcome(
-        seed, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files, homes=homes, notes=True
-    )
+    outcome = _outcome(seed, places=places, liar=liar, long=long, busy=busy, in_files=in_files, homes=homes, notes=True)
     print(outcome.schedule.text())
     print("\n".join(outcome.log))
     print(f"{outcome.problem or 'all holds'}; {outcome.tokens_lost} of {outcome.tokens_trained} tokens were lost")
@@ -333,12 +313,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     if options.long and options.places != MOST_PLACES:
         parser.error("--long draws the places itself: leave out --places")
-    if options.liar and options.format == 1:
-        parser.error("format 1 does not withstand liars: leave out --liar or --format")
+
     if options.day in (None, "gpt-jt") and (options.hours or options.halves):
         parser.error("--hours and --halves need --day with a size")
     if story := next((name for name in ("texts", "day", "storage") if getattr(options, name)), None):
-        is_default = options.places == MOST_PLACES and options.format == SPOKEN_FORMATS[1] and not options.homes
+        is_default = options.places == MOST_PLACES and not options.homes
         if options.liar or options.long or options.busy_line or options.in_files or options.without or not is_default:
             parser.error(f"--{story} takes only --count, --first and --seed")
         seeds = range(options.first, options.first + options.count) if options.seed is None else [options.seed]
@@ -349,7 +328,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         return guarded(lambda: play_evenings(seeds, with_log=options.seed is not None))
     kind = {
         "places": options.places,
-        "format": options.format,
         "liar": options.liar,
         "long": options.long,
         "busy": options.busy_line,
@@ -376,11 +354,6 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="N",
         help=f"in a round; with 2 most swarms are crowds ({MOST_PLACES})",
     )
-    oldest, newest = SPOKEN_FORMATS
-    parser.add_argument(
-        "--format", type=int, choices=range(oldest, newest + 1), default=newest, help=f"of the runs ({newest})"
-    )
-    parser.add_argument("--protected", action="store_const", dest="format", const=2, help="the same as --format 2")
     parser.add_argument("--liar", action="store_true", help="with a stranger who tells lies")
     parser.add_argument("--busy-line", action="store_true", help="with a queue of seconds on one uplink")
     parser.add_argument("--in-files", action="store_true", help="with global states in files")

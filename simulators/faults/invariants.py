@@ -392,8 +392,7 @@ class InvariantChecker:
 
     def _check_kept(self, peer: Peer, commit: Commit) -> None:
         """What reducers did not use of a contribution is still in the drift, unless they used none for many rounds."""
-        share = commit.contributions.get(peer.id)
-        offer = self.offers[share.proposal_id, peer.id] if share is not None else None
+        offer = self.offers[commit.proposal.id, peer.id] if peer.id in commit.contributions else None
         if offer is not None and offer.process == peer.account and offer.kept is not None:
             used = {one for one in commit.kept_of(peer.id) if 0 < one.share < 1}
             if used != {one for one in offer.kept if 0 < one.share < 1}:

@@ -23,7 +23,6 @@ from swarm.averaging.state.contribution import KeptShare, KeptShares
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress
 from swarm.config import RunConfig
 from swarm.data.stream.concatenated_stream import ConcatenatedStream
@@ -226,7 +225,7 @@ def average(run: RunConfig, index: int, holders: Sequence[Holder], *, names: Seq
             decoded[part][name] = compress.decompress_values(data, *layout.part_shape(start, end, bits))
             sent += len(data) * (reducer != number)
         holder.ledgers[index].mark_sent(proposal, encoder.sent().decode)
-    trust = Trust(run.averaging, fragment=index, emit=print, trusts=run.trusts)
+    trust = Trust(run, fragment=index, emit=print)
     trust.record(counts, version=version)
     warm = contributor_history.warmth(state.contributor_history, counts, run)
     plausible = result_size.plausible_below(run, result_size.size_limit(run, state, counts.values()))
@@ -239,7 +238,7 @@ def average(run: RunConfig, index: int, holders: Sequence[Holder], *, names: Seq
         data, feedbacks[key], _ = reduce_part(values, counts, feedback, num_fine=fine, bits=bits, weighting=weighting)
         sent += len(data) * (len(holders) - 1)
         results.append(compress.decompress_values(data, end - start, fine, bits))
-        if rules_of(run).holds_back:
+        if not run.averaging.method.is_exact:
             kept = {name: (*shares, KeptShare(start, end, weighting.kept[name])) for name, shares in kept.items()}
     new = outer_step.advance(run, state, counts, torch.cat(results), layout)
     return RoundResult(proposal, new, sent, kept)

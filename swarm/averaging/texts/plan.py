@@ -7,10 +7,10 @@ can lengthen a run, and the list reaches absent peers as every other change does
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from swarm.averaging.state.control import MAX_TEXTS, RunText
+from swarm.averaging.state.control import RunText
 from swarm.config import RunConfig
 from swarm.network.wire.records import MAX_TOKENS
 
@@ -58,23 +58,6 @@ def tokens_per_epoch(run: RunConfig, run_tokens: float) -> int:
 
 def default_limit(run: RunConfig, owner_tokens: int) -> int:
     return min(MAX_TOKENS, DEFAULT_LIMIT_RATIO * max(owner_tokens, tokens_per_epoch(run, run.train.total_tokens)))
-
-
-def with_declarations(
-    listed: Sequence[RunText], declared: Sequence[RunText], *, is_removed: Callable[[str], bool]
-) -> list[RunText]:
-    """The list of a format 5 run after the declarations of the live peers. A text stays while its member is absent. It
-    goes if they were removed or have another text now, unless a live peer has a copy."""
-    declared = [text for text in declared if not is_removed(text.holder)]
-    keys, limits = {text.holder: text.key for text in declared}, {text.holder: text.limit for text in listed}
-    texts = {
-        text.key: text
-        for text in listed
-        if text.is_shared or (keys.get(text.holder, text.key) == text.key and not is_removed(text.holder))
-    }
-    for text in declared:
-        texts.setdefault(text.key, text.model_copy(update={"limit": limits.get(text.holder, text.limit)}))
-    return list(texts.values())[:MAX_TEXTS]
 
 
 def replan(run: RunConfig, before: TextPlan, texts: Sequence[RunText], *, tokens: int) -> TextPlan:

@@ -24,7 +24,6 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Tip
-from swarm.participant.result.result_exchange import exchanges_results
 from swarm.participant.result.stored_weights import StoredWeights
 from swarm.participant.text.own_text import has_private_scores, own_validation_files
 from swarm.train.storage.scorecard import MAX_CONTRIBUTORS, Contributor, Scorecard, read_scorecard, write_scorecard
@@ -144,7 +143,7 @@ class SharedScorecard:
         return [
             peer_id
             for peer_id, status in self._peer.network.directory.alive().items()
-            if status.role == "trainer" and not status.is_dormant and exchanges_results(self._peer.run, status)
+            if status.role == "trainer" and not status.is_dormant
         ]
 
     def _fetch(self, peer_ids: Sequence[str], digests: list[str]) -> bool:

@@ -17,13 +17,13 @@ from swarm.averaging.commits.messages import (
     Part,
     PartResult,
     RoundProposal,
-    Subgroup,
     make_commit,
+    member_message,
     result_message,
 )
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
-from swarm.config import SPOKEN_FORMATS, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from tests.unit.averaging.four_peers import RunScenario, play_four
@@ -40,10 +40,9 @@ def keys() -> list[Keypair]:
 
 @pytest.fixture
 def make_run() -> Callable[..., RunConfig]:
-    def make(train: dict[str, Any] | None = None, *, format: int = SPOKEN_FORMATS[1], **averaging: Any) -> RunConfig:
+    def make(train: dict[str, Any] | None = None, **averaging: Any) -> RunConfig:
         return RunConfig(
             name="test",
-            format=format,
             model=ModelConfig(config={"model_type": "gptj"}),
             data=DataConfig(stdlib=True),
             train=TrainConfig(**(train or {})),
@@ -88,10 +87,9 @@ def signed_commit() -> Callable[..., Commit]:
         result_keys: tuple[int, ...] | None = None,
         opener_key: int | None = None,
         crowded: bool = False,
-        parties: dict[int, Subgroup] | None = None,
     ) -> Commit:
         parts = [
-            Part(start=start, end=end, owner=reducer)
+            Part(start=start, end=end, reducer=reducer)
             for start, end, reducer in zip(edges[:-1], edges[1:], reducers, strict=True)
         ]
         proposal = RoundProposal(
@@ -105,17 +103,20 @@ def signed_commit() -> Callable[..., Commit]:
             bits=4,
             crowded=crowded,
         )
-        contributors = [
-            Contributor(member=m, tokens=t, party=(parties or {}).get(m))
-            for m, t in (tokens or {0: 100, 2: 50}).items()
-        ]
+        contributors = [Contributor(member=m, tokens=t) for m, t in (tokens or {0: 100, 2: 50}).items()]
         results = []
         for index, (part, content) in enumerate(zip(parts, contents, strict=True)):
             key = KEYS[members[part.reducer] if result_keys is None else result_keys[index]]
             digest = hashlib.sha256(content).hexdigest()
-            signature = key.sign(result_message(proposal.id, index, contributors, digest)).hex()
-            results.append(PartResult(hash=digest, signature=signature))
-        return make_commit(KEYS[members[0] if opener_key is None else opener_key], proposal, contributors, results)
+            signature = key.sign(result_message(proposal.id, index, contributors, digest, digest)).hex()
+            results.append(PartResult(hash=digest, signature=signature, worksheet=digest))
+        claimed = {one.member: one.tokens for one in contributors}
+        signatures = [
+            KEYS[key].sign(member_message(proposal.id, claimed.get(member, 0))).hex()
+            for member, key in enumerate(members)
+        ]
+        opener = KEYS[members[0] if opener_key is None else opener_key]
+        return make_commit(opener, proposal, contributors, results, signatures)
 
     return make
 
@@ -139,16 +140,10 @@ def small_pieces(no_threads: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 
 
 @pytest.fixture
-def run_format() -> int:
-    """Parametrize it where the rules of the formats differ."""
-    return SPOKEN_FORMATS[1]
-
-
-@pytest.fixture
 def run_scenario(
-    make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], no_threads: None, run_format: int
+    make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], no_threads: None
 ) -> RunScenario:
     """Play a scenario of four peers."""
     train = {"total_tokens": 10**9, "learning_rate": 10.0, "warmup_tokens": 0}  # the rate limits the size of results
-    run = make_run(train, format=run_format, bits=8, tokens_per_round=1000)
+    run = make_run(train, bits=8, tokens_per_round=1000)
     return lambda scenario: play_four(run, layout, keys, scenario)

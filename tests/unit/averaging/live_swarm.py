@@ -1,4 +1,4 @@
-"""A swarm of the newest format on a simulated clock, in which peers join, train and open rounds by themselves."""
+"""A swarm on a simulated clock, in which peers join, train and open rounds by themselves."""
 
 import asyncio
 import random
@@ -8,7 +8,7 @@ from simulators.faults.loop import play
 from simulators.faults.network import Network
 from simulators.faults.peer import STEP, Disk, Environment, Peer
 from simulators.faults.scenario import KEYS, LAYOUTS, STARTS
-from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Warning
 from swarm.host.hardware.retention import FULL_RETENTION
 
@@ -19,12 +19,11 @@ OWNER = KEYS[0]
 class LiveSwarm:
     """By default one fragment. The first peer is the owner, and the others join through it."""
 
-    def __init__(self, loop, *, total_tokens=10**9, join="open", format=SPOKEN_FORMATS[1], fragments=1, **averaging):
+    def __init__(self, loop, *, total_tokens=10**9, join="open", fragments=1, **averaging):
         rng = random.Random(1)
         self.run = RunConfig(
             name="live",
             fragments=fragments,
-            format=format,
             model=ModelConfig(config={"model_type": "gptj"}),
             data=DataConfig(stdlib=True),
             access=AccessConfig(OWNER.peer_id, join),
