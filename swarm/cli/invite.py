@@ -83,7 +83,7 @@ def run(options: argparse.Namespace) -> int:
         _send_code(shortened(with_name(line.command, options.name)), options, home, config)
     else:
         join, is_short = line.command, options.short or sys.stdout.isatty()
-        if not is_short and began_with_peer(home.run_folder(config.run_id), config):
+        if not is_short and began_with_peer(home.run_folder(config.run_id)):
             join = join.replace("swarm join", "python -m swarm.peer", 1)
         print_line(join, config, options.name, is_short=is_short, folder=home.path)
     _print_notes([arrival_note(home, config)])

@@ -19,11 +19,9 @@ import json
 import math
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from swarm.config import SPOKEN_FORMATS, ModelConfig, RunConfig, load_run
-from swarm.config.reader import load_yaml
+from swarm.config import ModelConfig, RunConfig, load_run
 from swarm.errors import ConfigError
 from swarm.forecast.hardware import UTILISATION
 from swarm.forecast.report import DAY_S, format_plan
@@ -95,7 +93,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
     from swarm.train.optim.long_run_defaults import with_file_defaults
 
     model = with_file_config(run.model, lambda text: print_wrapped(f"warning: {text}"))
-    run = dataclasses.replace(run, model=model, format=SPOKEN_FORMATS[1] if model.new_rows else run.format)
+    run = dataclasses.replace(run, model=model)
     run = planned_run(run, run_file(options.run), lambda text: print_wrapped(f"note: {text}"))
     run = with_file_defaults(run, run_file(options.run))
     if found is not None and run.averaging.method.is_lockstep:
@@ -104,8 +102,6 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
             why="a `sync` run waits for every round",
             do="leave out --line and --topology, or plan with averaging.mode: local",
         )
-    if run.averaging.pace.follows_peers and "format" not in load_yaml(Path(run_file(options.run))):
-        run = dataclasses.replace(run, format=SPOKEN_FORMATS[1])  # as a new run is scaled by the newest rules
     as_written, run = run, scaled_to(run, replicas)
     costs, planner = costs_of(run), planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     planner = dataclasses.replace(planner, least_in_flight=options.microbatches)
@@ -141,15 +137,10 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         "comparison": compare_traffic(run, costs, described_machines, replicas=replicas),
         "machines": described_machines,
         "peers": describe_peers(
-            as_written, has_seats=has_seats(as_written, run_file(options.run)), lines=found,
-            round_bytes=costs.round_bytes, round_values=costs.round_values, buffers=outer_step.num_buffers(run),
+            as_written, lines=found, round_bytes=costs.round_bytes, round_values=costs.round_values,
+            buffers=outer_step.num_buffers(run),
         ),
     }  # fmt: skip
-
-
-def has_seats(run: RunConfig, path: str | Path) -> bool:
-    """Whether a new run from this file has seats. It gets the newest format unless the file names one."""
-    return run.averaging.method.has_inner_steps and (run.format >= 3 or "format" not in load_yaml(Path(path)))
 
 
 def check_plan_options(options: argparse.Namespace) -> None:

@@ -301,14 +301,11 @@ def _left_out(found: NewText) -> str:
 
 
 def _check_may_amend(config: RunConfig, peer_id: str) -> None:
-    from swarm.averaging.state.rules import rules_of
-
     what, owner = f"you cannot change {config.run_id}", config.access.owner if config.access is not None else None
-    if owner is None or not rules_of(config).is_amendable:
+    if owner is None:
         raise ConfigError(
             what,
-            why=f"it has format {config.format} and {'an' if owner else 'no'} owner; changes need format 3 and an"
-            " owner",
+            why="it has no owner who could sign a change",
             do="export the model with swarm export, and start a new run from it",
         )
     if owner != peer_id:
@@ -316,9 +313,7 @@ def _check_may_amend(config: RunConfig, peer_id: str) -> None:
 
 
 def _check_may_roll_back(config: RunConfig, kept: Sequence[KeptVersion]) -> None:
-    from swarm.averaging.state.rules import rules_of
-
-    if not rules_of(config).allows_rollback:
+    if config.averaging.method.is_exact:
         raise ConfigError("a run with averaging.mode sync cannot be rolled back", do="start a new run from an export")
     if not kept:
         raise ConfigError(

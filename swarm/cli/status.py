@@ -13,10 +13,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from swarm.host.control_socket import NotRunning, ask_peer
-from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
-from swarm.host.saved_run import saved_run, stored_run_ids
+from swarm.host.saved_run import stored_run_ids
 from swarm.ui.status import fold_fields
 from swarm.ui.stored_run import stored_status
 
@@ -37,8 +36,7 @@ def run(options: argparse.Namespace) -> int:
             raise
         status = stored_status(home, options.run_id)
         _show(status, options)
-        last = None if options.run_id else saved_run(home)
-        if not status["complete"] or (last and began_with_peer(home.run_folder(last.run_id), last)):
+        if not status["complete"]:
             raise
         return 0
     running = status.get("run_id")

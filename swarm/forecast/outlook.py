@@ -290,7 +290,6 @@ def forecast_chain(
 def describe_peers(
     run: RunConfig,
     *,
-    has_seats: bool,
     lines: LineTopology | None,
     round_bytes: Sequence[int],
     round_values: Sequence[int],
@@ -298,6 +297,7 @@ def describe_peers(
 ) -> dict[str, Any]:
     """How many peers a run can use, and what limits their number. `round_bytes`, `round_values`: per fragment."""
     averaging, step_tokens = run.averaging, run.train.step_tokens
+    has_seats = averaging.method.has_inner_steps
     limits = {"seats": averaging.seats} if has_seats else {}
     if not averaging.pace.follows_peers:  # a round has a fixed number of tokens, and each peer needs a step in it
         limits["tokens_per_round"] = max(1, averaging.tokens_per_round // step_tokens)

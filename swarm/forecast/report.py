@@ -10,33 +10,29 @@ DAY_S = 86_400
 
 
 def format_plan(result: dict[str, Any], *, tables: bool = False) -> list[str]:
-    layers = result.get("fragment_layers")
+    layers = result["fragment_layers"]
     what = "adapters of " if result["adapters"] else ""
     return [
         f"{result['run']}: {what}{format_count(result['trained_parameters'])} parameters in {result['fragments']} "
         f"fragments, {format_count(result['tokens'])} tokens, {result['rounds']} rounds of each fragment", "",
         "Enough to hold every fragment once:",
         *(line for machine in result["machines"] for line in _machine(machine, layers, tables=tables)), "",
-        *(_useful_peers(result) if "peers" in result else []),  # the JSON of earlier releases lacks it
+        *_useful_peers(result),
         *(_outlooks(result) if result["lines"] else []),
         *_traffic(result),
         *([] if result["lines"] else ["", "--line 20/100/30ms or --topology home-100 adds speed, duration and cost"]),
     ]  # fmt: skip
 
 
-def _machine(machine: dict[str, Any], layers: list[list[int]] | None, *, tables: bool) -> list[str]:
+def _machine(machine: dict[str, Any], layers: list[list[int]], *, tables: bool) -> list[str]:
     peers = machine["peers"]
     others = f", and others for {_listed(machine['too_large'], layers)}" if machine["too_large"] else ""
     enough = f"{_count(len(peers), 'peer')}{others}" if peers else "too small for any fragment"
     found = [f"  {machine['machine']}: {enough}"]
     for same in _grouped(peers):
         one = same[0]
-        held = "{}:{}".format(one["fragments"][0], same[-1]["fragments"][1])
-        each = one["fragments"][1] - one["fragments"][0]
-        who = held if len(same) == 1 else f"{held}, {_count(each, 'fragment')} each"
-        if "layers" in one:  # the JSON of earlier releases lacks it
-            who = format_layers(range(one["layers"][0], same[-1]["layers"][1]))
-            who += f" on {len(same)} peers" if len(same) > 1 else ""
+        who = format_layers(range(one["layers"][0], same[-1]["layers"][1]))
+        who += f" on {len(same)} peers" if len(same) > 1 else ""
         needs = f"{format_bytes(one['gpu_bytes'])} GPU, " if one["gpu_bytes"] else ""
         in_flight = f", {_count(one['in_flight'], 'microbatch')} in flight" if one["in_flight"] else ""
         found.append(f"    {who}: {needs}{format_bytes(one['main_bytes'])} main{in_flight}")
@@ -46,7 +42,7 @@ def _machine(machine: dict[str, Any], layers: list[list[int]] | None, *, tables:
         )
         found += [
             f"      {sent}",
-            *_disk(same),
+            _disk(same),
             f"      {one['settings']}",
             *(_indented(one["table"]) if tables else []),
         ]
@@ -55,13 +51,11 @@ def _machine(machine: dict[str, Any], layers: list[list[int]] | None, *, tables:
     return found
 
 
-def _disk(peers: list[dict[str, Any]]) -> list[str]:
-    if "disk_bytes" not in peers[0]:  # the JSON of earlier releases lacks it
-        return []
+def _disk(peers: list[dict[str, Any]]) -> str:
     peer = max(peers, key=lambda one: one["disk_bytes"])
     download = f" ({format_bytes(peer['download_bytes'])} downloaded)" if peer["download_bytes"] else ""
     written = format_bytes(peer["daily_written_bytes"])
-    return [f"      {format_bytes(peer['disk_bytes'])} of disk{download}, writes {written} a day"]
+    return f"      {format_bytes(peer['disk_bytes'])} of disk{download}, writes {written} a day"
 
 
 def _useful_peers(result: dict[str, Any]) -> list[str]:
@@ -106,7 +100,7 @@ def _speed(outlook: dict[str, Any]) -> list[str]:
     bounds = {what: outlook[f"{what}_tokens_per_s"] for what in ("computing", "line", "memory")}
     listed = ", ".join(f"{what} {_rate(rate)}" for what, rate in bounds.items() if rate is not None)
     few = f", {outlook['least_in_flight']} in flight in the fullest stage" if "memory" in outlook["bound_by"] else ""
-    if not few and outlook.get("in_flight", 1) > 1:
+    if not few and outlook["in_flight"] > 1:
         few = f", with {outlook['in_flight']} microbatches in flight"
     return [
         f"{_rate(outlook['tokens_per_s'])} tokens/s, bound by {outlook['bound_by']}{few}",
@@ -144,7 +138,7 @@ def _cost(outlook: dict[str, Any], prices: dict[str, float]) -> str:
 
 
 def _at_best(outlook: dict[str, Any]) -> list[str]:
-    best = outlook.get("at_best")  # the JSON of earlier releases lacks it
+    best = outlook["at_best"]
     if best is None or best["seconds"] > 0.95 * outlook["seconds"]:
         return []
     speed = f"{best['flop_per_s'] / 1e12:.3g} TFLOP/s: {_rate(best['tokens_per_s'])} tokens/s"
@@ -195,11 +189,8 @@ def _count(number: int, what: str) -> str:
     return f"{number} {what if number == 1 else plural}"
 
 
-def _listed(fragments: list[int], layers: list[list[int]] | None = None) -> str:
-    if layers:  # the JSON of earlier releases lacks them
-        return format_layers(layer for index in fragments for layer in range(*layers[index]))
-    shown = ", ".join(map(str, fragments[:6])) + (" ..." if len(fragments) > 6 else "")
-    return f"fragment{'' if len(fragments) == 1 else 's'} {shown}"
+def _listed(fragments: list[int], layers: list[list[int]]) -> str:
+    return format_layers(layer for index in fragments for layer in range(*layers[index]))
 
 
 def _rate(tokens_per_s: float) -> str:

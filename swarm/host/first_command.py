@@ -1,7 +1,7 @@
 """Records the command with which a home folder began a run.
 
-Scripts written for `swarm peer` rely on the exit code of `swarm status` and on the form of a piped invitation. Both
-are different for runs from `swarm start` and `swarm join`.
+A piped invitation follows it: it begins with `python -m swarm.peer` for a run of `swarm peer`, and otherwise with
+`swarm join`.
 """
 
 from __future__ import annotations
@@ -14,13 +14,10 @@ from typing import TYPE_CHECKING
 from swarm.errors import HomeError
 
 if TYPE_CHECKING:
-    from swarm.config import RunConfig
     from swarm.host.store.entries import StoredFile
 
 COMMAND_VARIABLE = "SWARM_COMMAND"
 """The command that the user typed. It is inherited by the `swarm peer` processes that the command starts"""
-FIRST_FORMAT_OF_START = 4
-"""Earlier releases have recorded no command, and those before this format had only `swarm peer`"""
 
 
 def record_first_command(folder: Path) -> None:
@@ -29,10 +26,8 @@ def record_first_command(folder: Path) -> None:
         _file(folder).write(os.environ.get(COMMAND_VARIABLE, "peer"))
 
 
-def began_with_peer(folder: Path, run: RunConfig) -> bool:
-    if command := _file(folder).read_text():
-        return command == "peer"
-    return run.format < FIRST_FORMAT_OF_START
+def began_with_peer(folder: Path) -> bool:
+    return _file(folder).read_text() == "peer"
 
 
 def _file(folder: Path) -> StoredFile:

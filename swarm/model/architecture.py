@@ -46,7 +46,8 @@ def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
     config = checkpoint_config(run, dequantizes=dequantizes)
     if quantization_method(config) in DECODED_METHODS:
         del config.quantization_config
-    return language_config(config) if is_wrapper(config) and not trains_towers(config, run.format) else config
+    is_whole = not is_wrapper(config) or (run.towers == "trained" and not lacks_causal_class(config))
+    return config if is_whole else language_config(config)
 
 
 def trains_towers(config: PreTrainedConfig, run_format: int) -> bool:

@@ -16,7 +16,6 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from swarm.config import RunConfig
-from swarm.config.formats import rules_of_format
 from swarm.errors import ConfigError
 from swarm.model.specs import FragmentSpec as FragmentSpec
 from swarm.model.specs import TensorSpec as TensorSpec
@@ -32,7 +31,7 @@ ANSWER_SHARE = 0.5
 def fragments_of(run: RunConfig, model: PreTrainedModel) -> tuple[FragmentSpec, ...]:
     """The fragments of the run's model, which are the same at all peers. Raises ConfigError as `cut` does."""
     is_small_base = 0 < sum(frozen_counts(model).values()) <= SMALL_BASE_VALUES
-    by_work = is_small_base and rules_of_format(run.format).cuts_by_work
+    by_work = is_small_base and run.cuts == "work"
     return cut(model, run.fragments, fine_embeddings=run.averaging.fine_embeddings, by_work=by_work)
 
 

@@ -19,7 +19,6 @@ from safetensors import SafetensorError
 from transformers import AutoModelForCausalLM, PreTrainedConfig, PreTrainedModel
 
 from swarm.config import RunConfig
-from swarm.config.formats import rules_of_format
 from swarm.errors import ConfigError, one_line
 from swarm.model.architecture import (
     INVALID,
@@ -67,8 +66,7 @@ def embed_local_config(run: RunConfig) -> RunConfig:
     source = run.model.source
     if source is None or not is_folder(source):
         return run
-    merged = run.model.config if rules_of_format(run.format).grows_models else None  # by `with_grown_model`
-    values = merged or read_config(Path(source).expanduser())
+    values = run.model.config or read_config(Path(source).expanduser())  # `with_grown_model` has merged the two
     config = {key: value for key, value in values.items() if key not in NOISE}
     config["tie_word_embeddings"] = False
     model = dataclasses.replace(run.model, config=config, source=None, revision=None)

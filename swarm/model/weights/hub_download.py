@@ -62,7 +62,7 @@ class Download:
 
     def received_bytes(self) -> int:
         with contextlib.suppress(FileNotFoundError), self.partial.open("rb") as file:
-            if file.read(len(self.prefix)) == self.prefix:  # another release may have written another one
+            if file.read(len(self.prefix)) == self.prefix:
                 return file.seek(0, os.SEEK_END) - len(self.prefix)
         return self.end - self.start if self.path.is_file() else 0
 

@@ -125,9 +125,7 @@ def open_large(source: str, name: str, *, revision: str | None = None) -> HubFil
 
 def _fetch_header(url: str) -> dict[str, Any]:
     begin = LENGTH_BYTES + header_length(_fetch(url, 0, LENGTH_BYTES))
-    tensors = json.loads(_fetch(url, LENGTH_BYTES, begin))
-    tensors.pop("__metadata__", None)  # earlier releases read the same cache
-    return {"begin": begin, "tensors": tensors}
+    return {"begin": begin, "tensors": json.loads(_fetch(url, LENGTH_BYTES, begin))}
 
 
 def _size(url: str) -> int | None:

@@ -6,7 +6,6 @@ import math
 
 from swarm.averaging.decisions.finality import total_tokens
 from swarm.averaging.state.control import Changes
-from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
 
@@ -32,7 +31,7 @@ def decayed_length(run: RunConfig, changes: Changes, *, tokens: int) -> int:
     """The length at which the run ends after a short decay of its learning rate. A last phase that has not begun
     begins now, and has its share of that length. Raises ConfigError if the run cannot decay."""
     length = tokens + max(math.ceil(DECAY_SHARE * tokens), FEWEST_DECAY_ROUNDS * run.averaging.tokens_per_round)
-    if rules_of(run).moves_phases and untrained_sources(run, changes, tokens=tokens):
+    if not run.averaging.method.is_exact and untrained_sources(run, changes, tokens=tokens):
         length = max(length, tokens * run.train.total_tokens // sum(run.phase_lengths()[:-1]))
     if reason := _reason_against_decay(run, changes, tokens, length):
         raise ConfigError("this run cannot end with a short decay", why=reason, do="let it go on, or leave out --decay")

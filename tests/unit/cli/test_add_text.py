@@ -11,7 +11,6 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.cli.run import main
 from swarm.config import (
-    SPOKEN_FORMATS,
     AccessConfig,
     AveragingConfig,
     DataConfig,
@@ -54,7 +53,6 @@ class Owner:
                     "name": "mine",
                     "model": ModelConfig(config=MODEL),
                     "fragments": 1,
-                    "format": SPOKEN_FORMATS[1],
                     "share_text": True,
                     "sources": {"rows": SourceConfig(files=[str(self.file)], held_out_percent=10.0)},
                     "access": AccessConfig(self.key.peer_id),

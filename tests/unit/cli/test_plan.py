@@ -57,7 +57,6 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
     ("changes", "useful", "words"),
     [
         ({}, 48, "more stand by"),
-        ({"format": 2}, 200, "a round has no step for each"),
         (
             {"averaging": {"tokens_per_round": 5 * 2048 * 16}},
             5,
@@ -370,7 +369,6 @@ def test_an_adaptive_run_is_planned_with_the_tokens_that_its_peers_train(tmp_pat
         tmp_path,
         model={"config": SMALL},
         fragments=2,
-        format=3,
         train={"sequence_length": 64, "total_tokens": 10**6},
         averaging={"adaptive": True, "tokens_per_round": 1000},
     )
@@ -378,16 +376,15 @@ def test_an_adaptive_run_is_planned_with_the_tokens_that_its_peers_train(tmp_pat
     assert found["tokens"] == pytest.approx(1_700_000, abs=1) and found["rounds"] == 213
 
 
-def test_a_slow_line_makes_an_adaptive_run_of_format_4_longer(tmp_path, capsys):
-    def seconds(line, **changes):
+def test_a_slow_line_makes_an_adaptive_run_longer(tmp_path, capsys):
+    def seconds(line):
         train, averaging = {"sequence_length": 64, "total_tokens": 10**7}, {"adaptive": True, "tokens_per_round": 1000}
-        file = run_file(tmp_path, model={"config": SMALL}, fragments=2, train=train, averaging=averaging, **changes)
+        file = run_file(tmp_path, model={"config": SMALL}, fragments=2, train=train, averaging=averaging)
         found = planned("--run", file, "--replicas", "8", "--memory", "8GB", "--line", line, capsys=capsys)
         return found["machines"][0]["outlook"]["seconds"]
 
     fast, slow = "1000/1000/1ms", "0.1/100/1ms"
     assert seconds(slow) > 1.5 * seconds(fast)
-    assert seconds(slow, format=3) == pytest.approx(seconds(fast, format=3))
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,6 @@ from swarm.averaging.state.outer_step import learning_rate
 from swarm.cli import group, remove
 from swarm.cli.run import main
 from swarm.config import (
-    SPOKEN_FORMATS,
     AccessConfig,
     AveragingConfig,
     DataConfig,
@@ -44,7 +43,6 @@ RUN = RunConfig(
     model=ModelConfig(config={"model_type": "gptj"}),
     data=DataConfig(stdlib=True),
     fragments=1,
-    format=SPOKEN_FORMATS[1],
 )
 
 
@@ -144,12 +142,11 @@ def test_a_command_names_the_friends_who_may_be_further(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"format": 2}, "need format 3"),
         ({"access": None}, "no owner"),
         ({"access": AccessConfig(Keypair(bytes(32)).peer_id)}, "its owner is"),
     ],
 )
-def test_only_the_owner_of_a_run_of_format_3_may(tmp_path, capsys, changes, why):
+def test_only_the_owner_may_change_a_run(tmp_path, capsys, changes, why):
     _, folder = make_home(tmp_path, **changes)
     assert main(["stop", "--home", str(tmp_path)]) != 0
     assert why in capsys.readouterr().err and load_amendment(RunStore(folder)) is None
@@ -289,11 +286,6 @@ def test_phases_keep_their_shares_of_a_shorter_run(tmp_path, words, lengths):
     run, store = make_recipe_home(tmp_path)
     assert main([*words.split(), "--home", str(tmp_path)]) == 0
     assert load_amendment(store).changes.applied_to(run).phase_lengths() == lengths
-
-
-def test_phases_of_an_earlier_format_do_not_move(tmp_path):
-    make_recipe_home(tmp_path, format=8)
-    assert main(["set", "--total-tokens", "4M", "--home", str(tmp_path)]) == 2
 
 
 @pytest.mark.parametrize("options", [[], ["--no-decay"]])

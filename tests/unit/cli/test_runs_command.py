@@ -34,7 +34,6 @@ ENDING = Complete(["The run is complete."], {"export it": "swarm export notes-mo
 
 def store(home, run, tokens, *events):
     folder = save_run(run, home)
-    (folder / "first-command.txt").write_text("start")
     write_weights(folder / "checkpoints", run, tokens)
     (folder / "checkpoints/000001/weights").write_bytes(bytes(2_000_000))
     first, newest = Validation(0, 5.0, 1, 20), Validation(tokens, 0.5, 18, 20)

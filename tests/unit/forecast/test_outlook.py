@@ -75,7 +75,7 @@ def seen(costs: Costs, places: tuple[HoldingPlan, ...], lines: LineTopology = FA
 
 
 def test_several_peers_of_an_adaptive_run_need_further_tokens(costs, whole):
-    run = replace(RUN, format=8, averaging=replace(RUN.averaging, adaptive=True))
+    run = replace(RUN, averaging=replace(RUN.averaging, adaptive=True))
     plans = (replace(whole[0], planner=replace(whole[0].planner, run=run)),)
     one, many = (seen(costs, plans, LineTopology(FAST.lines[:1]).first(count), adaptive=True) for count in (1, 16))
     assert one.seconds * one.tokens_per_s == pytest.approx(costs.total_tokens)

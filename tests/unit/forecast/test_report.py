@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from swarm.forecast import report
 from swarm.forecast.report import format_plan
 
 OUTLOOK: dict[str, Any] = {
@@ -16,6 +15,8 @@ OUTLOOK: dict[str, Any] = {
     "tokens_per_s": 1234.5,
     "bound_by": "lines",
     "least_in_flight": 3,
+    "in_flight": 1,
+    "at_best": None,
     "computing_tokens_per_s": 5000.0,
     "line_tokens_per_s": 1234.5,
     "memory_tokens_per_s": None,
@@ -36,6 +37,10 @@ OUTLOOK: dict[str, Any] = {
 }
 PEER: dict[str, Any] = {
     "fragments": [0, 2],
+    "layers": [0, 4],
+    "disk_bytes": 5e9,
+    "download_bytes": 0,
+    "daily_written_bytes": 1e10,
     "settings": "fp32 weights",
     "in_flight": 1,
     "gpu_bytes": 0,
@@ -48,15 +53,15 @@ PEER: dict[str, Any] = {
 RESULT: dict[str, Any] = {
     "run": "letters", "fragments": 4, "replicas": 4, "tokens": 5e7, "trained_parameters": 1.2e6, "adapters": False,
     "rounds": 1, "forward_bytes_per_token": 66.0, "back_bytes_per_token": 64.0, "round_bytes": 567_000, "lines": "",
-    "prices": {"kwh": 0.3, "gpu_hour": 0.0},
+    "prices": {"kwh": 0.3, "gpu_hour": 0.0}, "fragment_layers": [[0, 2], [2, 4], [4, 6], [6, 8]],
     "peers": {"useful": 48, "seats": 48, "limited_by": "seats", "speed_up": None, "least_round_s": None},
     "comparison": [
         {"what": "this run: rounds", "bytes": 1e9, "ddp_bytes": 2e11, "times_less": 200.0},
         {"what": "alone", "bytes": 0.0, "ddp_bytes": 0.0, "times_less": None},
     ],
     "machines": [{
-        "machine": "CPU, 16 GB", "peers": [PEER, {**PEER, "fragments": [2, 4]}], "too_large": [], "short_of": "",
-        "outlook": None,
+        "machine": "CPU, 16 GB", "peers": [PEER, {**PEER, "fragments": [2, 4], "layers": [4, 8]}], "too_large": [],
+        "short_of": "", "outlook": None,
     }],
 }  # fmt: skip
 
@@ -71,7 +76,7 @@ def test_without_lines_it_says_how_to_give_them() -> None:
     found = format_plan(RESULT)
     assert found[-1].startswith("--line 20/100/30ms or --topology home-100")
     assert not any("tokens/s" in line for line in found)
-    [grouped] = [number for number, line in enumerate(found) if "0:4, 2 fragments each" in line]
+    [grouped] = [number for number, line in enumerate(found) if "layers 1-8 on 2 peers" in line]
     assert found[grouped].endswith("1 microbatch in flight")
     assert found[grouped + 1].strip() == "sends 3 GB in total (1 GB rounds, 2 GB stages)"
     [row] = [line for line in found if "this run: rounds" in line]
@@ -126,9 +131,8 @@ def test_rent_is_shown_if_it_has_a_price() -> None:
 def test_tables_and_what_is_too_large() -> None:
     [machine] = RESULT["machines"]
     assert any("| row" in line for line in format_plan(RESULT, tables=True))
-    short = {**machine, "peers": [], "too_large": list(range(9)), "short_of": "main memory: too little"}
+    short = {**machine, "peers": [], "too_large": list(range(4)), "short_of": "main memory: too little"}
     found = "\n".join(format_plan({**RESULT, "machines": [short]}))
     assert "too small for any fragment" in found and "| main memory: too little" in found
     partly = {**machine, "too_large": [3]}
-    assert "2 peers, and others for fragment 3" in "\n".join(format_plan({**RESULT, "machines": [partly]}))
-    assert report._listed(list(range(9))) == "fragments 0, 1, 2, 3, 4, 5 ..."
+    assert "2 peers, and others for layers 7-8" in "\n".join(format_plan({**RESULT, "machines": [partly]}))

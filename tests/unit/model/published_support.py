@@ -7,7 +7,7 @@ import torch
 from published_configs import FULL, PUBLISHED, SLIDING, write_checkpoint
 
 from swarm.averaging.state.global_state import initial_state
-from swarm.config import SPOKEN_FORMATS, DataConfig, ModelConfig, RunConfig
+from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.inference.global_weights import GlobalWeights
 from swarm.model.model_builder import embed_local_config
@@ -26,9 +26,9 @@ def shallow_checkpoint(name, folder, **changes):
     return write_checkpoint(values, folder / "base")
 
 
-def run_of(base, *, format=SPOKEN_FORMATS[1], **model):
+def run_of(base, *, towers="extras", **model):
     model = ModelConfig(source=str(base), **model)
-    draft = RunConfig("trial", model, data=DataConfig(stdlib=True), fragments=2, format=format, tokenizer=str(base))
+    draft = RunConfig("trial", model, data=DataConfig(stdlib=True), fragments=2, towers=towers, tokenizer=str(base))
     return with_model_details(embed_local_config(draft), folder=str(base), files=LocalFiles(), say=len)
 
 

@@ -188,13 +188,13 @@ def test_balance_refuses_invalid_sizes(sizes: list[int], num_parts: int) -> None
 
 
 @pytest.mark.parametrize(
-    "number, vocabulary, layers",
-    [(8, 49152, [8, 8, 9, 5]), (7, 49152, [4, 11, 11, 4]), (8, 800_000, [1, 14, 14, 1])],
-    ids=["SmolLM2-135M", "format 7", "a large base"],
+    "cuts, vocabulary, layers",
+    [("work", 49152, [8, 8, 9, 5]), ("memory", 49152, [4, 11, 11, 4]), ("work", 800_000, [1, 14, 14, 1])],
+    ids=["SmolLM2-135M", "by memory", "a large base"],
 )
-def test_a_small_frozen_base_is_cut_by_its_arithmetic(number, vocabulary, layers):
+def test_a_small_frozen_base_is_cut_by_its_arithmetic(cuts, vocabulary, layers):
     config = {"model_type": "llama", "num_hidden_layers": 30, "hidden_size": 576, "intermediate_size": 1536}
     config |= {"num_attention_heads": 9, "num_key_value_heads": 3, "vocab_size": vocabulary}
-    document = {"name": "a", "format": number, "fragments": 4, "data": {"files": ["a.txt"]}}
+    document = {"name": "a", "cuts": cuts, "fragments": 4, "data": {"files": ["a.txt"]}}
     run = run_from_dict({**document, "model": {"config": config, "lora": {"rank": 16}}}, origin="test")
     assert [len(range(*one.blocks)) for one in fragments_of(run, build_skeleton(run))] == layers

@@ -224,7 +224,7 @@ def test_a_block_without_anything_to_train_is_refused() -> None:
 
 
 def test_an_adapter_starts_with_the_same_bits_on_every_machine():
-    """The digest is that of the releases on x86 Linux. A stage with other bits could not begin a run."""
+    """The digest was recorded on x86 Linux. A stage with other bits could not begin a run."""
     layer = LoraLinear(torch.nn.Linear(48, 8), LoraConfig(rank=4), rank=4)
     layer.draw_adapter(5)
     assert hashlib.sha256(layer.lora_a.detach().numpy().tobytes()).hexdigest()[:16] == "863cbbee13e51672"

@@ -9,19 +9,16 @@ from published_configs import PUBLISHED, VOCABULARY, write_checkpoint
 from published_trials import load_plain
 from safetensors.torch import load_file, save_file
 
-from swarm.config import LoraConfig, canonical_json
+from swarm.config import LoraConfig
 from swarm.errors import ConfigError
-from swarm.host.home import Home
 from swarm.inference.opened_model import load_export
 from swarm.inference.run_export import export_adapter, export_run
 from swarm.model import architecture
 from swarm.model.model_builder import build_model
 from swarm.model.objectives.sampling import cache_values
-from swarm.participant.entry.run_choice import as_started_here, complete_run, draft_run
 from tests.unit.model.published_support import logits, run_of, shallow_checkpoint, trained
 
 NEW_IDS = torch.tensor([[5, VOCABULARY, 9, VOCABULARY + 2]])
-OWNER = "12D3KooWGzxzKZYveHXtpG6AsrUJBcWxHBFS2HsEoGTxrMLvKXtf"
 
 
 @pytest.fixture(scope="module")
@@ -33,10 +30,10 @@ def has_towers(held):
     return any("vision" in tensor.name for fragment in held.all_fragments for tensor in fragment.tensors)
 
 
-@pytest.mark.parametrize("format", [8, 9])
-def test_towers_are_exported_and_from_format_9_in_no_fragment(gemma_3, tmp_path, format):
-    found = trained(run_of(gemma_3, format=format), gemma_3)
-    assert has_towers(found.held) == (format == 8)
+@pytest.mark.parametrize("towers", ["trained", "extras"])
+def test_towers_are_exported_whether_or_not_they_are_in_the_fragments(gemma_3, tmp_path, towers):
+    found = trained(run_of(gemma_3, towers=towers), gemma_3)
+    assert has_towers(found.held) == (towers == "trained")
     export_run(found, tmp_path / "out")
     before, after = (load_file(folder / "model.safetensors") for folder in (gemma_3, tmp_path / "out"))
     assert after.keys() == {*before, "language_model.lm_head.weight"}
@@ -45,27 +42,6 @@ def test_towers_are_exported_and_from_format_9_in_no_fragment(gemma_3, tmp_path,
     assert [(part["tie_word_embeddings"], part["use_cache"]) for part in (config, config["text_config"])] == [
         (False, True)
     ] * 2
-
-
-@pytest.mark.slow
-def test_a_file_without_a_format_resumes_its_run_with_towers(gemma_3, tmp_path):
-    file = tmp_path / "run.yaml"
-    settings = {"name": "trial", "model": {"source": str(gemma_3)}, "data": {"stdlib": True}, "fragments": 2}
-
-    def start(home, **changes):
-        file.write_text(json.dumps(settings | changes))
-        run, held = complete_run(draft_run(str(file), home=home.path))
-        return as_started_here(run, home, file=file, peer_id=OWNER), has_towers(held)
-
-    with Home.open(tmp_path / "home") as home:
-        new, trains_towers = start(home)
-        assert (new.format, trains_towers) == (9, False)
-        stored, _ = start(home, format=8)
-        home.run_folder(stored.run_id).mkdir(parents=True, exist_ok=True)
-        home.run_store(stored.run_id).config.path.write_bytes(canonical_json(stored))
-        assert start(home) == (stored, True)
-        other, trains_towers = start(home, seed=5)
-        assert trains_towers == (other.format == 8), "its digests must be those that its format gives"
 
 
 def test_a_wrapper_without_a_causal_class_is_read_in_both_layouts_and_opens(tmp_path):
@@ -106,7 +82,7 @@ def test_a_wrapper_that_changes_the_logits_is_refused(tmp_path):
 
 def test_a_model_with_other_shapes_than_its_skeleton_is_refused(tmp_path, monkeypatch):
     base = shallow_checkpoint("gemma-4-e2b", tmp_path)
-    run = run_of(base, format=8, new_rows=3)
+    run = run_of(base, towers="trained", new_rows=3)
     monkeypatch.setattr(architecture, "VOCABULARY_KEYS", ["vocab_size"])
     with pytest.raises(ConfigError, match=r"per_layer\.weight differs"):
         build_model(run, weights_from=str(base))

@@ -59,7 +59,7 @@ def test_a_broken_or_missing_library_is_named(monkeypatch):
 
 
 @pytest.mark.filterwarnings("error")
-def test_codes_are_those_of_the_released_encoder_also_at_the_borders():
+def test_codes_are_those_of_the_reference_encoder_also_at_the_borders():
     levels = torch.tensor(NF4)
     middles = (levels[1:] + levels[:-1]) / 2
     borders = torch.cat([torch.ones(1), middles, middles.nextafter(levels[1:]), middles.nextafter(levels[:-1])])
