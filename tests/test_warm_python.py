@@ -1,3 +1,4 @@
+import os
 import signal
 import subprocess
 import sys
@@ -5,7 +6,6 @@ import sys
 import psutil
 import pytest
 
-from tests.compat.released import run_in
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warm_python")]
@@ -14,10 +14,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warm_python")]
 @pytest.mark.parametrize("arguments", [["-m", "swarm"], ["-c", "import swarm.__main__"], ["swarm/__main__.py"]])
 def test_it_runs_the_package_of_the_folder(tmp_path, arguments):
     (tmp_path / "swarm").mkdir()
-    (tmp_path / "swarm" / "__init__.py").write_text("RELEASE = 'old'")
-    program = "import os, sys, swarm; print(swarm.RELEASE, sys.argv[1:], os.environ['COLOR'])"
+    (tmp_path / "swarm" / "__init__.py").write_text("PLACE = 'here'")
+    program = "import os, sys, swarm; print(swarm.PLACE, sys.argv[1:], os.environ['COLOR'])"
     (tmp_path / "swarm" / "__main__.py").write_text(program)
-    assert run_in(tmp_path, *arguments, "two words", COLOR="red") == "old ['two words'] red\n"
+    environment = os.environ | {"PYTHONPATH": str(tmp_path), "COLOR": "red"}
+    said = subprocess.check_output([sys.executable, *arguments, "two words"], cwd=tmp_path, env=environment, text=True)
+    assert said == "here ['two words'] red\n"
 
 
 @pytest.mark.parametrize("program, code", [("1 / 0", 1), ("raise SystemExit(77)", 77)])

@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import sys
 from unittest.mock import AsyncMock, Mock
 
@@ -18,7 +19,6 @@ from swarm.host.store.run_store import RunStore
 from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.mailbox.snapshot import RunSnapshot, SnapshotFile, StateProgress
 from swarm.participant.result import delivery
-from tests.compat.released import ROOT, run_in
 from tests.systems import posix_only
 from tests.unit.host.store_support import flip_bit, write_weights
 
@@ -60,7 +60,7 @@ def files_in(parcel):
 
 def test_the_store_imports_neither_torch_nor_pydantic():
     program = "import sys, swarm.host.store.run_store; print({'torch', 'pydantic'} & set(sys.modules))"
-    assert run_in(ROOT, "-c", program) == "set()\n"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
 
 
 @pytest.mark.parametrize("with_scores", [True, False])
