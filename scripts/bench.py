@@ -1,14 +1,13 @@
 #!/usr/bin/env python3
 """Benchmarks: each prints a table and writes a JSON file with figures, spread, machine and commit.
 
-The figures are in docs/benchmarks.md, and those of experiments in scripts/experiments/README.md. Most benchmarks take
-minutes, and those that train take up to hours; --quick only checks that one works.
+The figures are in docs/benchmarks.md. Most benchmarks take minutes, and those that train take up to hours;
+--quick only checks that one works.
 """
 
 from __future__ import annotations
 
 import argparse
-import importlib
 import json
 import os
 import platform
@@ -16,61 +15,20 @@ import subprocess
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
-from benches import post_training
+from benches import codec
 from benches.gpu import compare as gpu
-from benches.large_base import bench as large_base
-from benches.own_data import bench as own_data
-from benches.quality import liars, stage_bits
-from benches.scale import count, many, seats
-from benches.soak import bench as soak
+from benches.pipeline import bench as pipeline
+from benches.quality import stage_bits
+from benches.scale import count, seats
 from benches.systems import own_loop
 from benches.throughput import compare as throughput
-from benches.tuning import all_weights, first_tune, real_size, relayed, reunion, speed_up
+from benches.tuning import all_weights, speed_up
 from benches.worth import bench as worth
-from experiments import EXPERIMENTS
 
 from swarm.host.program import guarded, start
 
-BENCHES = (
-    worth,
-    speed_up,
-    stage_bits,
-    real_size,
-    all_weights,
-    relayed,
-    own_data,
-    first_tune,
-    own_loop,
-    throughput,
-    post_training,
-    gpu,
-    large_base,
-    seats,
-    count,
-    many,
-    soak,
-    liars,
-    reunion,
-)
-MODULES = {bench.NAME: (bench.__name__, bench.HELP) for bench in BENCHES} | {
-    name: (f"experiments.{module}", f"experiment: {summary}") for name, (module, summary) in EXPERIMENTS.items()
-}
-
-
-class BenchParser(argparse.ArgumentParser):
-    """Imports its benchmark only when that is chosen, so that a broken experiment affects no other."""
-
-    def __init__(self, *, module: str, **settings: Any) -> None:
-        super().__init__(**settings)
-        self._module = module
-
-    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        if self._module:
-            importlib.import_module(self._module).add_arguments(self)
-            self._module = ""
-        return super().parse_known_args(args, namespace)
+BENCHES = (worth, speed_up, stage_bits, all_weights, throughput, pipeline, own_loop, gpu, seats, count, codec)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -79,8 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    module, _ = MODULES[options.name]
-    bench = importlib.import_module(module)
+    bench = options.bench
     began = time.time()
     machine = environment()
     result = bench.measure(options)
@@ -93,11 +50,13 @@ def run(options: argparse.Namespace) -> int:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    names = parser.add_subparsers(dest="name", required=True, metavar="NAME", parser_class=BenchParser)
-    for name, (module, summary) in MODULES.items():
-        sub = names.add_parser(name, help=summary, module=module)
+    names = parser.add_subparsers(dest="name", required=True, metavar="NAME")
+    for bench in BENCHES:
+        sub = names.add_parser(bench.NAME, help=bench.HELP)
+        sub.set_defaults(bench=bench)
+        bench.add_arguments(sub)
         sub.add_argument("--quick", action="store_true", help="small, to see that it works")
-        out = Path(f"bench-{name}.json")
+        out = Path(f"bench-{bench.NAME}.json")
         sub.add_argument("--out", type=Path, default=out, help=f"JSON file for the figures ({out})")
     return parser
 

@@ -73,7 +73,6 @@ class Trials:
             name="trial",
             model=ModelConfig(source=str(self.base), lora=lora),
             fragments=2,
-            format=3,
             sources={"chats": SourceConfig(format="chat", files=["chats.jsonl"])},
         )
         return with_model_details(embed_local_config(draft), folder=str(self.base), files=LocalFiles(), say=len)

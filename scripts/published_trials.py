@@ -17,7 +17,7 @@ from published_configs import VOCABULARY, WINDOW, write_checkpoint
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForMultimodalLM, AutoTokenizer
 
 from swarm.cli import export
-from swarm.config import SPOKEN_FORMATS, ModelConfig, PipelineConfig, RunConfig, SourceConfig
+from swarm.config import ModelConfig, PipelineConfig, RunConfig, SourceConfig
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.evaluation.forgetting import GENERAL_TEXT
@@ -95,7 +95,6 @@ class PublishedTrials:
             name="trial",
             model=ModelConfig(source=str(self.base)),
             fragments=2,
-            format=SPOKEN_FORMATS[1],
             pipeline=PipelineConfig(activation_bits=32),
             sources={"chats": SourceConfig(format="chat", files=["chats.jsonl"])},
         )

@@ -26,6 +26,8 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # for the simulators, which are not installed
+
 import transformers
 from benches.public_tasks import Score, banking77, task_folder
 from everyday.command_play import play_commands

@@ -1,4 +1,4 @@
-"""Peers for tests and experiments on placement."""
+"""Peers for tests of placement."""
 
 from __future__ import annotations
 

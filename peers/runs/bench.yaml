@@ -1,6 +1,5 @@
-# What scripts/bench.py measures with, where nothing else is said: the demo (demo.yaml) with AdamW, which the systems
-# have that it is compared with, and with inner steps of 1,024 tokens. The reasons of all else are there. One CPU thread
-# trains 8,500 tokens/s; one process ends at 1.57 nats/byte on held-out text after 1 M tokens.
+# The demo (demo.yaml) with AdamW and inner steps of 1,024 tokens, for measurements. The reasons of all else are there.
+# One CPU thread trains 8,500 tokens/s; one process ends at 1.57 nats/byte on held-out text after 1 M tokens.
 
 name: bench
 
@@ -21,7 +20,7 @@ model:
 
 tokenizer: bytes
 fragments: 4
-format: 2  # the recorded experiments were measured with these rules
+format: 9
 seed: 0
 
 data:

@@ -1,7 +1,6 @@
 # The recipe of gpt-jt.yaml at 2.1 M parameters, on small tasks with a right answer: what a swarm learns of it in some
 # minutes on a CPU.
 # First make its data, in a copy of the repository: python scripts/make_small_data.py
-# scripts/bench.py recipe does that, trains with four peers, and compares with causal training.
 # Every peer reads the files below the folder that it is started in, and needs its own copy of them. Whoever joins adds
 # --data data/gpt-jt-small
 

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from swarm.errors import ConfigError, SwarmError
-from swarm.peer.local_swarm import LocalPeer, agree, environment
+from swarm.errors import ConfigError
+from swarm.peer.local_swarm import LocalPeer, agree
 
 ROOT = Path(__file__).parents[2]
 
@@ -30,26 +30,12 @@ def outcome(peers: Sequence[LocalPeer], *, seconds: float) -> dict[str, Any]:
     }
 
 
-def output_of(command: list[str], folder: Path, *, timeout_s: float) -> str:
-    """The stdout of a command run in `folder`. Raises SwarmError if it fails or times out."""
-    try:
-        done = subprocess.run(
-            command, cwd=folder, env=environment(), capture_output=True, text=True, timeout=timeout_s, check=False
-        )
-    except subprocess.TimeoutExpired:
-        why, do = f"it took more than {timeout_s:.0f} s", "ask less: --examples, --sequences"
-        raise SwarmError("the model was not evaluated", why=why, do=do) from None
-    if done.returncode:
-        raise SwarmError("the model was not evaluated", why=done.stderr.strip()[-2000:], do="see what it says")
-    return done.stdout
-
-
 def say(text: str) -> None:
     print(f"  {text}", flush=True)
 
 
 def unpacked(commit: str, folder: Path) -> Path:
-    packed = subprocess.run(["git", "archive", commit, "swarm", "peers"], cwd=ROOT, capture_output=True)
+    packed = subprocess.run(["git", "archive", commit, "--", ":!tests", ":!docs"], cwd=ROOT, capture_output=True)
     if packed.returncode:
         raise ConfigError(f"there is no commit {commit}", why=packed.stderr.decode().strip())
     subprocess.run(["tar", "-x"], input=packed.stdout, cwd=folder, check=True)

@@ -10,14 +10,12 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from wanlab.lab import Lab
 
-from benches.table import Point
 from swarm.errors import SwarmError
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -27,19 +25,12 @@ END_S = 10.0
 QUOTED_CHARS = 600
 PR_SET_PDEATHSIG = 1
 
-Launch = Callable[..., Any]
-"""The signature of `popen` below"""
 Line = tuple[float, dict[str, Any]]
 """(monotonic seconds of receipt, the JSON line)"""
 
 
 class DidNotFinish(SwarmError):
     """A system failed to complete the benchmark."""
-
-    @property
-    def said(self) -> str:
-        """On one line, for tables."""
-        return f"did not finish: {self.what}" + (f" ({self.why})" if self.why else "")
 
 
 @dataclass
@@ -54,18 +45,14 @@ class Peer:
     lines: list[Line] = field(default_factory=list)
     may_end: bool = False
     """Whether it was asked to end, or killed"""
-    ended: float | None = None
-    """when we killed it, or saw that it had ended"""
     _reader: threading.Thread | None = None
 
     @classmethod
-    def start(
-        cls, lab: Lab, number: int, host: str, argv: list[str], *, errors: Path, launch: Launch | None = None
-    ) -> Peer:
-        """`errors`: file for its stderr. `launch`: None starts a fresh process."""
+    def start(cls, lab: Lab, number: int, host: str, argv: list[str], *, errors: Path) -> Peer:
+        """`errors`: file for its stderr."""
         began = time.monotonic()
         with errors.open("w") as stderr:
-            process = (launch or popen)(lab, host, argv, stdout=subprocess.PIPE, stderr=stderr, text=True)
+            process = popen(lab, host, argv, stdout=subprocess.PIPE, stderr=stderr, text=True)
         peer = cls(number, host, process, errors, began)
         peer._reader = threading.Thread(target=peer._read, daemon=True)
         peer._reader.start()
@@ -86,7 +73,7 @@ class Peer:
                 return event.get(key, default)
         return default
 
-    def points(self, key: str) -> list[Point]:
+    def points(self, key: str) -> list[tuple[float, float]]:
         """The reported values of `tokens` or `swarm_tokens` over time."""
         return [(at, event[key]) for at, event in self.of("progress")]
 

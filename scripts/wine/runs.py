@@ -26,7 +26,6 @@ from typing import Any
 from safetensors.numpy import load_file
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "c1c89aa7"
 WINDOWS_PYTHON = str(ROOT / "scripts/wine/python")
 LOCAL = ["--listen", "/ip4/127.0.0.1/tcp/0", "--mdns", "off", "--relay", "off", "--threads", "1"]
 START = ["start", "../model", "../rows.jsonl", "--share-text", "--epochs", "1000", "--set", "fragments=2", *LOCAL]
@@ -52,13 +51,13 @@ with swarm.start("../model", "../rows.jsonl", lora=True, epochs=1000, progress=F
 class Computer:
     """One person's computer, with its home folder in the folder of a case."""
 
-    def __init__(self, folder: Path, name: str, python: str, source: Path) -> None:
+    def __init__(self, folder: Path, name: str, python: str) -> None:
         self.folder = folder
         self.name = name
         self.home = folder / name
         self.peer: subprocess.Popen[bytes] | None = None
         self._python = python
-        self._environment = os.environ | {"PYTHONPATH": str(source), "SWARM_HOME": name, "HF_HUB_OFFLINE": "1"}
+        self._environment = os.environ | {"PYTHONPATH": str(ROOT), "SWARM_HOME": name, "HF_HUB_OFFLINE": "1"}
         self._numbers = itertools.count(1)
         self._processes: list[subprocess.Popen[bytes]] = []
 
@@ -177,31 +176,31 @@ def kill_resume_and_compare(windows: Computer, linux: Computer, owner: Computer,
     )
 
 
-def join(windows: Computer, released: Computer, current: Computer) -> str:
-    """Joins a run of the release."""
-    released.start_peer(*START)
-    released.wait_for("progress")
-    windows.start_peer("join", released.invite(), *LOCAL)
-    return kill_resume_and_compare(windows, released, released)
+def join(windows: Computer, linux: Computer) -> str:
+    """Joins the run of a Linux peer."""
+    linux.start_peer(*START)
+    linux.wait_for("progress")
+    windows.start_peer("join", linux.invite(), *LOCAL)
+    return kill_resume_and_compare(windows, linux, linux)
 
 
-def owner(windows: Computer, released: Computer, current: Computer) -> str:
-    """Starts a run. It has the newest format, so the friend has this version."""
+def owner(windows: Computer, linux: Computer) -> str:
+    """Starts a run."""
     windows.start_peer(*START)
     windows.wait_for("progress")
-    current.start_peer("join", windows.invite(), *LOCAL)
-    return kill_resume_and_compare(windows, current, windows)
+    linux.start_peer("join", windows.invite(), *LOCAL)
+    return kill_resume_and_compare(windows, linux, windows)
 
 
-def stage(windows: Computer, released: Computer, current: Computer) -> str:
-    """Holds the second of two stages, in a run of the release."""
-    released.start_peer(*START, "--fragments", "0:1")
-    released.wait_for("ready")
-    windows.start_peer("join", released.invite(), "--fragments", "1:2", *LOCAL)
-    return kill_resume_and_compare(windows, released, released, "--fragments", "1:2")
+def stage(windows: Computer, linux: Computer) -> str:
+    """Holds the second of two stages."""
+    linux.start_peer(*START, "--fragments", "0:1")
+    linux.wait_for("ready")
+    windows.start_peer("join", linux.invite(), "--fragments", "1:2", *LOCAL)
+    return kill_resume_and_compare(windows, linux, linux, "--fragments", "1:2")
 
 
-def commands(windows: Computer, released: Computer, current: Computer) -> str:
+def commands(windows: Computer, linux: Computer) -> str:
     """Controls a peer, ends it in both ways, and chats with its model."""
     terminal = windows.start_peer_on_terminal(*START)
     windows.wait_for("progress", 2)
@@ -228,18 +227,18 @@ def commands(windows: Computer, released: Computer, current: Computer) -> str:
     return f"{training_mb} MB while training, {paused_mb} MB during the pause"
 
 
-def group(windows: Computer, released: Computer, current: Computer) -> str:
+def group(windows: Computer, linux: Computer) -> str:
     """Follows a group, whose peers are child processes."""
-    current.start_peer(*START)
-    current.wait_for("progress")
-    windows.start_peer("join", current.invite("--group"), "--follow", *LOCAL)
+    linux.start_peer(*START)
+    linux.wait_for("progress")
+    windows.start_peer("join", linux.invite("--group"), "--follow", *LOCAL)
     windows.wait_for("round", contributors=2)
     windows.swarm("stop")
     windows.wait_for_end()
     return f"left: {windows.events('left')[-1]['reason']}"
 
 
-def api(windows: Computer, released: Computer, current: Computer) -> str:
+def api(windows: Computer, linux: Computer) -> str:
     """Starts and finishes a peer from Python."""
     windows.python("-c", API_PROGRAM)
     return f"left: {windows.events('left')[-1]['reason']}"
@@ -248,11 +247,7 @@ def api(windows: Computer, released: Computer, current: Computer) -> str:
 @contextlib.contextmanager
 def computers(folder: Path) -> Iterator[list[Computer]]:
     folder.mkdir()
-    found = [
-        Computer(folder, "windows", WINDOWS_PYTHON, ROOT),
-        Computer(folder, "released", sys.executable, folder.parent / RELEASE),
-        Computer(folder, "current", sys.executable, ROOT),
-    ]
+    found = [Computer(folder, "windows", WINDOWS_PYTHON), Computer(folder, "linux", sys.executable)]
     try:
         yield found
     finally:
@@ -264,9 +259,7 @@ CASES: dict[str, Callable[..., str]] = {case.__name__: case for case in (join, o
 
 
 def main(folder: Path, names: list[str]) -> int:
-    (folder / RELEASE).mkdir(parents=True)
-    archive = subprocess.check_output(["git", "-C", ROOT, "archive", RELEASE, "swarm", "peers"])
-    subprocess.run(["tar", "-x", "-C", folder / RELEASE], input=archive, check=True)
+    folder.mkdir(parents=True)
     environment = os.environ | {"PYTHONPATH": f"{ROOT}:{ROOT / 'scripts'}"}
     subprocess.run([sys.executable, "-c", WRITE_INPUTS], cwd=folder, env=environment, check=True, capture_output=True)
     failures = 0
@@ -274,8 +267,8 @@ def main(folder: Path, names: list[str]) -> int:
     with subprocess.Popen([WINDOWS_PYTHON, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE, cwd=folder):
         for name in names:
             try:
-                with computers(folder / name) as three:
-                    print(f"{name}: passed, {CASES[name](*three)}", flush=True)
+                with computers(folder / name) as both:
+                    print(f"{name}: passed, {CASES[name](*both)}", flush=True)
             except (AssertionError, subprocess.TimeoutExpired):
                 print(f"{name}: FAILED\n{traceback.format_exc()}", flush=True)
                 failures += 1

@@ -14,7 +14,6 @@ from tests.lab.lab_support import Lab, load
 from tests.swarm.support import write_run
 
 from benches.labrun import LabSwarm  # isort: skip # on the path since lab_support
-from benches.systems import SYSTEMS, Setup  # isort: skip
 
 pytestmark = [*support.needs_a_lab, pytest.mark.alone, pytest.mark.timeout(400)]
 PUBLIC, CONE, SYMMETRIC = ("p1", "p2", "p3"), ("c1", "c2"), ("s1",)
@@ -29,8 +28,7 @@ def established(lab: Lab, host: str) -> list[str]:
 
 def test_all_six_train_and_average(tmp_path: Path, folder: Path) -> None:
     run = write_run(tmp_path, averaging={"tokens_per_round": 30_000, "max_round_s": 30.0})
-    setup = Setup(run, 6, None, folder, 0)
-    with Lab(support.NAME, load("nat")) as lab, LabSwarm(lab, SYSTEMS["swarm"], setup) as swarm:
+    with Lab(support.NAME, load("nat")) as lab, LabSwarm(lab, run, folder) as swarm:
         assert lab.hosts == [*PUBLIC, *CONE, *SYMMETRIC]
         swarm.start_all()
         peers = {peer.host: peer for peer in swarm.peers.values()}

@@ -1,6 +1,6 @@
 """How many of the rows that a swarm reads in one pass over a corpus are distinct.
 
-    python -m benches.quality.distinct_rows [--peers 8] [--rows 200000] [--format 5]
+    python -m benches.quality.distinct_rows [--peers 8] [--rows 200000]
 
 Simulated peers read real files of numbered rows with the product's readers. They differ in speed, and learn of each
 other's progress one to two seconds late. One is killed after a third of the pass, and another joins at its half.
@@ -23,7 +23,7 @@ from typing import Any
 import pyarrow
 import pyarrow.parquet
 
-from swarm.config import SPOKEN_FORMATS, RunConfig, run_from_dict
+from swarm.config import RunConfig, run_from_dict
 from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextStream
 from swarm.data.files.local_files import LocalFiles
@@ -62,9 +62,9 @@ def write_corpus(folder: Path, kind: str, ending: str, *, files: int, rows: int,
             path.write_bytes(gzip.compress(content) if ending.endswith(".gz") else content)
 
 
-def run_on(text: dict[str, Any], run_format: int = SPOKEN_FORMATS[1]) -> RunConfig:
+def run_on(text: dict[str, Any]) -> RunConfig:
     """`text` has the key `data` or `sources`."""
-    document = {"name": "rows", "format": run_format, "model": {"config": MODEL}, "fragments": 1}
+    document = {"name": "rows", "model": {"config": MODEL}, "fragments": 1}
     if "sources" in text:
         document["phases"] = [{"objective": "answers"}]
     return run_from_dict(document | {"train": {"sequence_length": 512}} | text, origin="the benchmark")
@@ -143,14 +143,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--peers", type=int, default=8)
     parser.add_argument("--rows", type=int, default=200_000)
-    parser.add_argument("--format", type=int, default=SPOKEN_FORMATS[1])
     options = parser.parse_args()
     for kind, ending, files in LAYOUTS:
         with tempfile.TemporaryDirectory() as folder:
             corpus = Path(folder, "corpus")
             write_corpus(corpus, kind, ending, files=files, rows=options.rows)
             source = {"format": kind, "files": [str(corpus)], "streaming": True, "held_out_percent": 0.01}
-            run = run_on({"sources": {"corpus": source}}, options.format)
+            run = run_on({"sources": {"corpus": source}})
             read = read_pass(run, Path(folder), peers=options.peers, rows=options.rows)
         print(f"{kind}, {files:,} x {ending}: {len(set(read)) / len(read):.1%} distinct", flush=True)
 

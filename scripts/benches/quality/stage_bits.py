@@ -119,8 +119,8 @@ def measure_model(model: Any, rows: Sequence[Batch], stages: int) -> dict[str, A
     """The first `MIN_SAMPLES` rows only serve the tuner."""
     encodings = {
         "slow line": tune_for_slow_line(model, rows[:MIN_SAMPLES], stages),
-        "format 7": [Encoding(8, 8)] * (stages - 1),
-        "format 7, 4 bits": [Encoding(4, 8)] * (stages - 1),
+        "blocks, 8 bits": [Encoding(8, 8)] * (stages - 1),
+        "blocks, 4 bits": [Encoding(4, 8)] * (stages - 1),
     }
     cases = {case: [Boundary(encoding) for encoding in chosen] for case, chosen in encodings.items()}
     exact_nats = 0.0

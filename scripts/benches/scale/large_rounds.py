@@ -29,7 +29,7 @@ from swarm.averaging.state import outer_step, vectors
 from swarm.averaging.state.global_state import initial_state_from_parts
 from swarm.averaging.state.layout import fragment_layout
 from swarm.codec.compiled import use_kernels
-from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.host.hardware import retention
 from swarm.host.hardware.averaging_memory import averaging_rows
 from swarm.host.hardware.malloc import return_freed_memory
@@ -82,7 +82,6 @@ def run_of(method: str) -> RunConfig:
     return RunConfig(
         name="large",
         fragments=1,
-        format=SPOKEN_FORMATS[1],
         model=ModelConfig(config={"model_type": "gptj"}),
         data=DataConfig(stdlib=True),
         access=AccessConfig(KEYS[0].peer_id, "invite"),

@@ -2,8 +2,7 @@
 
     cd scripts; python -m benches.scale.transfers FOLDER [KIND ...]
 
-The receiver is killed once, and then the sender. With `--sender` or `--receiver`, that side runs another checkout, such
-as release 0.8, and nothing is interrupted. All connections pass through this process, which counts their bytes.
+The receiver is killed once, and then the sender. All connections pass through this process, which counts their bytes.
 """
 
 from __future__ import annotations
@@ -109,10 +108,10 @@ class Line:
 class Side:
     """One person, who has a home folder and runs one command at a time."""
 
-    def __init__(self, bench: Bench, name: str, checkout: Path) -> None:
+    def __init__(self, bench: Bench, name: str) -> None:
         self.home = bench.folder / name
         self._options = [*bench.line.options(), *LOCAL, f"--name={name}"]
-        self._env = os.environ | {"PYTHONPATH": str(checkout), "SWARM_HOME": str(self.home)}
+        self._env = os.environ | {"PYTHONPATH": str(ROOT), "SWARM_HOME": str(self.home)}
         self._stack = bench.stack
         self._output = self.home.with_suffix(".jsonl")
         self._command: list[str] = []
@@ -163,14 +162,13 @@ class Side:
 
 
 class Bench:
-    def __init__(self, folder: Path, stack: contextlib.ExitStack, sender: Path, receiver: Path) -> None:
+    def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
         folder.mkdir(parents=True)
         self.folder = folder
         self.stack = stack
         self.line = Line()
-        self.sender = Side(self, "sender", sender)
-        self.receiver = Side(self, "receiver", receiver)
-        self.is_mixed = sender != receiver
+        self.sender = Side(self, "sender")
+        self.receiver = Side(self, "receiver")
         self.num_bytes = 0
         self.measured = 0, 0
         """The bytes that the line has carried, and its breaks"""
@@ -179,7 +177,7 @@ class Bench:
         """Its only rounds are those of a peer that leaves."""
         run = {
             "name": "transfer",
-            "format": 8 if self.is_mixed else 9,
+            "format": 9,  # keys that are left out get no defaults of a long run
             "model": {"config": MODEL},
             "fragments": 9,
             "data": {"stdlib": True},
@@ -192,10 +190,10 @@ class Bench:
 
     def begin(self, num_bytes: int) -> None:
         self.num_bytes = num_bytes
-        self.line.begin(0 if self.is_mixed else num_bytes // BREAKS)
+        self.line.begin(num_bytes // BREAKS)
 
     def interrupt_until(self, is_done: Callable[[], object]) -> None:
-        for side in () if self.is_mixed else (self.receiver, self.sender):
+        for side in (self.receiver, self.sender):
             wait(lambda: not self.line.is_open, "the next tenths")
             side.end(signal.SIGKILL)
             self.line.is_open = True
@@ -279,11 +277,11 @@ def to_mailbox(bench: Bench) -> bool:
     bench.begin(_model_bytes())
     bench.sender.start_peer(*bench.new_run(), *mailbox)
     bench.interrupt_until(lambda: list(bench.receiver.home.glob("mailbox/*/head")))
-    return _collects(Side(bench, "friend", ROOT), bench.sender)
+    return _collects(Side(bench, "friend"), bench.sender)
 
 
 def from_mailbox(bench: Bench) -> bool:
-    owner = Side(bench, "owner", ROOT)
+    owner = Side(bench, "owner")
     owner.start_peer(*bench.new_run(), *_start_mailbox(bench.sender))
     wait(lambda: list(bench.sender.home.glob("mailbox/*/head")), "the deposit")
     invitation = owner.invitation()
@@ -352,14 +350,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, help="a new folder for the homes")
     parser.add_argument("kinds", nargs="*", metavar="KIND", help=f"{', '.join(KINDS)} (all)")
-    parser.add_argument("--sender", type=Path, default=ROOT, help="the checkout of that side")
-    parser.add_argument("--receiver", type=Path, default=ROOT)
     options = parser.parse_args()
     all_are_right = True
     for name in options.kinds or KINDS:
         with contextlib.ExitStack() as stack:
             began = time.monotonic()
-            bench = Bench(options.folder.resolve() / name, stack, options.sender.resolve(), options.receiver.resolve())
+            bench = Bench(options.folder.resolve() / name, stack)
             is_right = KINDS[name](bench)
         sent_bytes, breaks = bench.measured
         figures = f"{bench.num_bytes / 1e6:.0f} MB, {breaks} breaks, {sent_bytes / bench.num_bytes:.2f} times its size"

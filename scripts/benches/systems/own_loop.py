@@ -47,8 +47,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     systems = options.systems or (["swarm"] if options.quick else SYSTEMS[:3] if is_trl else SYSTEMS)
     if is_trl and (options.data is None or set(systems) - set(SYSTEMS[:3])):
         raise ConfigError("the trl example needs --data, and runs only alone and with swarm")
-    if "torchft" in systems and (problem := torchft_diloco.SYSTEMS[0].available()):
-        raise ConfigError(problem)
+    if "torchft" in systems and not torchft_diloco.LIGHTHOUSE.exists():
+        raise ConfigError("torchft is not installed", do='pip install -e ".[bench]", or leave it out of --systems')
     with tempfile.TemporaryDirectory() as temporary:
         folder, rows = (options.keep or Path(temporary)).absolute(), {}
         folder.mkdir(parents=True, exist_ok=True)

@@ -1,15 +1,13 @@
-"""The CPU time of a link through iroh, with this program's TLS and framing, between two hosts of the lab."""
+"""Homes that need a relay, and a transfer through iroh between two of them, with this program's TLS and framing."""
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 from wanlab.lab import Lab
-from wanlab.relay import running_relay
 from wanlab.topology import Topology, parse
 
 from benches.labpeer import DidNotFinish, popen
@@ -37,10 +35,3 @@ def transfer(lab: Lab, folder: Path, megabytes: int, *, of_sender: str, of_recei
     if receiver.returncode:
         raise DidNotFinish("the transfer failed")
     return json.loads(output)
-
-
-def measure_cost(folder: Path, mbit: int, *, is_direct: bool, seconds: float) -> dict[str, float]:
-    """`is_direct`: the hosts have no routers, so iroh leaves the relay."""
-    topology = homes("a", "b", up=f"{mbit}mbit", down=f"{mbit}mbit", nat=None if is_direct else "symmetric")
-    with Lab(f"cost{os.getpid()}", topology) as lab, running_relay(lab, "relay") as url:
-        return transfer(lab, folder, max(2, int(seconds * mbit / 8)), of_sender=url, of_receiver=url)

@@ -29,11 +29,11 @@ from benches import table as tables
 from benches.commands import ROOT, say, unpacked
 from benches.public_tasks import bash_pairs, nl2bash, task_folder
 from benches.throughput.trl_steps import FASTEST, SETTINGS
-from benches.tuning.first_tune import MODEL, chat_of
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.program import HUGE_PAGES_VARIABLE
 from swarm.units import format_bytes, parse_bytes
 
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 NAME = "throughput"
 HELP = "tokens per CPU-second of the default fine-tune with its rounds, beside TRL and an older commit"
 PEER, EXAMPLES, WARM_UP_STEPS = "peer", 1500, 2
@@ -61,6 +61,10 @@ TEXTS: dict[str, Callable[[Path, Path], None]] = {
 }
 
 
+def chat_of(pair: tuple[str, str]) -> list[dict[str, str]]:
+    return [{"role": "user", "content": pair[0]}, {"role": "assistant", "content": pair[1]}]
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("data", type=Path, help="folder with the public data sets (docs/benchmarks.md)")
     parser.add_argument("--model", default=MODEL, help=f"folder or hub id ({MODEL})")
@@ -80,7 +84,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="COMMIT",
-        help="also the peers of these commits (release 0.2 or later), or of folders with a copy of one",
+        help="also the peers of these commits, or of folders with a copy of one",
     )
     parser.add_argument("--limit", action="store_true", help="also time only the matrix products of the peer's steps")
     parser.add_argument("--steps", type=int, default=12, help="timed steps of each system; 0 times rounds only (12)")
@@ -108,7 +112,7 @@ def measure(options: argparse.Namespace) -> dict[str, list[dict[str, Any]]]:
             roots[older] = Path(older) if (Path(older) / "swarm").is_dir() else unpacked(older, copy)
         peers = {name: stack.enter_context(_started(root, is_peer=True)) for name, root in roots.items()}
         limit = {LIMIT: stack.enter_context(_started(ROOT, is_peer=True))} if options.limit and options.steps else {}
-        rivals = {name: stack.enter_context(_started(folder, is_peer=False)) for name in options.trl if options.steps}
+        rivals = {name: stack.enter_context(_started(ROOT, is_peer=False)) for name in options.trl if options.steps}
         model = str(Path(options.model).absolute()) if Path(options.model).is_dir() else options.model
         for weights in options.weights:
             cases = [
@@ -140,14 +144,14 @@ class _Worker:
 
 @contextlib.contextmanager
 def _started(root: Path, *, is_peer: bool) -> Iterator[_Worker]:
-    """`root`: the working folder, from which the package `swarm` is imported."""
+    """`root`: the checkout whose worker, package and simulators run."""
     environment = dict(os.environ)
     environment.pop(HUGE_PAGES_VARIABLE, None)  # set for this process; each system has its own defaults
     with subprocess.Popen(
         [sys.executable, "-m", "benches.throughput.worker", "peer" if is_peer else "trl"],
         cwd=root,
         text=True,
-        env=environment | {"PYTHONPATH": str(ROOT / "scripts")},
+        env=environment | {"PYTHONPATH": str(root / "scripts")},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     ) as process:

@@ -1,7 +1,4 @@
-"""The inner steps and rounds of a peer with the default settings, as jobs of worker.py.
-
-The package `swarm` may be that of an older commit, so modules are imported by their released names.
-"""
+"""The inner steps and rounds of a peer with the default settings, as jobs of worker.py."""
 
 from __future__ import annotations
 
@@ -14,12 +11,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 
 from benches.throughput.worker import Turns
 from simulators import simulated_swarm
+from swarm.averaging.methods.pace import LONE_ROUNDS
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
@@ -30,7 +27,7 @@ from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
 from swarm.participant.entry.first_part import plan_part
 from swarm.participant.text.training_text import open_text
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.step.training_step import TrainingStep
 
 CPU = torch.device("cpu")
 SETTLE_S, LONGEST_ROUND_S = 3.0, 600
@@ -55,29 +52,9 @@ def default_run(model: str, file: str, *, lora: bool) -> RunConfig:
 
 def round_tokens(run: RunConfig, peers: int) -> int:
     """What each of these peers trains between two rounds."""
-    if not getattr(run.averaging, "adaptive", False):
+    if not run.averaging.adaptive:
         return math.ceil(run.averaging.tokens_per_round / peers)
-    from swarm.averaging.methods.pace import LONE_ROUNDS
-
     return max(run.averaging.tokens_per_round, run.train.total_tokens // LONE_ROUNDS if peers == 1 else 0)
-
-
-def build_step(run: RunConfig, mode: Any) -> tuple[Any, Callable[[Any, float], object]]:
-    """The model, and a function that trains it on a batch at a learning rate. `swarm` may be an older commit's."""
-    if hasattr(mode, "step_options"):
-        from swarm.train.step.training_step import TrainingStep
-
-        print(mode.description)
-        held = mode.build_model(run, CPU, with_states=not mode.retention.in_files)
-        mode.prepare_model(held.model)
-        return held, TrainingStep(held.stage, held.fragments, run, **mode.step_options(CPU)).train
-    from swarm.train.step.training_step import InnerOptimizer
-
-    held = build_held_model(run)
-    mode.prepare_model(held.model)
-    options = {"optimizer_bits": mode.optimizer_bits, "at_once": mode.forward_sequences, "autocast": mode.autocast}
-    inner = InnerOptimizer(held.model, held.fragments, run, **options)
-    return held, lambda batch, rate: (inner.forward_backward(batch), inner.step(rate))
 
 
 def take_steps(
@@ -95,7 +72,10 @@ def take_steps(
         run = replace(run, model=replace(run.model, lora=replace(run.model.lora, base=base)))
     config = PeerConfig(max_memory=max_memory, fragments=f"0:{run.fragments}")
     mode = plan_part(run, config, CPU, statuses={}, peer_id="peer").planner.memory_mode
-    held, take_step = build_step(run, mode)
+    print(mode.description)
+    held = mode.build_model(run, CPU, with_states=not mode.retention.in_files)
+    mode.prepare_model(held.model)
+    take_step = TrainingStep(held.stage, held.fragments, run, **mode.step_options(CPU)).train
     train = run.train
     step_tokens = train.sequence_length * train.batch_sequences
     with (
@@ -135,7 +115,7 @@ def take_rounds(turns: Turns, *, model: str, file: str, lora: bool, peers: int, 
     layout = fragment_layout(replace(fragment, index=0, tensors=tuple(tensors)))
 
     def version_of(peer: simulated_swarm.Peer) -> int:
-        return peer.averager.states()[0].version  # older commits have no `Peer.tip`
+        return peer.averager.states()[0].version
 
     async def story() -> None:
         world = simulated_swarm.World(run, layout, seed=0)

@@ -65,6 +65,6 @@ def main(arguments: Sequence[str]) -> int:
 if __name__ == "__main__":
     if sys.argv[1] == "trl":
         sys.exit(main(sys.argv[1:]))
-    from swarm.host.program import start  # by its released name; it prepares the process as for any command
+    from swarm.host.program import start  # it prepares the process as for any command
 
     start(main)

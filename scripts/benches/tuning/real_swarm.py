@@ -34,7 +34,6 @@ from swarm.forecast.needs import costs_of
 from swarm.host.saved_run import saved_runs
 from swarm.new_run.settings import FEWEST_FRAGMENTS
 
-TOPOLOGY = "home-asym"
 UPLOAD_MBIT = 20
 LAPTOP_MBIT = 5
 NAMES = ("owner", "ada", "bob", "cy", "dee", "eli", "fay", "gus")

@@ -26,7 +26,6 @@ from benches import options as common
 from benches import table as tables
 from benches.kept import Kept
 from benches.public_tasks import TASKS, Task, task_folder
-from benches.quality.lockstep import inner_optimizer
 from benches.simulation import Line, PeerPlan, Simulation
 from benches.tuning import real_swarm
 from swarm.averaging.state import outer_step
@@ -42,6 +41,7 @@ from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
 from swarm.train.holding.base_placement import add_base_panels
 from swarm.train.holding.held_model import build_held_model
+from swarm.train.step.training_step import TrainingStep
 
 NAME = "speed-up"
 HELP = "time until 1 to 16 peers reach the score of one tuned process, on public data and a simulated clock"
@@ -122,7 +122,7 @@ class Trial:
     def alone(self) -> Curve:
         """The seconds of this curve are tokens, so that it serves for any device."""
         run, held, tokens, curve = self._run, self._held, 0, []
-        inner, stream = inner_optimizer(held, run, compiled=False), SharedStream(self._rows, reader="alone")
+        inner, stream = TrainingStep(held.stage, held.fragments, run), SharedStream(self._rows, reader="alone")
         for share in SCORED_AT:
             held.model.train()
             while tokens < share * run.train.total_tokens:

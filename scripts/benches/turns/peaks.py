@@ -10,23 +10,30 @@ plan's allowance for CUDA's libraries.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import math
+import threading
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
+import psutil
+
 from benches import options as common
-from benches.large_base.worker import measured
 from swarm.averaging.averager import Averager
-from swarm.config import SPOKEN_FORMATS, PeerConfig, load_run
+from swarm.config import PeerConfig, load_run
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.events import Bus, Event, Warning
 from swarm.forecast.needs import MachineMemory, fewest_machines
+from swarm.host.hardware.memory import CUDA_BYTES
 from swarm.host.home import Home
 from swarm.participant.participant import Participant
+from swarm.testing.gpu.meter import meter
 from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
 from swarm.train.holding.plan.mode_selector import MemoryModeSelector
 
@@ -53,10 +60,34 @@ MODELS = {
 }
 
 
+@contextlib.contextmanager
+def measured() -> Iterator[dict[str, Any]]:
+    row: dict[str, Any] = {"main_bytes": 0}
+    process, is_over = psutil.Process(), threading.Event()
+
+    def watch() -> None:
+        while not is_over.wait(0.01):
+            before, resident = meter.allocated_bytes, process.memory_info().rss
+            own = resident - max(before, meter.allocated_bytes) + CUDA_BYTES
+            row["main_bytes"] = max(row["main_bytes"], own)
+
+    watcher, began, began_cpu = threading.Thread(target=watch, daemon=True), time.monotonic(), time.process_time()
+    watcher.start()
+    with meter.measure() as used:
+        yield row
+    is_over.set()
+    watcher.join()
+    row |= {
+        "gpu_bytes": used.peak_bytes,
+        "seconds": round(time.monotonic() - began, 2),
+        "cpu_seconds": round(time.process_time() - began_cpu, 2),
+    }
+
+
 def write_run(folder: Path, config: dict[str, object], *, layers: int, rows: int, length: int) -> Path:
     document = {
         "name": "peaks",
-        "format": SPOKEN_FORMATS[1],
+        "format": 9,  # keys that are left out get no defaults of a long run
         "model": {"config": config | {"num_hidden_layers": layers}},
         "fragments": layers,
         "data": {"stdlib": True},

@@ -91,7 +91,7 @@ def _named_line(text: str) -> Line:
 
 
 def _full_line(run: RunConfig, peers: int, step_s: float) -> Line:
-    """The line that the shortest rounds of format 6 fill, whatever the run's own method is."""
+    """The line that the shortest rounds of a long run without lookahead fill, whatever the run's own method is."""
     rounds = LongRun.rounds
     reference = replace(run, averaging=AveragingConfig(bits=rounds.bits, fine_embeddings=False))
     round_bytes = upload_share(max(2, peers)) * sum(costs_of(reference).round_bytes)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from experiments.stages.max_flow import flow
 from scipy.optimize import linprog
 
 from swarm.placement.throughput import NOTHING, Floats, Stages, fair_rates, masks_of, placement_value, stages_of
+from tests.unit.pipeline.max_flow import flow
 
 
 def stages(*rows: tuple[int, int, float], num_fragments: int) -> Stages:

@@ -1,18 +1,15 @@
-"""Peers that are forked from a process with everything loaded, in the tests and in the lab of the benchmarks."""
+"""Peers that are forked from a process with everything loaded."""
 
 from __future__ import annotations
 
-import functools
 import os
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
-from benches import warm
 
 from simulators.forked import Forked
 
@@ -57,11 +54,3 @@ def test_forked_process_can_be_terminated(end: Callable[[Forked], None], code: i
 def test_setup_failure_is_written_to_stderr() -> None:
     forked = Forked(endless, [], enter=failing)
     assert "cannot enter" in forked.stderr.read() and forked.wait(END_S) == 1 and forked.stdout.read() == ""
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="namespaces are Linux's")
-def test_entering_a_missing_host_fails(tmp_path: Path) -> None:
-    enter = functools.partial(warm.enter_host, str(tmp_path / "none"), {}, str(tmp_path / "said"), 0.0)
-    forked = Forked(endless, [], enter=enter)
-    assert forked.wait(END_S) == 1 and forked.stdout.read() == ""
-    assert "FileNotFoundError" in (tmp_path / "said").read_text()

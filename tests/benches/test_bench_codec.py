@@ -8,7 +8,7 @@ from typing import Any
 import bench
 import pytest
 import torch
-from experiments.parts import codec as bench_codec
+from benches import codec as bench_codec
 
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.errors import ConfigError

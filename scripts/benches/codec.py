@@ -14,12 +14,13 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from benches import table as tables
 
+from benches import table as tables
 from swarm.codec import compress, quantise
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import choose_device
 
+NAME, HELP = "codec", "GB a CPU-second, error and bytes of values by bits on the wire"
 BITS = (1, 2, 3, 4, 8, 32)
 ROUNDS = 20
 FEEDBACK_BLOCKS = 100

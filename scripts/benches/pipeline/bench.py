@@ -8,20 +8,19 @@ scaled so that a microbatch's computing, transfer and delay keep their proportio
 from __future__ import annotations
 
 import argparse
+import json
 import statistics
+import string
 from dataclasses import replace
 from typing import Any
+
+from wanlab.topology import load
 
 from benches import options as common
 from benches import table as tables
 from benches.labrun import LabSwarm
-from benches.systems import Setup
-from benches.systems.stages import Stages, StageSpec
-from wanlab.topology import load
-
-from experiments.stages.pipeline_speed import more_hosts, wide_run
 from swarm.cli.plan import machine_with, with_known_shape
-from swarm.config import load_run
+from swarm.config import RunConfig, canonical_json, load_run, run_from_dict
 from swarm.forecast.hardware import KNOWN_GPUS
 from swarm.forecast.needs import Costs, costs_of, fewest_machines
 from swarm.forecast.outlook import forecast_run
@@ -29,6 +28,7 @@ from swarm.forecast.topology import LineTopology, parse_line
 from swarm.host.presets import run_file
 from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
 
+NAME, HELP = "pipeline", "the speed that `swarm plan` expects of GPT-JT's stages, against a scale model (root)"
 GPU = KNOWN_GPUS["rtx-3090"]
 HIDDEN = 256
 """Makes a message large enough to be paced as a steady stream, like those of the real model"""
@@ -40,7 +40,8 @@ WARM_UP, MEASURED = 20, 48
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     lines = ["1000/1000/30ms", "20/100/30ms"]
-    parser.add_argument("--lines", nargs="+", default=lines, metavar="LINE", help=f"forecast: ({' '.join(lines)})")
+    parser.add_argument("--lines", nargs="+", default=lines, metavar="LINE", help=f"({' '.join(lines)})")
+    parser.add_argument("--part", choices=["forecast"], help="what to measure")
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
@@ -56,7 +57,7 @@ def measure_line(
 ) -> dict[str, Any]:
     line = parse_line(text)
     [chain] = forecast_run(costs, plans, GPU, LineTopology((line,)), plans[0].planner.run.averaging, buffers=0).chains
-    run = wide_run(common.run_of(options), len(plans), hidden=HIDDEN, length=32, sequences=128)
+    run = scale_model(len(plans))
     small = costs_of(run)
     faster = costs.microbatch_tokens / chain.tokens_per_s / MICROBATCH_S
     smaller = costs.microbatch_tokens * costs.forward_bytes / (small.microbatch_tokens * small.forward_bytes)
@@ -65,21 +66,25 @@ def measure_line(
         "down_bits_per_s": line.down_bits_per_s * faster / smaller,
         "latency_s": line.latency_s / faster,
     }
-    topology = more_hosts(load("home-asym"), len(plans))
-    topology = replace(topology, hosts=tuple(replace(host, **scaled) for host in topology.hosts))
-    specs = []
+    topology = load("home-asym")
+    hosts = (replace(topology.hosts[0], name=name, **scaled) for name in string.ascii_lowercase[: len(plans)])
+    topology = replace(topology, hosts=tuple(hosts))
+    programs = []
     for index, plan in enumerate(plans):
         passes = costs.passes + plan.planner.memory_mode.recompute
         flop = passes * costs.microbatch_tokens * sum(costs.forward_flop[slice(*plan.fragment_span)])
         service_s = flop / GPU.flop_per_s(halved=True) / faster
-        specs.append(StageSpec((index, index + 1), service_s, (plan.max_in_flight, plan.overflow)))
+        program = ["-m", "benches.pipeline.padded_peer", *map(str, (service_s, plan.max_in_flight, plan.overflow))]
+        programs.append([*program, "--fragments", f"{index}:{index + 1}", "--spare-disk", "0"])
     first, last = (1, 5) if options.quick else (WARM_UP, WARM_UP + MEASURED)
-    with common.workspace() as folder, common.lab(topology) as lab:
-        setup = Setup(common.write(run, folder / "bench.yaml"), len(specs), None, folder / "swarm", run.seed)
-        with LabSwarm(lab, Stages(specs, emulate=False), setup) as swarm:
-            swarm.start_all()
-            origin = swarm.peers[0]
-            swarm.wait(lambda: len(origin.of("done")) > last, timeout_s=600, what=f"{last} microbatches")
+    with (
+        common.workspace() as folder,
+        common.lab(topology) as lab,
+        LabSwarm(lab, common.write(run, folder / "bench.yaml"), folder, programs) as swarm,
+    ):
+        swarm.start_all()
+        origin = swarm.peers[0]
+        swarm.wait(lambda: len(origin.of("done")) > last, timeout_s=600, what=f"{last} microbatches")
     done = [event for _, event in origin.of("done")][first : last + 1]
     # microbatches end in bursts, so the first and the last time alone would be noisy
     each_s = statistics.linear_regression(range(len(done)), [event["at"] for event in done]).slope
@@ -91,6 +96,16 @@ def measure_line(
         "one_machine": GPU.flop_per_s(halved=True) / (costs.passes * sum(costs.forward_flop)),
         "in_flight": statistics.median(event["credit"] for event in done),
     }
+
+
+def scale_model(num_stages: int) -> RunConfig:
+    """A run without rounds, whose model is small except for the width of its activations."""
+    document = json.loads(canonical_json(load_run(run_file("bench"))))
+    document["model"]["config"] |= {"n_layer": num_stages, "n_embd": HIDDEN, "n_head": 8, "n_inner": 16}
+    document |= {"fragments": num_stages, "name": "stages", "initial_digests": []}
+    document["train"] |= {"sequence_length": 32, "batch_sequences": 128, "total_tokens": common.ENDLESS_TOKENS}
+    document["averaging"] |= {"tokens_per_round": common.ENDLESS_TOKENS, "max_round_s": 86_400.0}
+    return run_from_dict(document, origin="the benchmark's run")
 
 
 def table(result: dict[str, Any]) -> str:

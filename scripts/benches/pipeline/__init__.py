@@ -1,0 +1,1 @@
+"""The forecast of a pipeline, beside real stages."""

@@ -1,1 +1,0 @@
-"""Rounds over emulated home lines: speed, traffic, joining, churn and crowds."""

@@ -1,1 +1,0 @@
-"""The loss that averaging costs, with honest and with malicious peers."""

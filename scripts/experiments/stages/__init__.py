@@ -1,1 +1,0 @@
-"""Models in pipeline stages: speed, loss, memory and placement."""

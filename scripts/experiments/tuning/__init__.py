@@ -1,1 +1,0 @@
-"""Complete runs beside one process, and the time from a fresh clone to a model."""
