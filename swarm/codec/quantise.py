@@ -14,6 +14,9 @@ The rounding of an fp16 scale, by up to 2^-11, shifts a block's largest value by
 2^-14 of the unit are coarser, and blocks under 2^-25 of it become zero (with 1 to 3 bits, scales are rounded by up to
 an eighth, and blocks under 2^-17 become zero). The sender adds all of these errors to its next values (error feedback).
 
+Values are dense. At equal bytes, small models learn no more from sparse signs (SparseLoCo) than from 1 bit, and sending
+only the changed bfloat16 weights (PULSELoCo) is no smaller.
+
 Decoding uses the same elementary operations everywhere, one conversion from int to float and one rounded
 multiplication, so all peers get the same bits (I1).
 

@@ -36,8 +36,8 @@ from swarm.train.holding.plan.microbatches import own_in_flight
 from swarm.train.holding.plan.speed_forecast import copy_s_per_token, repeated_passes
 
 STREAM_SHARE = 0.75
-"""Share of a line's rate that streaming microbatches reach: 0.70 and 0.79 were measured on home-100
-(scripts/experiments/README.md, pipeline stages)."""
+"""Share of a line's rate that streaming microbatches reach: 0.70 and 0.79 were measured by four stages on
+home-100."""
 MAX_ROUND_SHARE = 0.5
 """The largest share of a line that rounds take while microbatches need it too: TCP divides it between both."""
 FORWARD_LAUNCH_SHARE = 0.4

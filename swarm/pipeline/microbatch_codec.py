@@ -7,6 +7,9 @@
 Segments are sent because each stage makes its own attention mask, and token ids because the last stage needs the
 targets; together they take a thousandth of the bytes of the hidden states. Values are either `rotated`
 (codec/activations.py) or in blocks (codec/quantise.py), which are cheaper but need 8 bits in a pretrained model.
+
+Values have full rank. A low-rank path sent 96 times fewer bytes, but a small model ended at a loss of 2.03 instead of
+1.73, and pretrained models have no such path.
 """
 
 from __future__ import annotations

@@ -6,7 +6,12 @@ the weights have long turned away: DiLoCo's 0.9, ten rounds, is meant for runs o
 seventh of the run and at most ten rounds. The learning rate is such that an average moves the weights at most seven
 times its own length in all, as with DiLoCo's 0.9 and 0.7. A run that starts from random weights changes direction
 fastest in its first rounds: there the memory is a seventh of what has been trained so far, until it reaches its final
-length. With Muon a third of the ten rounds is best. Measurements: scripts/experiments/README.md.
+length. With Muon a third of the ten rounds is best.
+
+Measured with a GPT-J of a million parameters: after ten rounds from random weights, 0.9 gives a loss of 2.80 and 0.5
+gives 2.35. With 35 rounds after a checkpoint, 0.8 is best, and 0.7 with Muon. Rounds do not grow as the learning rate
+falls (QSR), which ended 3.7 % instead of 2.3 % above the loss of one process. The slow start of newcomers and the
+restart of the momentum have only theoretical reasons: replacing three of four peers showed no clear effect.
 """
 
 from __future__ import annotations

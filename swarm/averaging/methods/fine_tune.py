@@ -8,6 +8,15 @@ their minimum, so whitening, which shrinks them, would leave the model undertrai
 inner learning rate than from a longer outer step.
 
 The constants were chosen with `scripts/bench.py speed-up`. new_run/settings.py applies the defaults.
+
+Measured with four simulated peers and one seed, in right answers on banking77 unless said otherwise:
+
+- Whitening: pythia-14m gets 75.2 %, and 65.0 % if only the inner rate is scaled. Eight peers with LoRA get 73 %, and
+  63 % without whitening. But in 113 steps, SmolLM2-135M gets 38.5 % with it and 44.8 % without.
+- Too high a speed-up undertrains: SmolLM2-135M gets 66.0 % alone in 195 steps, 62.0 % at 2.2 and 57.4 % at 3.6. Too low
+  a one overfits: pythia-14m ends 172 steps of nl2bash at a loss of 3.05 alone, 3.09 at 1.6 and 3.18 at 1. Rates beyond
+  the speed-up give 3.36.
+- With the momentum of long rounds, adapters in rounds of two to four steps end over 15 % above one process's loss.
 """
 
 from __future__ import annotations

@@ -42,6 +42,7 @@ from swarm.network.wire.records import Status, Tip
 
 SPARES_CHECK_S = 5.0
 RENEW_S = 10.0
+"""with 60 s, the copies of young runs were empty, and no traffic was saved"""
 RENEW_SHARE = 0.1
 """the largest share of the time that goes into renewing one copy"""
 DISK_RETRY_S = 600.0

@@ -26,7 +26,7 @@ would lengthen the run too little to raise the learning rate. Restarting the rat
 DIVERSITY_COST = 0.375
 """Between rounds, each peer drifts towards its own text, and averaging cancels that part of its work. The run is longer
 by this multiple of the share outside its largest text: by a quarter for three equal texts. Fitted on banking77 with
-`scripts/bench.py own-data`, where shorter rounds and higher inner learning rates did not lower the loss"""
+simulated friends, where shorter rounds and higher inner learning rates did not lower the loss"""
 EMPHASIS_POWER = 1 / 3
 """A smaller text is read more often, by this power of the ratio of sizes. In pooled rows, its higher loss would give it
 larger gradients than the others; each peer's own AdamW normalizes that away"""

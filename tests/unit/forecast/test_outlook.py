@@ -210,8 +210,7 @@ def test_no_swarm_is_faster_than_its_machines_and_all_figures_are_finite(
 
 @pytest.mark.parametrize("measured", [4_114, 4_610])
 def test_prediction_matches_the_measured_chain(measured: int) -> None:
-    """scripts/experiments/README.md, pipeline stages: four stages, 150 ms for 1,024 tokens, 1,024 hidden values in
-    int8, 13 under way."""
+    """Real peers as four stages: 150 ms for 1,024 tokens, 1,024 hidden values in int8, 13 under way."""
     on, back = (TCP_OVER_PAYLOAD * (1024 * (1 + 2 / 256) + ids) for ids in (2, 0))
     stages = [
         StageForecast((index, index + 1), 1024 / 0.15, on * (index < 3) + back * (index > 0), 0.0, 13)

@@ -25,8 +25,7 @@ MEASURED = [
     ("1M", 32, 2, 4.30, 1.30), ("1M", 32, 4, 4.30, 1.60), ("10M", 4, 2, 5.11, 1.64), ("10M", 4, 4, 5.11, 2.48),
     ("10M", 8, 2, 10.03, 2.50), ("10M", 8, 4, 10.03, 3.43), ("10M", 32, 2, 39.83, 7.16), ("10M", 32, 4, 39.83, 9.89),
 ]  # fmt: skip
-"""scripts/experiments/README.md, rounds: parameters, bits, peers, MB encoded, seconds. The peers shared two
-cores"""
+"""Rounds of real peers on home-100, on two shared cores: parameters, bits, peers, MB encoded, seconds"""
 VALUES = {"1M": 1_075_000, "10M": 9_957_500}
 
 
