@@ -184,6 +184,8 @@ class RunStore:
     text_files = File("text-files.json", "Stamps of the files that were read, to detect changes", IGNORE)
     row_hashes = Folder("row-hashes", "Row hashes of recent versions of the own text, which are never sent", IGNORE)
     added_files = File("added-files.json", "Stamps of the files of `swarm run add-text`", IGNORE)
+    public_data = File("public-data", "Empty. Marks that anyone may read the run's data sets on the hub", NOT_READ)
+    deleted_rows = File("deleted-rows.json", "Digests of what the shared files lack, and of `--keep-text`", IGNORE)
     late_text = File("late-text", "Empty. Marks that the run had ended before this peer's text came", NOT_READ)
     invited = File("invited.json", "Names and expiry of the invitations for friends who bring a text", IGNORE)
 
@@ -211,6 +213,8 @@ class RunStore:
     reward = File("reward.txt", "The value of `--reward`", IGNORE)
     rendezvous = File("rendezvous.txt", "The values of `--rendezvous`", IGNORE)
     relay = File("relay.txt", "The value of `--relay`", IGNORE)
+    text_through_stages = File("text-through-stages", "The `--data` for which that option was given", IGNORE)
+    hub_login = File("hub-login", "Empty. Marks `--use-hub-login`, or that the run was started here", NOT_READ)
     role = File("role.txt", "The value of `--role`, unless it is `trainer`", IGNORE)
     first_command = File("first-command.txt", "The command that began the run here", IGNORE)
     pinned_for = File("pinned-for.txt", "The id of the run file for which the hub commits were chosen", IGNORE)
