@@ -19,6 +19,7 @@ from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.libraries.installation import require
 from swarm.host.program import print_stderr, start_words
+from swarm.host.run_lookup import runs_of_file
 from swarm.host.saved_run import saved_run
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import find_run_file
@@ -85,7 +86,7 @@ def _problem_of(source: str) -> str:
 def _is_new_run(config: PeerConfig) -> bool:
     home = Path(config.home).expanduser().absolute()
     file, _ = find_run_file(config, home, choose_data(config))
-    return file is None or not file.has_run(home)
+    return file is None or not runs_of_file(file.path, home)
 
 
 def score_complete_run(config: PeerConfig, source: str) -> None:

@@ -90,12 +90,10 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
     from swarm.model.source_config import with_file_config
     from swarm.train.holding.model_details import planned_run
     from swarm.train.holding.plan.memory_planner import planner_of
-    from swarm.train.optim.long_run_defaults import with_file_defaults
 
     model = with_file_config(run.model, lambda text: print_wrapped(f"warning: {text}"))
     run = dataclasses.replace(run, model=model)
     run = planned_run(run, run_file(options.run), lambda text: print_wrapped(f"note: {text}"))
-    run = with_file_defaults(run, run_file(options.run))
     if found is not None and run.averaging.method.is_lockstep:
         raise ConfigError(
             "speed and rounds can be forecast for `local` runs only",

@@ -30,12 +30,13 @@ from swarm.config.reader import load_yaml
 from swarm.errors import ConfigError
 from swarm.host.presets import run_file
 from swarm.host.program import confirm, guarded, print_stderr, start_words
+from swarm.host.run_lookup import runs_of_file
 from swarm.inference.model_target import is_hub_id
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.new_model.request import is_model_folder, is_new_model
-from swarm.new_run.questions import with_encoding, with_label_column
+from swarm.new_run.questions import with_label_column
 from swarm.new_run.run_files import list_run_files, options_of
 from swarm.peer.options.last_limits import with_last_limits
 from swarm.peer.options.peer_options import parse_peer_config
@@ -43,7 +44,7 @@ from swarm.peer.options.verbs import split_operands, verb_parser
 from swarm.peer.process import launch
 
 THE_PILE = "hf://datasets/EleutherAI/the_pile_deduplicated"
-_RARE = ("encoding", "recipe_form", "lora", "chat", "expected_peers", "expected_upload")
+_RARE = ("encoding", "recipe_form", "lora", "chat", "expected_upload")
 _SHOWN = ("check", *(key for key in MODEL_OPTIONS if key not in _RARE), "share_text", "reward", "name", "home")
 _OPPOSITES = {
     "--no-share-text": ("--share-text", "keep the text on this machine, without asking; friends bring their own"),
@@ -97,7 +98,7 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     config = dataclasses.replace(config, lora="--full" not in flags, private="--open" not in flags)
     if is_new_model(config.model):
         config = dataclasses.replace(config, from_scratch=True, lora="--lora" in flags)
-    config = with_label_column(with_encoding(config))
+    config = with_label_column(config)
     shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
     return dataclasses.replace(config, share_text=shares)
 
@@ -141,10 +142,10 @@ def _agrees_to_share(config: PeerConfig) -> bool:
     options = options_of(config, text)
     home = Path(config.home).expanduser()
     for file in reversed(list_run_files(home, text.name)):
-        if file.inputs is not None and dataclasses.replace(file.inputs.options, share_text=False) == options:
+        if file.inputs is not None and options.mean(dataclasses.replace(file.inputs.options, share_text=False)):
             if not file.inputs.options.share_text:
                 return False
-            if not file.has_other_text(text) or (not config.new_data and file.has_run(home)):
+            if not file.has_other_text(text) or (not config.new_data and runs_of_file(file.path, home)):
                 return True
             break  # the yes was for other text than a new run would share
     if config.check:

@@ -191,7 +191,7 @@ class ConcatenatedSource(SourceConfig):
     """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
 
 
-def source_to_read(source: DataConfig | SourceConfig, *, is_concatenated: bool, run_format: int = 0) -> SourceConfig:
+def source_to_read(source: DataConfig | SourceConfig, *, is_concatenated: bool) -> SourceConfig:
     return (ConcatenatedSource if is_concatenated else SourceConfig)(**vars(source))
 
 

@@ -59,6 +59,12 @@ def differing_settings(runs: Sequence[RunConfig]) -> list[dict[str, Any]]:
     return [{key: one.get(key) for key in differing} for one in settings]
 
 
+def agree(one: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Whether two nested documents have equal values for the keys that both have."""
+    values = dict(flattened(other))
+    return all(values.get(key, value) == value for key, value in flattened(one))
+
+
 def format_setting(value: object) -> str:
     text = "none" if value is None else value if isinstance(value, str) else json.dumps(value)
     return text if len(text) <= 40 else f"...{text[-37:]}"

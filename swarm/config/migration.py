@@ -1,7 +1,8 @@
-"""Upgrades the stored config of a run to today's rules. It is the only code that knows earlier formats.
+"""Upgrades the stored config of a run to today's rules.
 
 A run's id is the hash of its stored bytes, and tickets, amendments and mailboxes are bound to that id. So the bytes
 never change. Each member computes the upgrade whenever it reads them, and needs no owner for it.
+Only this module and participant/entry/upgrade.py, which prepares a run's folder, know earlier formats.
 """
 
 from __future__ import annotations
@@ -15,6 +16,14 @@ from swarm.version import VERSION
 
 FORMAT = 10
 """The format in which new runs are stored"""
+_FIRST_FORMAT_OF_MARK = {
+    "inner_splits": 5,
+    "split_words": 7,
+    "document_ends": 7,
+    "pdf_hyphens": 7,
+    "split_folders": 8,
+    "doc_tags": 8,
+}
 
 
 def format_of(document: dict[str, Any], *, origin: str) -> int:
@@ -38,8 +47,26 @@ def upgraded(document: dict[str, Any], *, origin: str) -> dict[str, Any]:
         implied["towers"] = "trained"
     if number < 8:
         implied["cuts"] = "memory"
-    if number < 6:
-        implied["held_out_by"] = "name" if number < 4 else "document"
+    if number < 4:
+        implied["invitations_have_key"] = False
     if number < 5 and document.get("loop"):  # the seed of the script was not recorded
         implied["seed"] = DRAWN_SEED
+    if document.get("data"):
+        implied["data"] = _upgraded_source(document["data"], number)
+    if isinstance(sources := document.get("sources"), dict):
+        implied["sources"] = {name: _upgraded_source(source, number) for name, source in sources.items()}
     return document | implied
+
+
+def _upgraded_source(source: Any, number: int) -> Any:
+    """It holds out the same documents as before, since the run has trained on all others."""
+    if number >= 8 or not isinstance(source, dict):
+        return source
+    held_out_by = "name" if number < 4 else "document" if number < 6 else "size"
+    ignored = [mark for mark, first in _FIRST_FORMAT_OF_MARK.items() if number < first]
+    return source | {"held_out_by": held_out_by, "ignored_marks": ignored}
+
+
+def has_todays_rules(commit: dict[str, Any]) -> bool:
+    """Whether a commit in a checkpoint can be verified. Without it, a peer that is behind downloads the state."""
+    return bool(commit["opening"].get("format", 9) == 9)

@@ -46,14 +46,14 @@ from swarm.units import is_path
 MAX_RUN_CONFIG_BYTES = 9_300
 """a run config travels as a JSON string in one DHT record, and records over 10 kB break the DHT"""
 MAX_EXTRAS_BYTES = 2**34
-CHOICES = {"cuts": ("work", "memory"), "towers": ("extras", "trained"), "held_out_by": ("size", "document", "name")}
+FEWEST_LONG_RUN_TOKENS = 1_000_000
+"""A pretrained model is only fine-tuned unless the run has more tokens than this, and than the model has parameters"""
+CHOICES = {"cuts": ("work", "memory"), "towers": ("extras", "trained")}
 
 SPOKEN_FORMATS = (1, 9)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
 codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
 formats from 3 on only in runs that require them"""
-PINNED_FORMAT = 4
-"""From this format on, a run records the hub commits of its model and tokenizer"""
 
 
 @dataclass(frozen=True)
@@ -207,9 +207,8 @@ class RunConfig:
     """What the fragments of a small frozen base have in equal shares: `work` or `memory`"""
     towers: str = "extras"
     """Where the vision and audio towers of a multimodal model are: among the `extras`, or `trained` in the fragments"""
-    held_out_by: str = "size"
-    """How plain text is held out. `size`: a share of its size, for which long documents are split. `document`: whole
-    documents, by their content. `name`: whole documents, by their names"""
+    invitations_have_key: bool = True
+    """Whether invitations hold the key of a mailbox. Without it, the run has no mailbox"""
 
     def __post_init__(self) -> None:
         _check_run(self)
@@ -277,10 +276,7 @@ class RunConfig:
     def named_sources(self) -> dict[str, SourceConfig]:
         """All sources by name. `data` is read as one source with the name "data"."""
         sources: Mapping[str, DataConfig | SourceConfig] = self.sources if self.data is None else {"data": self.data}
-        return {
-            name: source_to_read(source, run_format=self.format, is_concatenated=not self.is_mixture)
-            for name, source in sources.items()
-        }
+        return {name: source_to_read(source, is_concatenated=not self.is_mixture) for name, source in sources.items()}
 
     def with_sources(self, sources: dict[str, SourceConfig], **changes: Any) -> RunConfig:
         """This run with `sources` in place of its text. They may be derived from `named_sources`."""
@@ -343,25 +339,41 @@ def _to_json(run: RunConfig) -> bytes:
         ) from None
 
 
-def _document(value: Any) -> Any:
+def non_defaults(run: RunConfig) -> dict[str, Any]:
+    """The settings that differ from their defaults."""
+    return dict(_document(run, is_brief=True))
+
+
+def _document(value: Any, *, is_brief: bool = False) -> Any:
     """To fit a DHT record, it has no empty defaults, and no defaults of sources and phases, which can be many."""
     if isinstance(value, dict):
-        return {key: _document(item) for key, item in value.items()}
+        return {key: _document(item, is_brief=is_brief) for key, item in value.items()}
     if isinstance(value, list):
-        return list(map(_document, value))
+        return [_document(item, is_brief=is_brief) for item in value]
     if not dataclasses.is_dataclass(value):
         return value
-    document, is_brief = {}, isinstance(value, (SourceConfig, PhaseConfig))
+    document, is_brief = {}, is_brief or isinstance(value, (SourceConfig, PhaseConfig))
     for one in dataclasses.fields(value):
         item = getattr(value, one.name)
         if item != default_of(one) or (item and not is_brief):
-            document[one.name] = _document(item)
+            document[one.name] = _document(item, is_brief=is_brief)
     return document
 
 
 def load_run(path: str | Path) -> RunConfig:
     """Read a run config from YAML. Raises ConfigError naming the file and the key."""
     return run_from_dict(load_yaml(Path(path)), origin=str(path))
+
+
+def keys_beside_defaults(run: RunConfig, file: Path) -> list[str] | None:
+    """The keys of `train` and `averaging` that the `file` of `run` states. The others get the defaults of a long run.
+    None if the file is taken as written: it names a `format`, has adapters, or is short and names no method."""
+    document = load_yaml(file)
+    names_method = run.averaging.long_run or run.averaging.mode != "local"
+    is_short = run.train.total_tokens <= FEWEST_LONG_RUN_TOKENS and not names_method
+    if "format" in document or run.model.lora is not None or is_short:
+        return None
+    return sorted(f"{section}.{key}" for section in ("train", "averaging") for key in document.get(section) or ())
 
 
 def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:

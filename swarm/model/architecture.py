@@ -16,7 +16,6 @@ from transformers import AutoConfig, PreTrainedConfig
 from transformers.utils import import_utils
 
 from swarm.config import RunConfig
-from swarm.config.formats import rules_of_format
 from swarm.config.loop import own_loop_error
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.hub.gated_models import local_copy_or
@@ -48,12 +47,6 @@ def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
         del config.quantization_config
     is_whole = not is_wrapper(config) or (run.towers == "trained" and not lacks_causal_class(config))
     return config if is_whole else language_config(config)
-
-
-def trains_towers(config: PreTrainedConfig, run_format: int) -> bool:
-    """Whether the fragments of a run of this format include the towers of a checkpoint."""
-    is_built_whole = is_wrapper(config) and not lacks_causal_class(config)
-    return is_built_whole and not rules_of_format(run_format).leaves_out_towers
 
 
 def checkpoint_config(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:

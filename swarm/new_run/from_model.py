@@ -25,9 +25,8 @@ from swarm.new_run.run_files import (
     RunFile,
     RunOptions,
     add_run_file,
-    is_private,
+    file_for,
     list_run_files,
-    matching_files,
     options_of,
 )
 from swarm.units import format_bytes, format_count, format_ratio
@@ -98,15 +97,14 @@ def find_run_file(config: PeerConfig, home: Path, text: ChosenText) -> tuple[Run
     """The file that this command has written before, if there is one, and warnings about it. Raises ConfigError where
     the file contradicts the command, or where a new file would replace one that the user has edited."""
     options, files = options_of(config, text), list_run_files(home, text.name)
-    found = matching_files(files, options, home=home, expected_peers=config.expected_peers)
-    if not found:
+    file = file_for(files, options, home)
+    if file is None:
         _refuse_to_pass_over_edits(files, options)
         return None, [_unused(file) for file in files if file.inputs is None or file.is_edited]
-    file, run = found[0], load_run(found[0].path)
-    check_sharing_options(config, run, str(file))
-    edited = [other for other in files if other != file and other.is_edited and _is_for(other, options)]
+    check_sharing_options(config, load_run(file.path), str(file))
+    edited = [other for other in files if other.is_edited and _is_for(other, options)]
     edited = [other for other in edited if other.inputs and other.inputs.options != options]  # not those it replaces
-    warnings = [_unused(other) for other in dict.fromkeys([*found[1:], *edited])]
+    warnings = [_unused(other) for other in files if other != file and (other.inputs is None or other in edited)]
     if not config.new_data and (change := _text_change(file, text)):
         warnings.append(
             f"the length of this run was chosen for other text ({change}). To start again on the present text, add "
@@ -120,7 +118,7 @@ def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None
     is not overridden, because a later start from it without the option would be another run."""
     is_filtered = any(source.files and not source.all_files for source in run.named_sources().values())
     for flag, is_missing, lines in (
-        ("--private", config.private and not is_private(run), "`access: {join: invite}`"),
+        ("--private", config.private and not run.is_private, "`access: {join: invite}`"),
         ("--share-text", config.share_text and not run.share_text, "`share_text: true`"),
         ("--all-files", config.all_files and is_filtered, "`all_files: true` beside `files`"),
     ):

@@ -6,10 +6,10 @@ import contextlib
 import dataclasses
 from pathlib import Path
 
-from swarm.config import PeerConfig, load_run
+from swarm.config import PeerConfig
 from swarm.data.files.local_files import split_pattern
 from swarm.errors import SwarmError
-from swarm.host.saved_run import saved_runs
+from swarm.host.run_lookup import runs_of_file
 from swarm.new_run.chosen_text import ChosenText, run_name, with_tilde
 from swarm.new_run.run_files import list_run_files, options_of
 
@@ -26,11 +26,11 @@ def run_of_moved_text(config: PeerConfig) -> str | None:
         text = ChosenText(run_name(fixed.name.partition(".")[0]), with_tilde(str(path)), "", 0)
         options = dataclasses.replace(options_of(config, text), share_text=True)  # `swarm start` asks for it only once
         for file in reversed(list_run_files(home, text.name)):
-            stored = file.inputs and file.inputs.options  # its columns may also be the answer to a question
-            if stored and options in (stored, dataclasses.replace(stored, text_field=None, prompt_field=None)):
-                written = load_run(file.path)
-                for run in saved_runs(home):
-                    is_same = (run.name, run.train, run.model.lora) == (written.name, written.train, written.model.lora)
-                    if is_same and run.text_digest and written.nonce in ("", run.nonce):
+            if file.inputs is None:
+                continue
+            stored = file.inputs.options  # its columns may also be the answer to a question
+            if options.mean(stored) or options.mean(dataclasses.replace(stored, text_field=None, prompt_field=None)):
+                for run in runs_of_file(file.path, home):
+                    if run.text_digest:
                         return run.run_id
     return None

@@ -32,7 +32,8 @@ _SET_BY_OPTION = {
     "data.columns": "--column",
     "data.system_prompt": "--system-prompt",
 }
-_FILLED_IN = ("digest", "digests", "nonce", "extras_bytes", "access.owner", "sources", "cuts", "towers", "held_out_by")
+_FILLED_IN = ("digest", "digests", "nonce", "extras_bytes", "access.owner", "sources")
+_OF_STORED_RUNS = ("cuts", "towers", "invitations_have_key", "held_out_by", "ignored_marks")
 
 
 def _key_types(section: Any, at: str = "") -> dict[str, Any]:
@@ -42,12 +43,12 @@ def _key_types(section: Any, at: str = "") -> dict[str, Any]:
         inner = {"data": SourceConfig, "phases": PhaseConfig}.get(at + name) or next(
             (one for one in (hint, *typing.get_args(hint)) if dataclasses.is_dataclass(one)), None
         )
-        if not (at + name).endswith(_FILLED_IN):
+        if not (at + name).endswith((*_FILLED_IN, *_OF_STORED_RUNS)):
             types |= _key_types(inner, f"{at}{name}.") if inner else {at + name: hint}
     return types
 
 
-KEY_TYPES = _key_types(RunConfig)
+KEY_TYPES = _key_types(RunConfig) | {"format": int}
 
 
 def given_settings(config: PeerConfig) -> dict[str, Any]:

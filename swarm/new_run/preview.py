@@ -15,9 +15,8 @@ from typing import Any
 import torch
 
 from swarm.averaging.traffic import DAY_S, daily_round_bytes
-from swarm.config import SPOKEN_FORMATS, PeerConfig, RunConfig, load_run
+from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.optimizers import INNER_OPTIMIZERS
-from swarm.config.reader import load_yaml
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
@@ -87,13 +86,11 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
         for warning in warnings:
             yield from _item("warning", runnable(warning))
     run, files = with_found_formats(run), LocalFiles()
-    if config.model is None and "format" not in load_yaml(run_file(config.run)):
-        run = replace(run, format=SPOKEN_FORMATS[1])  # as at its start
     if config.model is None and config.data is not None:
         files = FilesBelow(run, Path(config.data))
     events: list[Check | Warning] = []
     given_file = None if config.model else run_file(config.run)
-    run = with_grown_model(run, given_file, Path(config.home).expanduser(), events.append)
+    run = with_grown_model(run, given_file, events.append)
     adapters = "" if run.model.lora is None else "adapters of "
     yield from _item("run", f"{run.name}: trains {adapters}{run.model.source or 'a model from random weights'}")
     yield from _item("access", describe_access(run))

@@ -12,9 +12,7 @@ from functools import partial
 from typing import Any
 
 from swarm.averaging.methods.fine_tune import choose_rate
-from swarm.config import SPOKEN_FORMATS, ModelConfig, PeerConfig, PhaseConfig, RunConfig, SourceConfig, load_run
-from swarm.config.formats import rules_of_format
-from swarm.config.gpt_jt import as_in_format_8
+from swarm.config import ModelConfig, PeerConfig, PhaseConfig, RunConfig, SourceConfig, load_run
 from swarm.data.sources.found_format import with_found_format
 from swarm.data.sources.hub_commits import current_commits, with_commits
 from swarm.errors import ConfigError
@@ -50,11 +48,6 @@ def recipe_run(config: PeerConfig, text: ChosenText, model: str, upload_bytes_pe
     if config.learning_rate:
         given.setdefault("train.learning_rate", config.learning_rate)
     preset = load_run(preset_path(f"runs/{config.recipe}.yaml"))
-    if not rules_of_format(given.get("format", SPOKEN_FORMATS[1])).fills_task_rows:
-        if config.recipe_form == "short":
-            raise ConfigError("the short form of the recipe needs format 9", do="leave out --set format")
-        preset = as_in_format_8(preset)
-        config = replace(config, recipe_form="long")
     revision = preset.model.revision if model.lower() == str(preset.model.source).lower() else None
     run = replace(
         _with_sources(preset, config, text, given),
@@ -62,7 +55,6 @@ def recipe_run(config: PeerConfig, text: ChosenText, model: str, upload_bytes_pe
         model=ModelConfig(source=model, revision=revision),
         tokenizer=model,
         fragments=1,
-        format=SPOKEN_FORMATS[1],
     )
     run = with_settings(run, given, without=("train", "averaging"))
     run = replace(run, model=with_changed_model(replace(run, phases=[]), given).model)  # only the long form needs UL2

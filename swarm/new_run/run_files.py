@@ -27,17 +27,16 @@ from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.hub_commits import commits_of, current_commits
 from swarm.errors import ConfigError
 from swarm.host.files import atomic_write
-from swarm.host.saved_run import saved_runs
+from swarm.host.run_lookup import runs_of_file
+from swarm.host.store.run_store import RunStore
 from swarm.new_run.chosen_text import ChosenText, choose_tasks, choose_text, with_tilde
 from swarm.new_run.from_adapter import adapter_digest
 from swarm.new_run.new_model.request import is_new_model
 
 RUN_FILES = "run-files"
 """Folder in the home folder."""
-_WHITENED_FROM_PEERS, _EMBEDDINGS_FROM_PEERS = 4, 8
-"""Values of `--expected-peers` from which files without stored inputs have these settings."""
 _NEW_RUN_OPTIONS = [key for key, option in OPTIONS.items() if option.group.title == NEW_RUN.title]
-_DECIDING = ["model", "data", *(key for key in _NEW_RUN_OPTIONS if key not in ("new_data", "expected_peers"))]
+_DECIDING = ["model", "data", *(key for key in _NEW_RUN_OPTIONS if key != "new_data")]
 _RECOGNIZED = "model data lora chat private share_text all_files learning_rate text_field prompt_field expected_upload"
 """The only options with which a command can match a file without stored inputs"""
 
@@ -48,6 +47,10 @@ class RunOptions(PeerConfig):
 
     model: str = ""
     data: str = ""
+
+    def mean(self, stored: RunOptions) -> bool:
+        """Whether these options mean the run that was started with `stored`, whose encoding need not be repeated."""
+        return self in (stored, dataclasses.replace(stored, encoding=None))
 
     def differences(self, other: RunOptions) -> list[str]:
         """The flags whose values differ."""
@@ -76,11 +79,6 @@ class RunFile:
     def is_edited(self) -> bool:
         """False if that is unknown."""
         return self.inputs is not None and self.inputs.file_digest != _digest(self.path.read_bytes())
-
-    def has_run(self, home: Path) -> bool:
-        """Whether the home folder has a run that was started from this file. Raises ConfigError."""
-        run = load_run(self.path)
-        return any(_settings(one) == _settings(run) and run.nonce in ("", one.nonce) for one in saved_runs(home))
 
     def has_other_text(self, text: ChosenText) -> bool:
         """Whether the text has changed since this file was written. True if that is unknown."""
@@ -121,9 +119,9 @@ def list_run_files(home: Path, name: str) -> list[RunFile]:
 
 def given_epochs(home: Path, run: RunConfig) -> float | None:
     """The `--epochs` with which a run was started. Its config has only the resulting tokens."""
-    for file in list_run_files(home, run.name):
+    for file in (RunFile(path, read_inputs(path)) for path in (home / RUN_FILES).glob("*.yaml")):
         with contextlib.suppress(ConfigError):
-            if file.inputs is not None and not file.is_edited and _settings(load_run(file.path)) == _settings(run):
+            if file.inputs is not None and not file.is_edited and run in runs_of_file(file.path, home):
                 return file.inputs.options.epochs
     return None
 
@@ -160,38 +158,14 @@ def add_run_file(
     return RunFile(path, inputs)
 
 
-def matching_files(
-    files: list[RunFile], options: RunOptions, *, home: Path, expected_peers: int | None
-) -> list[RunFile]:
-    """The files that match these options, the most likely one first. Raises ConfigError if the only candidate cannot be
-    read."""
-    if stored := [file for file in files if file.inputs is not None and file.inputs.options == options]:
-        return stored[-1:]  # `--new-data` has replaced the earlier ones
-    return _matching_by_content([file for file in files if file.inputs is None], options, home, expected_peers or 0)
-
-
-def _matching_by_content(files: list[RunFile], options: RunOptions, home: Path, peers: int) -> list[RunFile]:
-    runs, errors = {}, []
-    for file in reversed(files):
-        try:
-            runs[file] = load_run(file.path)
-        except ConfigError as error:
-            errors.append(error)
-    found = [file for file, run in runs.items() if _describes(run, options)]
-    if errors and not found:
-        raise errors[0]
-    started = [_settings(run) for run in saved_runs(home)]
-
-    def rank(file: RunFile) -> tuple[bool, bool, bool, int]:
-        run, settings = runs[file], _settings(runs[file])
-        return (
-            settings not in started,
-            run.averaging.whiten != (peers >= _WHITENED_FROM_PEERS and not options.lora),
-            run.train.embeddings_differ != (peers >= _EMBEDDINGS_FROM_PEERS and not options.lora),
-            started.index(settings) if settings in started else 0,
-        )
-
-    return sorted(found, key=rank)
+def file_for(files: list[RunFile], options: RunOptions, home: Path) -> RunFile | None:
+    """The one of `files` that was written for these options. Raises ConfigError if a candidate cannot be read."""
+    if stored := [file for file in files if file.inputs is not None and options.mean(file.inputs.options)]:
+        return stored[-1]  # `--new-data` has replaced the earlier ones
+    alike = [file for file in files if file.inputs is None and _describes(load_run(file.path), options)]
+    started = {run.run_id: file for file in alike for run in runs_of_file(file.path, home)}
+    newest = (started[store.run_id] for store in RunStore.all_in(home) if store.run_id in started)
+    return next(newest, alike[-1] if alike else None)
 
 
 def _describes(run: RunConfig, options: RunOptions) -> bool:
@@ -203,7 +177,7 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
         and files == [options.data]
         and (run.model.lora is not None) == options.lora
         and ("chats" in sources) == options.chat
-        and (is_private(run) or not options.private)
+        and (run.is_private or not options.private)
         and (run.share_text or not options.share_text)
         and all(source.all_files == options.all_files for source in sources.values())
         and options.learning_rate in (None, run.train.learning_rate)
@@ -213,19 +187,10 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
     )
 
 
-def is_private(run: RunConfig) -> bool:
-    return run.access is not None and run.access.join == "invite"
-
-
 def _normalised(name: str) -> str:
     """Normalise a path so that it does not depend on the working directory. A hub id is unchanged."""
     is_absolute = name.startswith(("/", "~")) or os.path.isabs(name)
     return with_tilde(os.path.normpath(os.path.expanduser(name))) if is_absolute else name
-
-
-def _settings(run: RunConfig) -> tuple[object, ...]:
-    """What a run file and the run that was started from it have in common."""
-    return run.name, run.model.lora, run.named_sources(), run.train, run.averaging, is_private(run)
 
 
 def read_inputs(run_file: Path) -> StoredInputs | None:

@@ -17,11 +17,9 @@ import torch
 from huggingface_hub import hf_hub_download
 
 from swarm.averaging.methods.fine_tune import PEER_BETAS, choose_rate, choose_round_tokens
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.texts.plan import DEFAULT_EPOCHS
 from swarm.averaging.traffic import USUAL_PEERS, USUAL_UPLOAD_BYTES_PER_S
 from swarm.config import (
-    SPOKEN_FORMATS,
     AveragingConfig,
     DataConfig,
     LoraConfig,
@@ -33,8 +31,6 @@ from swarm.config import (
     TrainConfig,
 )
 from swarm.config.data import CHAT_FORMATS
-from swarm.config.formats import rules_of_format
-from swarm.config.reader import need
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.found_format import with_mixed_files
@@ -168,7 +164,6 @@ def choose_settings(
             name=text.name,
             model=ModelConfig(source=model, lora=LoraConfig() if lora else None),
             tokenizer=model,
-            format=SPOKEN_FORMATS[1],
             data=None if sources else data,
             sources=sources,
         ),
@@ -225,7 +220,7 @@ def choose_settings(
     has_own_length = given.get("train.total_tokens", train.total_tokens) != train.total_tokens
     if has_own_length:
         train = _steps_for(run, size, most=most, epochs=epochs, given=given)
-    has_own_texts = rules_of(run).balances_texts and text.hub is None
+    has_own_texts = text.hub is None and not run.averaging.method.is_exact
     if has_own_texts and not has_own_length and not given.keys() & {"phases", "phases.tokens"}:
         train = replace(train, epochs=epochs or min(DEFAULT_EPOCHS, round(train.total_tokens / max(1, size.tokens), 1)))
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
@@ -243,9 +238,6 @@ def choose_settings(
 def with_changed_model(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
     """Give a pretrained model the `given` keys of its config, and the rows that the run needs. Raises SwarmError."""
     chosen = config_settings(given)
-    if not rules_of(run).grows_models:
-        need(not chosen, "--set model.config needs format 8, or --from-scratch")
-        return run
     if chosen:
         original = source_values(run.model)
         model = replace(run.model, config=with_config_values(original, chosen))
@@ -441,7 +433,7 @@ def with_random_weights(run: RunConfig, given: Mapping[str, Any] | None = None) 
             "trained: swarm start new DATA --duration 8h",
         )
     config = fit_for_pretraining(read_config(folder), load_tokenizer(run), config_settings(given or {}))
-    return replace(run, model=ModelConfig(config=config, from_scratch=rules_of_format(run.format).marks_new_models))
+    return replace(run, model=ModelConfig(config=config, from_scratch=True))
 
 
 def with_trained_context(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:

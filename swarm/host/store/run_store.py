@@ -122,6 +122,8 @@ class RunStore:
         "At the starter, the run config with this machine's folders, which are never sent",
         Refuse("delete it, and start once with --data"),
     )
+    inputs = File("inputs.txt", "At the starter, the digest of the run file's settings", IGNORE)
+    upgraded = File("upgraded", "Empty. Marks that the notice of an upgrade has been shown", NOT_READ)
     amendment = File("amendment.json", "The owner's newest signed change", Refuse("delete it; other peers have a copy"))
     amendment_lock = File("amendment.lock", "Held while the amendment is replaced", NOT_READ)
     stopped_at = File("stopped-at.json", "How far other peers were at `swarm run stop`", IGNORE)
@@ -135,6 +137,7 @@ class RunStore:
     checkpoints = Folder("checkpoints", "Numbered checkpoints of the global state", SKIP)
     best = Folder("best", "The checkpoint that did best on held-out text", SKIP)
     left_histories = Folder("left-histories", "Checkpoints with work that the swarm has discarded", SKIP)
+    before_upgrade = Folder("before-upgrade", "Validation results and weights that an upgrade may replace", NOT_READ)
     spares = Folder("spares", "Spare copies of other peers' fragments, one file each as in a checkpoint", REBUILD)
     paused = Folder("paused", "Drift and inner optimizer state after a clean stop. Used at most once", SKIP)
     position = File("position.json", "The position in the text after the newest round of a state in files", IGNORE)
@@ -196,6 +199,9 @@ class RunStore:
         Refuse("delete it, and ask for a new invitation if the run needs one"),
     )
     mailbox_key = File("mailbox.key", "The 16-byte key from the invitation", IGNORE)
+    address_keys = File(
+        "address-keys.json", "The keys in an open run's addresses, and whether it has `--no-key`", IGNORE
+    )
     mailbox_found = File("mailbox-found", "Empty. Marks that the run has had a mailbox", NOT_READ)
     group_tickets = File(
         "group-tickets.json", "The invitations of the group's members to this run", Refuse("delete it")
@@ -217,7 +223,6 @@ class RunStore:
     hub_login = File("hub-login", "Empty. Marks `--use-hub-login`, or that the run was started here", NOT_READ)
     role = File("role.txt", "The value of `--role`, unless it is `trainer`", IGNORE)
     first_command = File("first-command.txt", "The command that began the run here", IGNORE)
-    pinned_for = File("pinned-for.txt", "The id of the run file for which the hub commits were chosen", IGNORE)
 
     @property
     def run_id(self) -> str:

@@ -18,8 +18,6 @@ from transformers import PreTrainedModel
 
 from swarm.model.weights.stored_tensor import StoredTensor
 
-GROWTH_FORMAT = 8
-"""The first format with new rows. A run that needs them gets no later one, so that its file still resumes it"""
 MIXED_ROWS = 8
 ROW_MULTIPLE = 64
 """GPUs multiply matrices faster if their sizes are multiples of this"""

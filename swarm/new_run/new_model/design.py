@@ -18,7 +18,6 @@ from typing import Any
 from tokenizers import Tokenizer
 
 from swarm.config import ModelConfig, PeerConfig, RunConfig
-from swarm.config.formats import rules_of_format
 from swarm.data.base.sample import utf8_size
 from swarm.data.base.spread_sample import spread_sample
 from swarm.data.sources.text_size import SAMPLE_CHARS
@@ -238,7 +237,7 @@ class Planner:
         values = with_config_values(shape.config(), config_settings(self._given))
         run = replace(
             self._run,
-            model=ModelConfig(config=values, from_scratch=rules_of_format(self._run.format).marks_new_models),
+            model=ModelConfig(config=values, from_scratch=True),
             fragments=choose_fragments(from_values(values).num_hidden_layers, shape.parameters),
         )
         settings = self.settings_of(shape, tokens)

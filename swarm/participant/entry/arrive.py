@@ -53,6 +53,7 @@ from swarm.participant.entry.run_folder import (
     run_joined_before,
     trusted_peers,
 )
+from swarm.participant.entry.upgrade import upgrade_folder
 from swarm.participant.mailbox.base_files import has_model_files
 from swarm.participant.mailbox.run_key import can_use_mailbox
 from swarm.participant.mailbox.run_mailbox import RunMailbox
@@ -127,6 +128,7 @@ def enter_swarm(
     connection.connect(rendezvous, run=expected, run_id=run_id, keeps_weights=keeps_weights)
     run = choice.run or (mailbox and mailbox.run) or (None if connection.named_that_answered() else expected)
     run = run or network.run(connection.find_run(run_id))
+    upgrade_folder(run, home.run_store(run.run_id), emit)
     store = RunStore(save_run(run, home))
     run = with_local_paths(run, store)
     save_rendezvous(store, network.rendezvous.maddrs)

@@ -7,20 +7,18 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import re
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 
 from swarm.averaging.state.global_state import GlobalState, initial_state_from_parts
-from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import windows
-from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run
-from swarm.config.gpt_jt import PLAIN_AVERAGING, as_in_format_8, as_published
-from swarm.config.reader import load_yaml
+from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run
+from swarm.config.describe import agree, flattened
+from swarm.config.local_paths import published
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.data.shared.manifest import file_sources
 from swarm.data.sources.found_format import with_found_formats
@@ -29,10 +27,10 @@ from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
-from swarm.host.presets import is_preset, run_file
-from swarm.host.saved_run import saved_run, saved_runs
+from swarm.host.presets import run_file
+from swarm.host.run_lookup import record_inputs, runs_of_file
 from swarm.host.store.run_store import RunStore
-from swarm.model.architecture import architecture, check_positions, checkpoint_config, is_folder, trains_towers
+from swarm.model.architecture import architecture, check_positions, is_folder, read_config
 from swarm.model.base.received_base import is_received
 from swarm.model.export.provenance import store_provenance
 from swarm.model.fragments import fragments_of
@@ -43,7 +41,7 @@ from swarm.model.weights.safetensors_reader import check_has_safetensors
 from swarm.participant.collector import is_needed_owner
 from swarm.participant.entry.disk_check import check_disk
 from swarm.participant.entry.first_part import plan_part
-from swarm.participant.entry.hub_revisions import remember_hub_revisions, with_hub_revisions
+from swarm.participant.entry.hub_revisions import with_hub_revisions
 from swarm.participant.entry.run_folder import (
     FROM_PEERS,
     RunChoice,
@@ -54,6 +52,7 @@ from swarm.participant.entry.run_folder import (
     resolve_base_folder,
     resumed_run,
 )
+from swarm.participant.entry.upgrade import is_confirmed
 from swarm.participant.text.text_origin import prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model, open_initial_state
@@ -66,8 +65,8 @@ from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, write_checkpoint
 from swarm.units import is_path
 
-_KEYS_AS_WRITTEN = ("name", "data", "phases", "fragments", "seed", "train", "averaging", "pipeline", "share_text")
-"""The keys of a preset that its starter does not fill in"""
+_SET_BY_STARTER = ("tie_word_embeddings", "dtype", "max_position_embeddings")
+"""The keys in which a run's `model.config` can differ from the config in the model's folder"""
 _Digests = dict[int, tuple[str, str]]
 """fragment -> the digests of its initial state and of its frozen base, if it has one"""
 
@@ -81,6 +80,11 @@ class RunDraft:
     """folder of the frozen base model"""
     weights_from: str | None
     """folder whose weights the run starts from; None: they are drawn, or come from the hub"""
+
+    @property
+    def is_only_source(self) -> bool:
+        """Whether other peers can get the initial states only from this one."""
+        return self.weights_from is not None and self.run.model.lora is None
 
 
 def choose_run(
@@ -98,51 +102,26 @@ def choose_run(
     if not config.new_swarm:
         stored = resumed_run(config, home)
         if stored is not None and stored.access is not None and stored.access.owner == peer_id:
-            _keep_model(stored, home, config.base, None, emit)  # earlier releases made no copy
+            _keep_model(stored, home, config.base, None, emit)  # unless it has a copy already
         return RunChoice(stored, config.base)
-    draft = draft_run(config.run, config.base, home=home.path, peer_id=peer_id, emit=emit)
-    files = LocalFiles() if config.data is None else FilesBelow(draft.run, Path(config.data))
-    run = run_to_start(draft.run, run_file(config.run), home.path, folder=draft.weights_from, files=files, emit=emit)
-    draft = dataclasses.replace(draft, run=with_owner(run, peer_id))
-    config, file = dataclasses.replace(config, base=draft.base_folder), run_file(config.run)
-    plan, held, others = None, None, list[GlobalState]()
-    is_only_source = draft.weights_from is not None and run.model.lora is None  # of the initial states
-
-    def on_other(state: GlobalState) -> None:
-        emit(Check("model", f"checked part {state.fragment + 1} of {run.fragments}, which others will hold", 0.0))
-        # a mailbox takes only whole checkpoints
-        if plan is None or is_only_source or (config.rendezvous and run.is_private):
-            others.append(_copied_to_file(state, home.path))
-
-    if stored := _stored_with_same_weights(draft, home, file=file, peer_id=peer_id):
-        run = stored
+    file = run_file(config.run)
+    draft = resumed_draft(file, config.base, home.path, peer_id)
+    if draft is not None and home.run_store(draft.run.run_id).has_checkpoints():
+        choice, others = RunChoice(draft.run, draft.base_folder), list[GlobalState]()
     else:
-        cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
-        similar = list(_with_same_settings(draft, home, file=file, peer_id=peer_id))
-        earlier = home.run_store(similar[0].run_id) if similar else None
-        plan = _plan_start(draft.run, config, device, peer_id, earlier)
-        if plan is not None or is_needed_owner(draft.run, peer_id):
-            check_disk(draft.run, plan, config, earlier, emit)
-        if plan is None:
-            run = _with_digests(draft.run, _read_digests(draft, range(run.fragments), cache, on_other))
-        elif plan.planner.memory_mode.retention.in_files and (
-            stored := _stored_with_same_digests(draft, home, similar)
-        ):
-            run = stored
-        else:
-            mode = plan.planner.memory_mode
-            run, held = complete_run(
-                draft, part=plan.fragment_span, device=device, cache=cache, mode=mode, on_other=on_other
-            )
-        run = stored or as_started_here(run, home, file=file, peer_id=peer_id)
-    files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
-    run = prepare_shared_text(run, home, files, emit)
+        draft = draft or _new_draft(config, peer_id, emit)
+        choice, others = _begin(draft, config, home, device, peer_id, emit)
+    assert choice.run is not None
+    plan, held = choice.plan, choice.held
+    run = prepare_shared_text(choice.run, home, _text_files(choice.run, config), emit)
     store = home.run_store(run.run_id)
     store_extras(run, draft.weights_from, store)
     store_provenance(run, draft.weights_from, store)
-    remember_hub_revisions(run, file, store)
+    record_inputs(file, store)
     _keep_model(run, home, draft.base_folder, held, emit)
-    if others and (is_only_source or is_needed_owner(run, peer_id)) and not store.has_checkpoints():
+    if draft.weights_from is not None:
+        store.base_stamp.write(folder_stamp(draft.weights_from))
+    if others and (draft.is_only_source or is_needed_owner(run, peer_id)) and not store.has_checkpoints():
         states = sorted([*others, *(held.states.values() if held else ())], key=lambda state: state.fragment)
         write_checkpoint(store.checkpoints, Checkpoint(states, notes=NOT_HELD), num_fragments=run.fragments)
     if plan is not None and (kept := kept_base(run, store)):
@@ -150,10 +129,83 @@ def choose_run(
     return RunChoice(run, draft.base_folder, plan, held)
 
 
+def resumed_draft(file: Path, base: str | None, home: Path, peer_id: str) -> RunDraft | None:
+    """The run that this peer has started from the settings of `file`, and from the model that its folders have now."""
+    written = load_run(file)
+    for stored in runs_of_file(file, home):
+        draft, store = RunDraft(stored, *_model_folders(written, base)), RunStore.of(home, stored.run_id)
+        is_own = stored.access is None or stored.access.owner == peer_id
+        if is_own and (store.inputs.exists() or is_confirmed(stored, file)) and _has_same_model(draft, written, home):
+            return draft
+    return None
+
+
+def _has_same_model(draft: RunDraft, written: RunConfig, home: Path) -> bool:
+    """Whether the folders that the file names still have the tokenizer, the config and the weights of a stored run."""
+    run, folder, source = draft.run, draft.weights_from, written.model.source
+    is_local = is_path(written.tokenizer) or Path(written.tokenizer).is_dir()
+    if is_local and run.tokenizer_digest not in ("", _with_tokenizer_digest(written).tokenizer_digest):
+        return False
+    if source is not None and is_folder(source):
+        given = dict(flattened(written.model.config or {}))
+        own = dict(flattened(read_config(Path(source).expanduser())))
+        fixed = {key: one for key, one in own.items() if key not in given and not key.endswith(_SET_BY_STARTER)}
+        if not agree(fixed, run.model.config or {}):
+            return False
+    if folder is None or is_unchanged(folder, RunStore.of(home, run.run_id)):
+        return True
+    expected = zip(run.initial_digests, run.base_digests or [""] * run.fragments, strict=False)
+    with contextlib.suppress(ConfigError):  # the weights do not even fit this run
+        return all(
+            _read_digests(draft, [index], BaseCache(home), lambda state: None)[index] == digests
+            for index, digests in enumerate(expected)
+        )
+    return False
+
+
+def _new_draft(config: PeerConfig, peer_id: str, emit: Callable[[Event], None]) -> RunDraft:
+    """A new run has a nonce of its own. Without one, a peer that comes back from an earlier run of the same file would
+    replace the new model."""
+    draft = draft_run(config.run, config.base, is_pinned=True, emit=emit)
+    files = _text_files(draft.run, config)
+    run = run_to_start(draft.run, run_file(config.run), folder=draft.weights_from, files=files, emit=emit)
+    run = dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8), initial_digests=[], base_digests=[])
+    return dataclasses.replace(draft, run=with_owner(run, peer_id))
+
+
+def _text_files(run: RunConfig, config: PeerConfig) -> LocalFiles:
+    return LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
+
+
+def _begin(
+    draft: RunDraft, config: PeerConfig, home: Home, device: torch.device, peer_id: str, emit: Callable[[Event], None]
+) -> tuple[RunChoice, list[GlobalState]]:
+    """The run with its digests and this peer's part of it, and the initial states of other parts that it may keep."""
+    config, run, others = dataclasses.replace(config, base=draft.base_folder), draft.run, list[GlobalState]()
+    earlier = home.run_store(run.run_id) if run.initial_digests else None
+    plan, held = _plan_start(run, config, device, peer_id, earlier), None
+    if plan is not None or is_needed_owner(run, peer_id):
+        check_disk(run, plan, config, earlier, emit)
+
+    def on_other(state: GlobalState) -> None:
+        emit(Check("model", f"checked part {state.fragment + 1} of {run.fragments}, which others will hold", 0.0))
+        # a mailbox takes only whole checkpoints
+        if plan is None or draft.is_only_source or (config.rendezvous and run.is_private):
+            others.append(_copied_to_file(state, home.path))
+
+    cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
+    if plan is None:
+        run = _with_digests(run, _read_digests(draft, range(run.fragments), cache, on_other))
+    else:
+        mode, part = plan.planner.memory_mode, plan.fragment_span
+        run, held = complete_run(draft, part=part, device=device, cache=cache, mode=mode, on_other=on_other)
+    return RunChoice(published(run) if earlier is None else draft.run, draft.base_folder, plan, held), others
+
+
 def _plan_start(
     run: RunConfig, config: PeerConfig, device: torch.device, peer_id: str, earlier: RunStore | None
 ) -> HoldingPlan | None:
-    """None if the starter trains nothing. `earlier` has the run that it resumes if the weights are the same."""
+    """None if the starter trains nothing. `earlier` is the folder of a stored run that has no checkpoint yet."""
     if config.role != "trainer":
         return None
     has_own_text = bool(file_sources(run)) and not run.share_text
@@ -164,37 +216,6 @@ def _plan_start(
             return None
         error.do += ". With --share-text, your friends can train it without this machine"
         raise
-
-
-def _stored_with_same_weights(draft: RunDraft, home: Home, *, file: Path, peer_id: str) -> RunConfig | None:
-    """The run that the draft resumes, if that is known without reading the weights: they are those of the same hub
-    commit, or of an unchanged folder."""
-    is_pinned = draft.weights_from is None and re.fullmatch("[0-9a-f]{40}", draft.run.model.revision or "")
-    for stored in _with_same_settings(draft, home, file=file, peer_id=peer_id):
-        store = home.run_store(stored.run_id)
-        if is_pinned or (draft.weights_from is not None and is_unchanged(draft.weights_from, store)):
-            return stored if store.has_checkpoints() else None
-    return None
-
-
-def _stored_with_same_digests(draft: RunDraft, home: Home, candidates: Sequence[RunConfig]) -> RunConfig | None:
-    """The run that the draft resumes. This reads the initial weights, but does not write them to disk again."""
-    if not candidates or draft.run.model.lora is not None or not is_sliceable(build_skeleton(draft.run)):
-        return None
-    run = _with_digests(draft.run, _read_digests(draft, range(draft.run.fragments), None, lambda state: None))
-    same = (stored for stored in candidates if stored.initial_digests == run.initial_digests)
-    return next((stored for stored in same if home.run_store(stored.run_id).has_checkpoints()), None)
-
-
-def _with_same_settings(draft: RunDraft, home: Home, *, file: Path, peer_id: str) -> Iterator[RunConfig]:
-    """The stored runs that the draft would resume if it had their weights."""
-    for stored in saved_runs(home.path):
-        if stored.model == draft.run.model and stored.fragments == draft.run.fragments:
-            run = dataclasses.replace(
-                draft.run, initial_digests=stored.initial_digests, base_digests=stored.base_digests
-            )
-            if as_started_here(run, home, file=file, peer_id=peer_id).run_id == stored.run_id:
-                yield stored
 
 
 def _copied_to_file(state: GlobalState, folder: Path) -> GlobalState:
@@ -224,48 +245,31 @@ def draft_run(
     file: str | None,
     base: str | None = None,
     *,
-    home: Path | None = None,
-    peer_id: str = "",
+    is_pinned: bool = False,
     emit: Callable[[Event], None] = lambda event: None,
 ) -> RunDraft:
     """Read and check a run file (the demo run without one). `base`: folder of the frozen base model, where the run file
-    does not name it. With the `home` folder in which `peer_id` starts it, the run is pinned to hub commits.
-    Raises ConfigError."""
-    draft = load_run(run_file(file))
-    if home is not None and is_preset(run_file(file)):
-        draft = _with_stored_format(draft, home, peer_id)
-    draft = dataclasses.replace(with_found_formats(draft), text_digest="")
-    if home is not None:
-        draft = with_hub_revisions(draft, run_file(file), home)
-    base = None if base == FROM_PEERS else base  # there are none yet
-    check_has_base(draft, base)
-    source = draft.model.source
-    if base is None and draft.model.lora is not None and source is not None and is_folder(source):
-        base = source
+    does not name it. `is_pinned`: the run gets the present commits of the hub. Raises ConfigError."""
+    draft = dataclasses.replace(with_found_formats(load_run(run_file(file))), text_digest="")
+    if is_pinned:
+        draft = with_hub_revisions(draft)
+    folders, source = _model_folders(draft, base), draft.model.source
     if source is not None and not is_folder(source):
         check_has_safetensors(source, revision=draft.model.revision)
-    run = embed_local_config(with_grown_model(draft, run_file(file), home, emit))
+    run = embed_local_config(with_grown_model(draft, run_file(file), emit))
     check_model(run)
     check_positions(architecture(run), run.train.sequence_length)
     load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size)  # the run is unusable without it
-    run = _with_tokenizer_digest(run)
-    return RunDraft(run, base, base or (source if run.model.source is None else None))
+    return RunDraft(_with_tokenizer_digest(run), *folders)
 
 
-def _with_stored_format(preset: RunConfig, home: Path, peer_id: str) -> RunConfig:
-    """Presets move to the newest format with each release. If this peer has started one before, it keeps that run's
-    format and method, so that the same command resumes the run."""
-    for stored in saved_runs(home):
-        is_own = stored.access in (None, AccessConfig(owner=peer_id))
-        earlier = as_published(preset) if stored.averaging == PLAIN_AVERAGING else preset
-        if any(source.fill_rows for source in preset.sources.values()) and not rules_of(stored).fills_task_rows:
-            earlier = as_in_format_8(earlier)
-        if is_own and all(getattr(stored, key) == getattr(earlier, key) for key in _KEYS_AS_WRITTEN):
-            earlier = dataclasses.replace(earlier, format=stored.format)
-            pinned = dataclasses.replace(earlier, tokenizer_revision=stored.tokenizer_revision)
-            if _with_tokenizer_digest(pinned).tokenizer_digest == stored.tokenizer_digest:
-                return earlier
-    return preset
+def _model_folders(written: RunConfig, base: str | None) -> tuple[str | None, str | None]:
+    """The `base_folder` and `weights_from` of a draft. Raises ConfigError."""
+    base = None if base == FROM_PEERS else base  # there are none yet
+    check_has_base(written, base)
+    source = written.model.source
+    folder = base or (source if source is not None and is_folder(source) else None)
+    return (None if written.model.lora is None else folder), folder
 
 
 def complete_run(
@@ -315,43 +319,8 @@ def _with_digests(run: RunConfig, digests: _Digests) -> RunConfig:
     return dataclasses.replace(run, initial_digests=list(initial), base_digests=list(filter(None, base)))
 
 
-def as_started_here(run: RunConfig, home: Home, *, file: Path, peer_id: str) -> RunConfig:
-    """The run with these settings that the home folder has, or else a new one. `run` is as its `file` says.
-
-    A new run has the newest format unless the file names one, and from format 3 on its starter as owner. It has a nonce
-    of its own: without one, a peer that comes back from an earlier run of the same file would replace the new model.
-    """
-    forms = [run]
-    if stored := _stored_run(home, forms):
-        return stored
-    if "format" not in load_yaml(file):  # each release since format 3 has chosen its own newest one
-        formats = range(SPOKEN_FORMATS[1], max(run.format, 3) - 1, -1)
-        forms = [_with_tokenizer_digest(dataclasses.replace(run, format=number)) for number in formats]
-    if rules_of(forms[0]).is_amendable and run.access is None:
-        forms = [dataclasses.replace(form, access=AccessConfig(owner=peer_id)) for form in forms]
-    if not rules_of(forms[0]).is_protected:
-        return run
-    if stored := _stored_run(home, forms):
-        return stored
-    config = checkpoint_config(run)  # the digests were made with the towers or without them
-    newest = next(one for one in forms if trains_towers(config, one.format) == trains_towers(config, run.format))
-    return dataclasses.replace(newest, nonce=run.nonce or secrets.token_hex(8))
-
-
-def _stored_run(home: Home, forms: Sequence[RunConfig]) -> RunConfig | None:
-    """The newest run in the home folder with the settings of one of `forms`. The shared text is no setting: an earlier
-    run keeps the one that it has."""
-    for store in RunStore.all_in(home.path, f"{forms[0].name}-*"):
-        with contextlib.suppress(SwarmError):
-            earlier = saved_run(home, store.run_id)
-            settings = dataclasses.replace(earlier, nonce=forms[0].nonce and earlier.nonce, text_digest="")
-            if settings.run_id in (one.run_id for one in forms):
-                return earlier
-    return None
-
-
 def _with_tokenizer_digest(run: RunConfig) -> RunConfig:
-    if not rules_of(run).is_protected or run.tokenizer == BYTES:
+    if run.tokenizer == BYTES:
         return run
     # a folder's bare name would be a hub id to other peers
     name = f"./{run.tokenizer}" if Path(run.tokenizer).is_dir() and not is_path(run.tokenizer) else run.tokenizer
@@ -361,12 +330,11 @@ def _with_tokenizer_digest(run: RunConfig) -> RunConfig:
 
 def with_owner(run: RunConfig, peer_id: str) -> RunConfig:
     """The run as `peer_id` starts it. Raises ConfigError where the run file says that it belongs to another peer."""
-    if run.access is None or run.access.owner == peer_id:
-        return run
-    if run.access.owner is not None:
+    access = run.access or AccessConfig()
+    if access.owner not in (None, peer_id):
         raise ConfigError(
             "this run belongs to another peer",
-            why=f"access.owner is {run.access.owner}, and this one is {peer_id}",
+            why=f"access.owner is {access.owner}, and this one is {peer_id}",
             do="leave access.owner out, or start it with the owner's home folder",
         )
-    return dataclasses.replace(run, access=dataclasses.replace(run.access, owner=peer_id))
+    return dataclasses.replace(run, access=dataclasses.replace(access, owner=peer_id))

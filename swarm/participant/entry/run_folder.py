@@ -35,7 +35,7 @@ STARTED_HERE = "started here"
 FROM_PEERS = "swarm"
 """The value of `--base` that downloads the base from other peers"""
 _KINDS_OF_TEXT = {"text": "text", "chat": "chats", "pairs": "preference pairs", "prompts": "prompts"}
-NOT_KNOWN = "whether you started this run yourself is not known (older home folders do not record it)"
+NOT_KNOWN = "whether you started this run yourself is not known, since its folder does not record it"
 
 
 @dataclass(frozen=True)
@@ -196,15 +196,9 @@ def noted_files(run: RunConfig, store: RunStore) -> LocalFiles | None:
     """The same from the run's `store` alone; None: nothing is written there, and the run shares no text."""
     local = None
     if noted := store.data.read_path():
-        local = LocalFiles() if noted == STARTED_HERE else _files_below(run, store, Path(noted))
+        columns = store.data_columns.read_dict() or {}
+        local = LocalFiles() if noted == STARTED_HERE else MemberFiles(run, Path(noted), columns)
     return SharedFiles(run, store.shared_text, local=local) if run.text_digest else local
-
-
-def _files_below(run: RunConfig, store: RunStore, data: Path) -> FilesBelow:
-    """Runs before format 5 read the same files as before, since their checkpoints hold positions in them."""
-    if columns := store.data_columns.read_dict():
-        return MemberFiles(run, data, columns)
-    return MemberFiles(run, data, {}) if run.format >= 5 else FilesBelow(run, data)
 
 
 def noted_folder(store: RunStore) -> str | None:

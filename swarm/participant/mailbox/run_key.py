@@ -15,14 +15,12 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 
 RUN_KEY_BYTES = 16
-FIRST_MAILBOX_FORMAT = 4
-"""invitations to runs of earlier formats have no key"""
 _NO_KEY = bytes(RUN_KEY_BYTES)
 
 
 def can_use_mailbox(run: RunConfig) -> bool:
     """In an open run anybody could replace the state that the others continue from."""
-    return run.is_private and run.format >= FIRST_MAILBOX_FORMAT
+    return run.is_private and run.invitations_have_key
 
 
 def load_run_key(store: RunStore, keypair: Keypair, *, owner: str | None) -> bytes | None:

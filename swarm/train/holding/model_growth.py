@@ -9,9 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from swarm.config import SPOKEN_FORMATS, RunConfig
-from swarm.config.formats import rules_of_format
-from swarm.config.reader import load_yaml
+from swarm.config import RunConfig
 from swarm.data.examples.objectives import MIN_SENTINELS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.special_tokens import MODES, SpecialTokens
@@ -19,10 +17,9 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.host.presets import is_preset
-from swarm.host.saved_run import saved_runs
-from swarm.model.architecture import architecture, checkpoint_config, is_folder, max_positions, trains_towers
+from swarm.model.architecture import architecture, is_folder, max_positions
 from swarm.model.source_config import changed_keys, source_values, text_part, with_file_config
-from swarm.model.weights.new_rows import GROWTH_FORMAT, ROW_MULTIPLE
+from swarm.model.weights.new_rows import ROW_MULTIPLE
 from swarm.train.holding.trained_tokens import used_added_tokens
 
 NEW_SENTINELS = 100
@@ -32,44 +29,14 @@ LENGTH_INDEPENDENT_ROTARY = ("default", "linear", "llama3")
 Emit = Callable[[Check | Warning], object]
 
 
-def may_grow(run: RunConfig, file: Path | None, home: Path | None) -> bool:
-    return rules_of_format(_oldest_format(run, file, home)).grows_models
-
-
-def _oldest_format(run: RunConfig, file: Path | None, home: Path | None) -> int:
-    """A `file` without a format gets the newest rules, unless it may resume an earlier release's run in `home`."""
-    if file is None or "format" in load_yaml(file):
-        return run.format
-    stored = [] if home is None else saved_runs(home)
-    same = (one for one in stored if (one.name, one.train.total_tokens) == (run.name, run.train.total_tokens))
-    return min((one.format for one in same), default=SPOKEN_FORMATS[1])
-
-
-def with_grown_model(run: RunConfig, file: Path | None, home: Path | None, emit: Emit) -> RunConfig:
-    """The run of `file` with its changes to the config, with enough rows and positions, and without towers. Raises
-    SwarmError."""
-    return without_towers(_with_changes(run, file, home, emit), file, home)
-
-
-def without_towers(run: RunConfig, file: Path | None, home: Path | None) -> RunConfig:
-    """The run in the format that its start will choose, if that leaves the model's towers out of the fragments."""
-    config, oldest = checkpoint_config(run), _oldest_format(run, file, home)
-    if trains_towers(config, run.format) and not trains_towers(config, oldest):
-        return replace(run, format=oldest)
-    return run
-
-
-def _with_changes(run: RunConfig, file: Path | None, home: Path | None, emit: Emit) -> RunConfig:
+def with_grown_model(run: RunConfig, file: Path | None, emit: Emit) -> RunConfig:
+    """The run of `file` with its changes to the config, and with enough rows and positions. Raises SwarmError."""
     if run.model.source is None or (file is not None and is_preset(file)):
         return run
-    if not may_grow(run, file, home):
-        return replace(run, model=replace(run.model, config=None)) if is_folder(run.model.source) else run
     model = with_file_config(run.model, lambda text: emit(Warning(text)))
     if model.config is not None and is_folder(run.model.source) and (changes := changed_keys(model)):
         emit(Check("model", f"model.config changes the folder's config: {', '.join(changes)}", 0.0))
-    grown = replace(run, model=model, format=max(run.format, GROWTH_FORMAT))
-    grown = _with_enough_positions(with_enough_rows(grown), emit)
-    return run if grown.model == run.model and run.model.config is None else grown
+    return _with_enough_positions(with_enough_rows(replace(run, model=model)), emit)
 
 
 def with_enough_rows(run: RunConfig) -> RunConfig:

@@ -21,7 +21,6 @@ from swarm.model.architecture import architecture, match_folder
 from swarm.model.fragments import embedding_rows
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.untrained_rows import untrained_tail, untrained_tokens
-from swarm.model.weights.new_rows import GROWTH_FORMAT
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint
 from swarm.units import printable
 
@@ -32,31 +31,25 @@ MAX_TOKEN_ROWS = 256
 MAX_TOKEN_RANGES = 64
 
 
-def with_trained_tokens(
-    run: RunConfig, folder: str | None, files: LocalFiles, say: Note, *, may_grow: bool
-) -> RunConfig:
-    """Add the new rows to `model.lora`, and the untrained tokens unless it lists some. Without `may_grow`, only a
-    limited number of added tokens count. Raises SwarmError."""
+def with_trained_tokens(run: RunConfig, folder: str | None, files: LocalFiles, say: Note) -> RunConfig:
+    """Add the new rows to `model.lora`, and the untrained tokens unless it lists some. Raises SwarmError."""
     lora = run.model.lora
     assert lora is not None
     rows = architecture(run).get_text_config().vocab_size
     found = lora.token_ids
     if lora.tokens is None and lora.token_ranges is None:
-        found = _untrained_tokens(run, folder, files, with_tail=may_grow)
+        found = _untrained_tokens(run, folder, files)
     found = list(dict.fromkeys([*found, *range(rows - run.model.new_rows, rows)]))
     if found == lora.token_ids:
         return run
     tokenizer = load_tokenizer(run, rows=rows)
     names = ", ".join(printable(str(tokenizer.decode([token]) or token)) for token in found[:5])
     names += f" and {len(found) - 5:,} more" * (len(found) > 5)
-    note = f"the model has never learnt {names}, so their rows in the embedding and the head are trained too"
-    if may_grow and len(found) > MAX_TOKEN_ROWS:
-        run = replace(run, format=max(run.format, GROWTH_FORMAT))
+    say(f"the model has never learnt {names}, so their rows in the embedding and the head are trained too")
+    if len(found) > MAX_TOKEN_ROWS:
         lora = replace(lora, tokens=None, token_ranges=covering_ranges(found))
     else:
-        note += f" (the first {MAX_TOKEN_ROWS})" * (len(found) > MAX_TOKEN_ROWS)
-        lora = replace(lora, tokens=found[:MAX_TOKEN_ROWS])
-    say(note)
+        lora = replace(lora, tokens=found)
     return replace(run, model=replace(run.model, lora=lora))
 
 
@@ -68,7 +61,7 @@ def covering_ranges(tokens: list[int]) -> list[tuple[int, int]]:
     return list(zip(edges[::2], edges[1::2], strict=True))
 
 
-def _untrained_tokens(run: RunConfig, folder: str | None, files: LocalFiles, *, with_tail: bool) -> list[int]:
+def _untrained_tokens(run: RunConfig, folder: str | None, files: LocalFiles) -> list[int]:
     """The tokens that the run uses and that its base has never learnt."""
     source = folder or run.model.source
     config = architecture(replace(run, model=replace(run.model, new_rows=0)))
@@ -88,10 +81,8 @@ def _untrained_tokens(run: RunConfig, folder: str | None, files: LocalFiles, *, 
     if any(phase.spec.has_sentinels for phase in run.phases):  # these tokens are unused by definition
         special = SpecialTokens.of(tokenizer, rows)
         found = list(dict.fromkeys([*found, *special.modes, *special.sentinels]))
-    if with_tail:
-        ordinary = [token for token in range(min(len(tokenizer), embedding_rows(whole.model))) if token not in added]
-        found += untrained_tail(checkpoint, whole, ordinary)
-    return found
+    ordinary = [token for token in range(min(len(tokenizer), embedding_rows(whole.model))) if token not in added]
+    return found + untrained_tail(checkpoint, whole, ordinary)
 
 
 def used_added_tokens(run: RunConfig, tokenizer: Any, files: LocalFiles) -> list[int]:

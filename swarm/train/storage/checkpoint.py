@@ -32,6 +32,7 @@ from typing import Any
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
+from swarm.config.migration import has_todays_rules
 from swarm.errors import BadMessage, DiskFull, HomeError, StateError
 from swarm.host import operations
 from swarm.host.files import atomic_write, remove_folder, replace_path, sync_folder
@@ -253,9 +254,9 @@ def _commits_name(fragment: int) -> str:
 
 def _commits(path: Path, sha256: str | None) -> list[Commit]:
     """Empty where there is no such file, or a damaged one: the state is as good without its commits."""
-    with contextlib.suppress(OSError, ValueError, BadMessage):
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError, BadMessage):
         if state_file.sha256(path) == sha256:
-            return [records.parse(Commit, one) for one in json.loads(path.read_bytes())]
+            return [records.parse(Commit, one) for one in json.loads(path.read_bytes()) if has_todays_rules(one)]
     return []
 
 

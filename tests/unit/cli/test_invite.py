@@ -163,7 +163,7 @@ def test_without_a_run_or_an_address_there_is_nothing_to_join(tmp_path, capsys):
 def test_starter_owns_the_run():
     run = dataclasses.replace(RUN, access=AccessConfig(join="invite"))
     mine = with_owner(run, key("a").peer_id)
-    assert mine.access == AccessConfig(owner=key("a").peer_id, join="invite") and with_owner(RUN, "x") is RUN
+    assert mine.access == AccessConfig(owner=key("a").peer_id, join="invite")
     assert with_owner(mine, key("a").peer_id) == mine
     with pytest.raises(ConfigError, match="belongs to another peer"):
         with_owner(mine, key("b").peer_id)

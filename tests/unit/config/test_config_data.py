@@ -51,7 +51,6 @@ def test_a_run_with_sources_and_phases():
 
 
 def test_canonical_json_omits_defaults():
-    """So that keys that come later do not rename the runs from before."""
     document = json.loads(canonical_json(run_of()))
     assert document["sources"]["pile"] == {"files": ["pile/*.jsonl.zst"]}
     assert document["phases"][1] == {"objective": "prefix", "mixture": {"pile": 55.0, "p3": 20.0, "ni": 25.0}}
@@ -61,9 +60,6 @@ def test_canonical_json_omits_defaults():
     assert run_of(sources__ni__split="train").run_id == run.run_id, "what is so anyway makes no other run"
     assert run_of(sources__ni__shots=3).run_id != run.run_id
     assert run_of(phases__1__mixture__pile=56).run_id != run.run_id
-    outer = {"outer_learning_rate": 0.7, "outer_momentum": 0.9}  # what they were where they were left open
-    said = run_of(averaging=outer)
-    assert said.run_id == "mix-b30ce7642780", "pinned: peers of two versions must find the same run"
 
 
 def test_a_run_with_one_text_has_one_source_and_one_phase():

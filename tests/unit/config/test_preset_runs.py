@@ -11,7 +11,6 @@ import pytest
 from scripts import make_small_data
 from swarm.averaging.methods import method_of
 from swarm.config import MAX_RUN_CONFIG_BYTES, canonical_json, load_run, run_from_json
-from swarm.config.gpt_jt import as_published
 from swarm.data.examples.objectives import make_objective
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream.held_out_data import held_out_questions, held_out_rows
@@ -89,7 +88,10 @@ def test_the_manual_has_the_published_settings(recipe, tmp_path):
     preset = next(path for path in RUNS if path.stem == "gpt-jt")
     sections = (preset.parents[2] / "docs/gpt-jt.md").read_text().split("```yaml")[1].split("```")[0]
     (tmp_path / "run.yaml").write_text(preset.read_text().split("\ntrain:")[0] + sections)
-    assert load_run(tmp_path / "run.yaml") == as_published(recipe)
+    run = load_run(tmp_path / "run.yaml")
+    assert (run.averaging.tokens_per_round, run.averaging.outer_momentum) == (50 * 64 * 2048, 0)
+    assert (run.train.warmup_tokens, run.train.final_learning_rate) == (100 * 64 * 2048, 1)
+    assert (run.phases, run.train.learning_rate) == (recipe.phases, recipe.train.learning_rate)
 
 
 def test_the_recipe_streams_the_main_branch_of_its_data_sets(recipe):

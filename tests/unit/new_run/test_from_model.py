@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.config import PeerConfig, load_run
+from swarm.config import ModelConfig, PeerConfig, load_run
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
@@ -18,7 +18,6 @@ from swarm.new_run.from_model import run_from_model, write_run_file
 
 WITHOUT_INPUTS = """\
 name: letters
-format: 2
 model:
   source: "~/model"
 tokenizer: "~/model"
@@ -39,7 +38,6 @@ averaging:
   bits: 4
   outer_momentum: 0.65
 """
-"""What commit 866728e writes for the `asked` fixture, without its comments."""
 
 
 def start(config, **changes):
@@ -111,7 +109,7 @@ def test_command_finds_its_run_file_after_defaults_change(asked, monkeypatch):
     monkeypatch.delattr(settings, "choose_settings")
     assert [start(asked, **changes)[::2] for changes in commands] == [(file, []) for file in files]
     monkeypatch.chdir("letters")
-    assert start(asked, model="../model", data="~/letters", expected_peers=8)[0] == files[0]
+    assert start(asked, model="../model", data="~/letters")[0] == files[0]
 
 
 def test_an_edited_file_is_used_and_never_passed_over(asked):
@@ -164,7 +162,7 @@ def test_changed_text_keeps_its_run_and_is_reported_if_the_length_no_longer_suit
 
 def test_a_file_without_stored_inputs_is_recognised_by_its_content(asked):
     file = put(asked, "letters.yaml", WITHOUT_INPUTS)
-    for options in ({}, {"expected_peers": 8}, {"expected_upload": 10**6}):
+    for options in ({}, {"expected_upload": 10**6}):
         assert start(asked, **options)[::2] == (file, [])
     assert file.read_text() == WITHOUT_INPUTS
     for options in ({"lora": True}, {"private": True}, {"learning_rate": 1e-4}):
@@ -177,14 +175,17 @@ def test_a_file_without_stored_inputs_is_recognised_by_its_content(asked):
 def test_of_several_such_files_the_one_that_the_command_has_started_is_used(asked):
     edited = put(asked, "letters.yaml", WITHOUT_INPUTS + "access: {join: invite}\n")
     plain = put(asked, "letters-2.yaml", WITHOUT_INPUTS)
-    whitened = put(asked, "letters-3.yaml", WITHOUT_INPUTS + "  whiten: true\n")
+    put(asked, "letters-3.yaml", WITHOUT_INPUTS + "  whiten: true\n")
     with Home.open(asked.home) as home:
-        for run in map(load_run, (plain, whitened)):
-            save_run(replace(run, model=replace(run.model, source="ada/model")), home)
+        save_run(replace(load_run(plain), model=ModelConfig(config={"model_type": "gptj"})), home)
     file, _, warnings = start(asked)
     assert file == plain and any("--run ~/home/run-files/letters.yaml" in warning for warning in warnings)
-    assert start(asked, expected_peers=4)[0] == whitened
     assert start(asked, private=True)[0] == edited
+
+
+def test_the_encoding_of_a_run_need_not_be_repeated(asked):
+    file = start(asked, encoding="cp1252")[0]
+    assert start(asked)[0] == file != start(asked, encoding="cp1250")[0]
 
 
 def test_damaged_inputs_do_not_lose_the_run(asked):

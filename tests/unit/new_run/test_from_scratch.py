@@ -22,7 +22,7 @@ def test_a_model_needs_no_weights(asked, tmp_path, monkeypatch, place):
         model = {"folder": [str(folder)], "hub": ["ada/tiny"], "shared": ["ada/tiny", "--share-model"]}[place]
         config = start_config([*model, "letters", *keyword_arguments({"from_scratch": True, "home": home.path})])
         file = write_run_file(config, home, print).run
-        run, _ = complete_run(draft_run(file, home=home.path))
+        run, _ = complete_run(draft_run(file, is_pinned=True))
         assert write_run_file(config, home, print).run == file
     assert run.model.source is None and run.model.lora is None and run.initial_digests
     assert run.shares_tokenizer == (place != "hub")

@@ -10,17 +10,15 @@ from benches.quality.distinct_rows import MODEL, write_corpus
 from swarm.averaging.texts.plan import balances_texts
 from swarm.cli.start import start_config
 from swarm.config import load_run
-from swarm.config.run import canonical_json
 from swarm.data.sources import hub_files
 from swarm.data.sources.hub import PARQUET
 from swarm.data.sources.shards import find_shards
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, NetworkError
 from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import run_from_model, write_run_file
-from swarm.participant.entry.hub_revisions import remember_hub_revisions, with_hub_revisions
+from swarm.participant.entry.hub_revisions import with_hub_revisions
 from tests.hub_support import small_hub
 from tests.unit.data.task_sets import write_jsonl
 
@@ -128,24 +126,14 @@ def test_a_missing_folder_is_called_missing_without_the_hub(start, hub, monkeypa
         run_from_model(start("texts/novels"))
 
 
-def test_a_run_file_keeps_the_commit_or_the_id_of_its_stored_run(hub, tmp_path, monkeypatch):
-    def store(run, home):
-        folder = home / "runs" / run.run_id
-        folder.mkdir(parents=True)
-        (folder / "run.json").write_bytes(canonical_json(run))
-        remember_hub_revisions(run, file, RunStore(folder))
-
+def test_a_run_file_is_pinned_to_the_present_commit(hub, tmp_path, monkeypatch):
     hub.add("datasets", "ada/rows")
     file = tmp_path / "run.yaml"
     file.write_text(yaml.dump({"name": "rows", "model": {"config": MODEL}, "data": {"hub": "ada/rows"}}))
-    written = load_run(file)
-    pinned = with_hub_revisions(written, file, tmp_path / "new")
+    pinned = with_hub_revisions(load_run(file))
     assert len(pinned.data.commit) == 40
-    store(pinned, tmp_path / "new")
-    store(dataclasses.replace(written, format=5), tmp_path / "old")
     push_commit(monkeypatch)
-    assert with_hub_revisions(written, file, tmp_path / "new") == pinned
-    assert with_hub_revisions(written, file, tmp_path / "old") == written
+    assert with_hub_revisions(pinned) == pinned != with_hub_revisions(load_run(file))
 
 
 def test_a_conversion_is_read_after_the_hub_has_squashed_its_branch(start, hub, monkeypatch):

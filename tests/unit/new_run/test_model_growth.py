@@ -75,10 +75,8 @@ def save_larger_tokenizer(folder, *, swaps=False):
 def start(model=None, emit=lambda event: None, **keys):
     document = {"name": "grown", "tokenizer": "./base", "fragments": 2, "data": {"files": ["text.txt"]}}
     Path("run.yaml").write_text(yaml.safe_dump(document | keys | {"model": {"source": "./base", **(model or {})}}))
-    draft = draft_run("run.yaml", home=Path("home"), emit=emit)
-    run = run_to_start(
-        draft.run, Path("run.yaml"), Path("home"), folder=draft.weights_from, files=LocalFiles(), emit=emit
-    )
+    draft = draft_run("run.yaml", emit=emit)
+    run = run_to_start(draft.run, Path("run.yaml"), folder=draft.weights_from, files=LocalFiles(), emit=emit)
     return replace(draft, run=run_from_json(canonical_json(run)))
 
 

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from swarm.config import SPOKEN_FORMATS, DataConfig, ModelConfig, PeerConfig, RunConfig, canonical_json
+from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig, canonical_json
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.new_run.chosen_text import choose_text
@@ -17,7 +17,6 @@ def test_only_the_same_command_finds_the_run_and_only_if_its_file_is_gone(tmp_pa
         name="notes",
         model=ModelConfig(source="a/b"),
         data=DataConfig(files=[str(data)]),
-        format=SPOKEN_FORMATS[1],
         share_text=True,
     )
     text, started = choose_text(str(data)), replace(run, text_digest="a" * 64)

@@ -7,7 +7,7 @@ import pytest
 import torch
 import yaml
 
-from swarm.config import PeerConfig, canonical_json
+from swarm.config import PeerConfig
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.host.home import Home
@@ -78,10 +78,3 @@ def test_the_tokenizer_follows_a_named_revision_of_the_model(hub, tmp_path):
     assert load_tokenizer(run).chat_template == "first of ada/tiny"
     with pytest.raises(ConfigError, match="the revision does not exist"):
         start(tmp_path, model={"source": "ada/tiny", "revision": "typo"})
-
-
-@pytest.mark.slow
-def test_a_stored_run_of_format_3_keeps_its_id(hub, tmp_path):
-    stored = start(tmp_path, format=3)
-    assert stored.model.revision is None and b"tokenizer_revision" not in canonical_json(stored)
-    assert start(tmp_path, format=3) == start(tmp_path) == stored

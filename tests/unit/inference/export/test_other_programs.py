@@ -50,7 +50,7 @@ def test_a_head_that_they_ignore_and_the_converter_are_named(gemma, config, lora
 def test_the_start_tells_the_limits(gemma, tmp_path):
     events = []
     run = dataclasses.replace(run_of(gemma, source=str(gemma)), fragments=1)
-    run_to_start(run, None, tmp_path, folder=None, files=LocalFiles(), emit=events.append)
+    run_to_start(run, None, folder=None, files=LocalFiles(), emit=events.append)
     assert any(isinstance(event, Warning) and "LM head" in event.text for event in events)
 
 

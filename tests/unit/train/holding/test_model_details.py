@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from pathlib import Path
 from typing import Any
@@ -13,19 +12,16 @@ import yaml
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig, canonical_json, run_from_json
-from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
-from swarm.events import Warning
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.model.architecture import architecture
 from swarm.model.model_builder import embed_local_config
 from swarm.network.wire.keys import Keypair
-from swarm.participant.entry.run_choice import as_started_here, choose_run, complete_run, draft_run
+from swarm.participant.entry.run_choice import choose_run, complete_run, draft_run
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.model_details import planned_run, with_model_details
-from swarm.train.optim.long_run_defaults import with_file_defaults
+from swarm.train.holding.model_details import planned_run
 
 SIZES = {
     "num_hidden_layers": 2,
@@ -112,53 +108,23 @@ def test_buffers_and_dtype_of_a_folder_are_there_without_it(tmp_path: Path) -> N
 @pytest.mark.slow
 def test_a_stored_run_without_details_goes_on_and_a_new_one_gets_them(tmp_path: Path) -> None:
     file = write_run(tmp_path, GLM, lora={"rank": 4})
-    released = dataclasses.replace(complete_run(draft_run(str(file)))[0], format=1)
+    plain = complete_run(draft_run(str(file)))[0]
     with Home.open(tmp_path / "home") as home:
-        save_run(released, home)
-    assert start(file)[0].run_id == released.run_id
+        save_run(plain, home)
+    assert start(file)[0].run_id == plain.run_id
     file.write_text(file.read_text() + "seed: 1\n")
     new = start(file)[0]
     assert new.model.lora is not None and new.model.lora.expert_rank == 2 and new.extras_digest
     assert start(file)[0].run_id == new.run_id
 
 
-def test_a_file_of_an_older_format_is_told_what_it_loses(tmp_path: Path) -> None:
-    run, events = start(write_run(tmp_path, GLM, lora={"rank": 4}, format=2))
-    assert run.model.lora is not None and run.model.lora.expert_rank is None and not run.extras_digest
-    (warning,) = (event.text for event in events if isinstance(event, Warning))
-    assert "no adapters of the experts" in warning and "buffers" in warning
-
-
 GRANITE = {**SIZES, "model_type": "granite", "embedding_multiplier": 12.0}
 
 
-def stored_by_an_earlier_release(file: Path, fragments: int) -> RunConfig:
-    """Release 0.8 cut a Granite only if it was so deep that its trial overflowed."""
-    draft = draft_run(str(file))
-    detailed = with_model_details(draft.run, folder=draft.weights_from, files=LocalFiles(), say=len)
-    with Home.open(file.parent / "home") as home:
-        run = with_file_defaults(dataclasses.replace(detailed, fragments=fragments), file, 8)
-        run = as_started_here(complete_run(dataclasses.replace(draft, run=run))[0], home, file=file, peer_id=PEER_ID)
-        run = dataclasses.replace(run, format=8)
-        save_run(run, home)
-    return run
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("named", [{}, {"format": 8}])
-@pytest.mark.parametrize("fragments", [1, 2])
-def test_a_stored_granite_keeps_its_id(tmp_path: Path, fragments: int, named: Any) -> None:
-    file = write_run(tmp_path, GRANITE, **named)
-    stored = stored_by_an_earlier_release(file, fragments)
+def test_a_granite_is_cut(tmp_path: Path) -> None:
+    file = write_run(tmp_path, GRANITE)
     run = start(file)[0]
-    assert run.run_id == stored.run_id
-
-
-@pytest.mark.parametrize(("named", "fragments"), [({}, 2), ({"format": 9}, 2), ({"format": 8}, 1)])
-def test_a_new_granite_is_cut_unless_earlier_releases_can_join(tmp_path: Path, named: Any, fragments: int) -> None:
-    file = write_run(tmp_path, GRANITE, **named)
-    run = start(file)[0]
-    assert run.fragments == planned_run(draft_run(str(file)).run, file, len).fragments == fragments
+    assert run.fragments == planned_run(draft_run(str(file)).run, file, len).fragments == 2
 
 
 def equal_head_rows(tensors: dict[str, torch.Tensor]) -> None:

@@ -1,10 +1,8 @@
-from dataclasses import replace
-
 import pytest
 import torch
 import yaml
 
-from swarm.config import SPOKEN_FORMATS, PeerConfig, load_run
+from swarm.config import PeerConfig, load_run
 from swarm.data.files.local_files import LocalFiles
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
@@ -36,50 +34,17 @@ def test_a_new_run_file_gets_the_defaults_and_resumes(tmp_path):
 def test_the_start_lists_the_filled_settings_and_its_advice_keeps_the_file(tmp_path):
     file = write_run(tmp_path, format=None, averaging=None, train={"optimizer": "adamw"})
     events = []
-    run_to_start(load_run(file), file, tmp_path, folder=None, files=LocalFiles(), emit=events.append)
+    run_to_start(load_run(file), file, folder=None, files=LocalFiles(), emit=events.append)
     *notes, advice = (event.text for event in events)
     assert "plateau=0.4" in notes[1] and "optimizer" not in notes[1] and "lookahead=true" in notes[2]
     document = yaml.safe_load(file.read_text()) | yaml.safe_load(advice.split("`")[1])
     file.write_text(yaml.safe_dump(document))
-    assert run_to_start(load_run(file), file, tmp_path, folder=None, files=LocalFiles(), emit=print) == load_run(file)
+    assert run_to_start(load_run(file), file, folder=None, files=LocalFiles(), emit=print) == load_run(file)
 
 
-@pytest.mark.slow_repeats
-@pytest.mark.parametrize("number", [3, 5])
-def test_a_stored_run_of_that_file_keeps_its_rules(tmp_path, number):
-    earlier = started(tmp_path, format=number)
-    assert not earlier.averaging.long_run
-    assert started(tmp_path, format=None).run_id == earlier.run_id
-
-
-@pytest.mark.slow_repeats
-@pytest.mark.parametrize("chooses_batch", [True, False])
-@pytest.mark.parametrize("number", range(6, SPOKEN_FORMATS[1]))
-def test_a_long_run_of_an_earlier_release_resumes_from_its_file(tmp_path, chooses_batch, number):
-    file = write_run(tmp_path, format=None, averaging=None, train={"total_tokens": 10**9})
-    document = yaml.safe_load(file.read_text())
-    if not chooses_batch:
-        del document["train"]["batch_sequences"]
-    file.write_text(yaml.safe_dump(document))
-    defaults = with_file_defaults(load_run(file), file, number)
-    config = PeerConfig(new_swarm=True, run=str(file), home=str(tmp_path / "home"))
-    with Home.open(tmp_path / "home") as home:
-        new = choose_run(config, home, torch.device("cpu"), peer_id=OWNER).run
-        stored = replace(new, format=number, train=defaults.train, averaging=defaults.averaging)
-        save_run(stored, home)
-        assert choose_run(config, home, torch.device("cpu"), peer_id=OWNER).run.run_id == stored.run_id
-
-
-def test_a_stored_run_that_named_its_optimizer_keeps_its_method(tmp_path):
-    earlier = started(tmp_path, format=6, train={"optimizer": "muon"})
-    assert not earlier.averaging.long_run
-    assert started(tmp_path, format=None, train={"optimizer": "muon"}).run_id == earlier.run_id
-
-
-@pytest.mark.parametrize("number, round_steps", [(6, 30), (7, 64)])
-def test_a_very_long_run_has_a_bounded_number_of_rounds(tmp_path, number, round_steps):
+def test_a_very_long_run_has_a_bounded_number_of_rounds(tmp_path):
     file = write_run(tmp_path, format=None, averaging=None, train={"total_tokens": 1_600_000 * 128})
-    assert with_file_defaults(load_run(file), file, number).averaging.tokens_per_round == round_steps * 128
+    assert with_file_defaults(load_run(file), file).averaging.tokens_per_round == 64 * 128
 
 
 def test_a_round_length_in_the_file_still_counts_the_tokens_of_all_peers(tmp_path):
