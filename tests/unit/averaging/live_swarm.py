@@ -26,7 +26,7 @@ class LiveSwarm:
             fragments=fragments,
             model=ModelConfig(config={"model_type": "gptj"}),
             data=DataConfig(stdlib=True),
-            access=AccessConfig(OWNER.peer_id, join),
+            access=AccessConfig(OWNER.peer_id, join) if join else None,
             train=TrainConfig(
                 total_tokens=total_tokens, batch_sequences=1, sequence_length=STEP_TOKENS, learning_rate=STEP
             ),

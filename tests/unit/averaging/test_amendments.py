@@ -81,12 +81,12 @@ def test_amendments_cannot_be_forged_replayed_or_used_in_another_run():
     play_live(scenario)
 
 
-def test_a_run_of_format_2_takes_no_amendments():
+def test_a_run_without_an_owner_takes_no_amendments():
     async def scenario(swarm):
         with pytest.raises(BadMessage):
             next_amendment(OWNER, swarm.run, None, is_stopped=True).check(swarm.run)
 
-    play_live(scenario, format=2)
+    play_live(scenario, join=None)
 
 
 @pytest.mark.parametrize("adaptive", [False, True])

@@ -3,7 +3,6 @@
 import asyncio
 from types import SimpleNamespace
 
-import pytest
 import torch
 
 from swarm.averaging.catch_up.ask_credit import SwarmCredit
@@ -61,8 +60,7 @@ def test_nobody_is_judged_while_a_peer_reads_a_text_of_its_own():
     play_live(scenario, join="invite")
 
 
-@pytest.mark.parametrize(("format", "is_cut"), [(9, True), (8, False)])
-def test_a_tenfold_count_earns_no_more_than_a_right_one(format, is_cut):
+def test_a_tenfold_count_earns_no_more_than_a_right_one():
     async def scenario(swarm):
         owner, *_ = await swarm.begin(4)
         ada = swarm.add(tokens=1000)
@@ -70,10 +68,10 @@ def test_a_tenfold_count_earns_no_more_than_a_right_one(format, is_cut):
         before = state_of(owner).credit
         await rounds(owner, 20)
         earned = {peer_id: tokens - before[peer_id] for peer_id, tokens in state_of(owner).credit.items()}
-        assert (earned[ada.id] < 2 * earned[owner.id]) == is_cut
-        assert any("p4 " in text and "counts far more tokens" in text for text in warnings_of(owner)) == is_cut
+        assert earned[ada.id] < 2 * earned[owner.id]
+        assert any("p4 " in text and "counts far more tokens" in text for text in warnings_of(owner))
 
-    play_live(scenario, format=format, tokens_per_round=12_800)
+    play_live(scenario, tokens_per_round=12_800)
 
 
 def test_the_device_is_timed_once_seats_go_by_speed(tmp_path):

@@ -76,5 +76,5 @@ def test_a_later_stage_without_a_first_one_stands_by_in_the_longest_run(run, who
 
 def test_strangers_and_peers_without_its_text_do_not_displace_a_stage(run):
     is_open = replace(run, access=replace(run.access, join="open"))
-    for other in (is_open, replace(run, share_text=False), replace(run, format=5)):
+    for other in (is_open, replace(run, share_text=False)):
         assert dependence_of(other, [0], {"whole": status()}, total_tokens=1) is None

@@ -170,26 +170,6 @@ def test_commits_of_fragments_not_held_change_nothing(
     run_scenario(scenario)
 
 
-def test_peers_of_format_1_are_refused_commits_that_they_cannot_read(
-    run_scenario: Callable[[Scenario], None], signed_commit: Callable[..., Commit]
-) -> None:
-    """Then they download the state, which they can read. They give up at a message that is malformed to them."""
-
-    async def scenario(peers: list[Peer]) -> None:
-        first, second = (signed_commit(fragment=0, version=version, base="b" * 64) for version in (1, 2))
-        newer = second.proposal.model_copy(update={"format": 2})
-        history = fragment_of(peers[0], 0).applier.history
-        history.add(first, "b" * 64)
-        answer = peers[0].methods["commits"]
-        assert await answer(Caller("old", 1), {"fragment": 0, "since": 0}, b"")  # type: ignore[arg-type]
-        history.add(second.model_copy(update={"opening": newer}), "c" * 64)
-        with pytest.raises(PeerRefused, match="newer format"):
-            await answer(Caller("old", 1), {"fragment": 0, "since": 0}, b"")  # type: ignore[arg-type]
-        assert await answer(Caller("new", 2), {"fragment": 0, "since": 0}, b"")  # type: ignore[arg-type]
-
-    run_scenario(scenario)
-
-
 def test_the_largest_fragment_held_bounds_what_others_may_send(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         bounds: dict[str, int] = {}

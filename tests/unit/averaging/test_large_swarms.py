@@ -114,19 +114,10 @@ async def one_round(peers: list[Peer]) -> Commit | None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("count", "values", "format"),
-    [
-        (18, 4160, 2),
-        (31, DEMO_VALUES, 1),
-        (40, DEMO_VALUES, 3),
-    ],
-)
-def test_a_small_fragment_with_few_reducers_gets_a_commit(
-    make_run: MakeRun, count: int, values: int, format: int
-) -> None:
+@pytest.mark.parametrize(("count", "values"), [(18, 4160), (40, DEMO_VALUES)])
+def test_a_small_fragment_with_few_reducers_gets_a_commit(make_run: MakeRun, count: int, values: int) -> None:
     async def scenario() -> None:
-        commit = await one_round(make_swarm(dataclasses.replace(make_run(), format=format), count=count, values=values))
+        commit = await one_round(make_swarm(make_run(), count=count, values=values))
         assert commit is not None and len(commit.contributions) == count
         assert 2 * len({part.reducer for part in commit.proposal.parts}) < count
 
@@ -138,7 +129,7 @@ def test_an_opener_invites_the_peers_whose_votes_count(make_run: MakeRun, monkey
     monkeypatch.setattr(policy, "MAX_MEMBERS", 8)
 
     async def scenario() -> None:
-        peers = make_swarm(dataclasses.replace(make_run(), format=2), count=40, values=256)
+        peers = make_swarm(make_run(), count=40, values=256)
         opener, ids = peers[0], [peer.id for peer in peers]
         exchange_statuses(peers)
         ledger, voters = opener.averager._fragments[0].ledger, opener.averager._fragments[0].applier.voters
@@ -154,13 +145,15 @@ def test_an_opener_invites_the_peers_whose_votes_count(make_run: MakeRun, monkey
 
 
 @pytest.mark.slow
-def test_400_holders_get_one_commit_after_another(make_run: MakeRun) -> None:
+def test_a_round_of_64_among_100_holders_gives_all_of_them_a_roster(make_run: MakeRun) -> None:
     async def scenario() -> None:
-        run = dataclasses.replace(make_run({"total_tokens": 10**12}, tokens_per_round=10**9), format=2)
-        peers = make_swarm(run, count=400, values=256)
-        for version in (1, 2, 3):
-            commit = await one_round(peers)
-            assert commit is not None and len(commit.contributions) > 300
-            assert {peer.tip[0] for peer in peers} == {version}
+        peers = make_swarm(make_run({"total_tokens": 10**12}, tokens_per_round=10**9), count=100, values=256)
+        commit = await one_round(peers)
+        assert commit is not None and commit.proposal.crowded and len(commit.contributions) == policy.MAX_MEMBERS
+        assert len({peer.tip for peer in peers}) == 1
+        for peer in peers:
+            ledger = peer.averager._fragments[0].ledger
+            assert len(ledger.state.control.roster.committee) == 48
+            assert ledger.pending_tokens == (0 if peer.id in commit.contributions else 100)
 
     play(scenario())

@@ -70,7 +70,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         keeper = next(p for p in peers if p.name == reducer)
         old = keeper.feedback.get((start, end), torch.zeros((end - start) * BLOCK_VALUES))
         counts = {name: c.tokens for name, c in offered.items()}
-        verdict = Trust(run.averaging, fragment=0, emit=print).judge(received, counts, {})
+        verdict = Trust(run, fragment=0, emit=print).judge(received, counts, {})
         data, new, _ = reduce_part(received, counts, old, num_fine=fine, bits=bits, weighting=verdict)
         keeper.feedback = {(start, end): new}
         bodies.append(data)

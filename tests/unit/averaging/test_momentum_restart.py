@@ -48,7 +48,6 @@ def agree(peers: list[Peer]) -> bool:
     return len({peer.tip for peer in peers}) == 1
 
 
-@pytest.mark.parametrize("run_format", [1, 2])  # from format 3 on, newcomers may not reduce
 def test_three_newcomers_restart_the_momentum_for_all(run_scenario: RunScenario, steps: list[tuple[int, bool]]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 3)

@@ -1,4 +1,4 @@
-"""What keys that join a run of format 3 in the ordinary way cannot do, and that honest peers are not held up."""
+"""What keys that join a run in the ordinary way cannot do, and that honest peers are not held up."""
 
 import asyncio
 import dataclasses

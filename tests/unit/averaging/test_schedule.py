@@ -17,9 +17,8 @@ from tests.unit.averaging.test_amendments import amend
 PHASES = [PhaseConfig(tokens=6000), PhaseConfig()]
 
 
-@pytest.mark.parametrize(("format", "phase"), [(7, 0), (8, 1)])
-def test_phase_begins_before_the_first_commit_and_never_goes_back(make_run, layout, keys, format, phase):
-    run = replace(make_run(format=format, tokens_per_round=10**7, max_round_s=3600), phases=PHASES)
+def test_phase_begins_before_the_first_commit_and_never_goes_back(make_run, layout, keys):
+    run = replace(make_run(tokens_per_round=10**7, max_round_s=3600), phases=PHASES)
 
     async def scenario():
         world = World(run, layout, seed=1)
@@ -31,16 +30,16 @@ def test_phase_begins_before_the_first_commit_and_never_goes_back(make_run, layo
         while sum(peer.trained for peer in peers) < 9000:
             await asyncio.sleep(0.5)
         assert averager.swarm_tokens() == 0 and peers[0].trained < 6000
-        assert run.phase_at(averager.phase_tokens()) == phase
+        assert run.phase_at(averager.phase_tokens()) == 1
         averager.estimated_tokens = lambda: 0  # as if the others had left with their work
-        assert run.phase_at(averager.phase_tokens()) == phase
+        assert run.phase_at(averager.phase_tokens()) == 1
 
     play(scenario())
 
 
-@pytest.mark.parametrize(("format", "phase"), [(8, 0), (9, 1)])
-def test_a_shorter_length_moves_the_next_phase_forward(make_run, layout, keys, format, phase):
-    run = replace(make_run(format=format), phases=PHASES)
+@pytest.mark.parametrize(("settings", "phase"), [({}, 1), ({"mode": "sync", "bits": 32}, 0)])
+def test_a_shorter_length_moves_the_next_phase_forward_except_in_sync_runs(make_run, layout, keys, settings, phase):
+    run = replace(make_run(**settings), phases=PHASES)
 
     async def scenario():
         peer = Peer(World(run, layout, seed=1), keys[0])
@@ -52,11 +51,10 @@ def test_a_shorter_length_moves_the_next_phase_forward(make_run, layout, keys, f
     play(scenario())
 
 
-@pytest.mark.parametrize(("format", "credible"), [(7, 1000), (8, 15_000)])
-def test_others_are_believed_up_to_the_real_length_of_a_round(make_run, format, credible):
+def test_others_are_believed_up_to_the_real_length_of_a_round(make_run):
     history = [SimpleNamespace(peer_id=name, version=3, tokens=5000) for name in "abc"]
-    pace = method_of(make_run(format=format, tokens_per_round=1000)).pace
-    assert pace.credible_tokens([SimpleNamespace(contributor_history=history)]) == credible
+    pace = method_of(make_run(tokens_per_round=1000)).pace
+    assert pace.credible_tokens([SimpleNamespace(contributor_history=history)]) == 15_000
 
 
 def test_decay_counts_pending_work_and_does_not_wait_for_a_commit():

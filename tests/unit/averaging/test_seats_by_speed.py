@@ -16,7 +16,7 @@ from swarm.averaging.round.admission import flops_to_beat, is_challenger, seatin
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state.roster import MAX_AMOUNT, MIN_TURN_ROUNDS, TRIAL_ROUNDS, Roster, RoundOutcome, next_roster
 from swarm.averaging.state.turns import MAX_PASSES
-from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
+from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import parse
 from swarm.participant.reports.report import standby_activity
@@ -35,7 +35,6 @@ RUN = with_common_text(
         name="seats",
         model=ModelConfig(config={"model_type": "gptj"}),
         data=DataConfig(stdlib=True),
-        format=SPOKEN_FORMATS[1],
         access=AccessConfig(OWNER, "open"),
         averaging=AveragingConfig(seats=4),
     )
@@ -122,15 +121,14 @@ def test_a_pass_is_no_miss_and_does_not_lower_the_speed():
     [
         {"rotates": True},
         {"run": dataclasses.replace(RUN, share_text=False, text_digest="")},
-        {"run": dataclasses.replace(RUN, format=8)},
     ],
-    ids=["personal texts", "unshared text", "format 8"],
+    ids=["personal texts", "unshared text"],
 )
-def test_seats_rotate_where_each_peer_needs_a_turn_and_in_earlier_formats(options):
+def test_seats_rotate_where_each_peer_needs_a_turn(options):
     roster = after(after(None, SPEEDS, **options), SPEEDS, endorsed=[NEWCOMER], **options)
     roster = after(roster, SPEEDS | {NEWCOMER: 50}, rounds=MIN_TURN_ROUNDS + 1, **options)
     assert NEWCOMER in roster.committee
-    assert roster.model_dump().keys() == {"seats", "seeds", "rounds"}, "the hash of format 8"
+    assert roster.model_dump().keys() == {"seats", "seeds", "rounds"}, "stored digests cover these keys"
     assert roster.seats[0].model_dump().keys() == {"peer_id", "role", "rounds", "missed", "was_active"}
 
 

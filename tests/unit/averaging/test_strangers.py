@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -31,11 +30,10 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
-from swarm.config import SPOKEN_FORMATS, RunConfig
+from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from tests.seeds import some
 
 pytestmark = pytest.mark.usefixtures("small_pieces")
 STANDSTILL_S = 10.0
@@ -59,7 +57,6 @@ class Stranger(Peer):
             role="trainer",
             heads=[tip],
             pending=[0],
-            formats=list(SPOKEN_FORMATS),
         )
 
     def proposal(self, others: Iterable[str], *, push_s: float) -> RoundProposal:
@@ -71,11 +68,10 @@ class Stranger(Peer):
             version=version + 1,
             base=digest,
             members=members,
-            parts=[Part(start=start, end=end, owner=members.index(reducer)) for start, end, reducer in parts],
+            parts=[Part(start=start, end=end, reducer=members.index(reducer)) for start, end, reducer in parts],
             nonce="0" * 16,
             push_s=push_s,
             bits=policy.round_bits(self.world.run, tokens),
-            format=self.world.run.newest_format,
         )
 
 
@@ -98,15 +94,13 @@ class Idle(Endpoint):
 Begin = Callable[..., tuple[World, list[Peer]]]
 
 
-@pytest.fixture(params=some([SPOKEN_FORMATS[1], 3, 2], always=1), ids="format {}".format)
-def begin(
-    make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], request: pytest.FixtureRequest
-) -> Begin:
-    """Some peers that train a protected run. The rules against strangers came with formats 2 and 3."""
+@pytest.fixture
+def begin(make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair]) -> Begin:
+    """Some peers that train an open run."""
 
     def make(count: int) -> tuple[World, list[Peer]]:
         run = make_run({"total_tokens": 10**9}, bits=4, tokens_per_round=1000 * count, max_round_s=20.0)
-        world = World(dataclasses.replace(run, format=request.param), layout, seed=1)
+        world = World(run, layout, seed=1)
         peers = [Peer(world, key) for key in keys[:count]]
         for peer in peers:
             peer.start()
@@ -156,8 +150,8 @@ def test_a_commit_that_a_stranger_signs_alone_moves_nobody(begin: Begin, keys: l
                 data, _ = compress.compress_and_dequantise(values, layout.fine_in(part.start, part.end), proposal.bits)
                 digest = hashlib.sha256(data).hexdigest()
                 made[digest] = data
-                signature = stranger.key.sign(result_message(proposal.id, index, named, digest)).hex()
-                results.append(PartResult(hash=digest, signature=signature))
+                signature = stranger.key.sign(result_message(proposal.id, index, named, digest, digest)).hex()
+                results.append(PartResult(hash=digest, signature=signature, worksheet=digest))
             signature = stranger.key.sign(member_message(proposal.id, tokens)).hex()
             commit = make_commit(stranger.key, proposal, named, results, [signature])
             for peer in peers:
@@ -214,7 +208,7 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
 
         async def open_again_and_again() -> None:
             while True:
-                proposal = Invitation(opening=stranger.proposal([peer.id for peer in peers], push_s=600.0))
+                proposal = Invitation(proposal=stranger.proposal([peer.id for peer in peers], push_s=600.0))
                 for peer in peers:
                     try:
                         answer, _ = await stranger.call(peer.id, "open", proposal.model_dump(), deadline_s=5.0)

@@ -155,7 +155,7 @@ def test_all_train_again_after_a_change(total_tokens, texts):
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "options",
-    [{"uplink": 1e7}, {"total_tokens": 100 * TOTAL_TOKENS}, {"join": "open"}, {"share_text": False}, {"format": 5}],
+    [{"uplink": 1e7}, {"total_tokens": 100 * TOTAL_TOKENS}, {"join": "open"}, {"share_text": False}],
     ids=str,
 )
 def test_nobody_stands_by(options):

@@ -1,4 +1,4 @@
-"""Rounds of format 3 among peers that differ: honest work counts in full, and what a guard holds back is not lost."""
+"""Rounds among peers that differ: honest work counts in full, and what a guard holds back is not lost."""
 
 import asyncio
 import dataclasses
@@ -11,7 +11,7 @@ from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.commits.own_share import SHARE_WINDOW_ROUNDS
 from swarm.averaging.methods import fine_tune
 from swarm.averaging.round import part_checks
-from swarm.config import SPOKEN_FORMATS, AccessConfig
+from swarm.config import AccessConfig
 from swarm.errors import BadMessage
 from swarm.events import Warning
 from tests.unit.averaging.four_peers import learn, meet, open_round
@@ -21,11 +21,11 @@ STEP = 0.001
 
 @pytest.fixture
 def make_peers(make_run, layout, keys, small_pieces):
-    def make(count, *, access=None, adaptive=False, bits=32, format=SPOKEN_FORMATS[1]):
+    def make(count, *, access=None, adaptive=False, bits=32):
         train = {"total_tokens": 10**5, "batch_sequences": 1, "sequence_length": 100, "learning_rate": STEP}
         run = make_run(train, bits=bits, tokens_per_round=1000, warm_steps=0)
         averaging = dataclasses.replace(run.averaging, adaptive=adaptive, outer_momentum=None if adaptive else 0.0)
-        world = World(dataclasses.replace(run, format=format, access=access, averaging=averaging), layout, seed=5)
+        world = World(dataclasses.replace(run, access=access, averaging=averaging), layout, seed=5)
         peers = [Peer(world, key) for key in keys[:count]]
         for peer in peers:
             peer.averager.is_serving, peer.averager.context.trusted = True, [peers[0].id]
@@ -142,16 +142,6 @@ def test_invited_peers_are_left_out_only_for_an_absurd_size(make_peers, keys, st
     play(scenario())
 
 
-def test_format_6_keeps_its_limit_for_invited_peers(make_peers, keys):
-    async def scenario():
-        peers = make_peers(3, access=AccessConfig(keys[0].peer_id, "invite"), format=6)
-        for steps in (1, 30):
-            await train_and_average(peers, [1, 1, steps], [1, 1, 1])
-        assert peers[2].rounds()[-1].counted == 1
-
-    play(scenario())
-
-
 def test_keys_without_work_do_not_lengthen_the_step(make_peers, layout):
     async def scenario():
         peers = make_peers(5, adaptive=True)
@@ -186,7 +176,7 @@ def test_four_peers_that_open_their_own_rounds_finish_three_times_sooner(make_pe
             assert peers[0].averager.estimated_tokens() >= peers[0].tip[2]
             for peer in peers:
                 await peer.kill()
-        assert 2.7 < seconds[0] / seconds[1] < 1.05 * fine_tune.FORMAT_3_LIMITS.speed_up(4)
+        assert 2.7 < seconds[0] / seconds[1] < 1.05 * fine_tune.FULL_LIMITS.speed_up(4)
 
     torch.manual_seed(0)
     play(scenario())

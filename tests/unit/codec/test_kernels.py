@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from swarm.codec import compiled, quantise, reference
-from tests.unit.averaging.methods import test_released_methods as released
+from tests.unit.averaging.methods import test_recorded_methods as recorded_methods
 
 pytestmark = pytest.mark.slow  # the first import compiles them
 
@@ -48,10 +48,10 @@ def test_values_that_are_not_finite_are_refused(kernels, value):
             quantise.quantise_values(values, 1, 1)
 
 
-def test_every_released_format_gives_its_recorded_states(kernels):
-    for case, recorded in released.RECORDED.items():
-        if case.startswith(("long_run", "lookahead", "fine_tune@")):
-            assert released.results_of(released.run_of(case)) == recorded
+def test_the_kernels_give_the_recorded_states(kernels):
+    for case, recorded in recorded_methods.RECORDED.items():
+        if case.startswith(("long_run", "lookahead", "fine_tune-lora")):
+            assert recorded_methods.results_of(recorded_methods.run_of(case)) == recorded
 
 
 def test_a_kernel_that_differs_in_one_bit_is_not_used(kernels, monkeypatch, caplog):

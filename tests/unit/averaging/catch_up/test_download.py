@@ -165,16 +165,16 @@ def test_credit_comes_with_the_state_and_no_single_donor_can_change_it() -> None
     def boasting(method: str, header: dict[str, Any], answer: Answer) -> Answer:
         return ({"credit": {bob: 700}}, b"") if method == "credit" else answer
 
-    def of_the_first_release(method: str, header: dict[str, Any], answer: Answer) -> Answer:
+    def refusing(method: str, header: dict[str, Any], answer: Answer) -> Answer:
         if method == "credit":
-            raise PeerRefused("no such method")
+            raise PeerRefused("that state is gone")
         return answer
 
     donors = {name: donor_of(state_of(8), state) for name in "abc"}
     assert fetch(Wire(donors), wanted_of(state), list("abc")).credit == state.credit
     assert fetch(Wire(donors, {"a": boasting}), wanted_of(state), list("abc")).credit == state.credit
-    old = Wire(donors, dict.fromkeys("abc", of_the_first_release))
-    assert fetch(old, wanted_of(state), list("abc")).credit == {"others": 700}
+    refused = Wire(donors, dict.fromkeys("abc", refusing))
+    assert fetch(refused, wanted_of(state), list("abc")).credit == {"others": 700}
     donors |= {name: donor_of(state_of(8)) for name in "xyz"}
     assert fetch(Wire(donors), wanted_of(state), list("xyza")).credit == state.credit, "three have moved on"
 

@@ -111,7 +111,6 @@ def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(run_s
     run_scenario(scenario)
 
 
-@pytest.mark.parametrize("run_format", [1])  # later formats need the common version for its voters
 def test_newcomer_needs_no_reconciliation(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, others = peers[0], peers[1:]
@@ -320,7 +319,6 @@ def test_silent_peer_does_not_block_a_switch_for_ever(run_scenario: RunScenario)
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
-@pytest.mark.parametrize("run_format", [1])  # in later formats a stranger stops no rounds
 def test_a_newcomer_is_heard_before_those_who_can_tell(run_scenario: RunScenario, comes_back: bool) -> None:
     """Found in the lab: a line was mended, TCP took longer for one peer than for another that had just begun, and the
     work of half a minute was gone."""

@@ -7,17 +7,13 @@ import pytest
 
 from simulators.simulated_swarm import play
 from swarm.averaging.state.global_state import GlobalState
-from swarm.config import SPOKEN_FORMATS
 from tests.unit.averaging.partial import fragment_of, make_world
 
 
 @pytest.mark.parametrize("is_colleague", [False, True])
 def test_a_peer_that_is_known_from_other_fragments_is_believed(make_run, keys, no_threads, is_colleague):
-    def newest_format(*arguments, **options):
-        return replace(make_run(*arguments, **options), format=SPOKEN_FORMATS[1])
-
     async def scenario():
-        starter, other = make_world(newest_format, keys, [(0,), (0, 1)], seed=1).peers.values()
+        starter, other = make_world(make_run, keys, [(0,), (0, 1)], seed=1).peers.values()
         starter.averager.is_serving = other.averager.is_serving = True
         starter.averager.context.trusted = [starter.id]
         starter.averager.context.colleagues.add([other.id] * is_colleague)

@@ -150,11 +150,10 @@ def commit_of(members: list[Peer], contributors: list[Peer], *, nonce: int = 0, 
         version=state.version + 1,
         base=state.digest,
         members=[peer.id for peer in members],
-        parts=[Part(start=0, end=layout.num_blocks, owner=0)],
+        parts=[Part(start=0, end=layout.num_blocks, reducer=0)],
         nonce=f"{nonce:016x}",
         push_s=5.0,
         bits=bits or policy.round_bits(opener.context.run, state.tokens),
-        format=opener.context.run.format,
     )
     bits, shape = proposal.bits, (layout.num_blocks, layout.num_fine_blocks)
     received, tokens = {}, {}
@@ -169,18 +168,16 @@ def commit_of(members: list[Peer], contributors: list[Peer], *, nonce: int = 0, 
     in_order = sorted(contributors, key=members.index)
     listed = [Contributor(member=members.index(peer), tokens=tokens[peer.id]) for peer in in_order]
     digest = opener.context.results.put(data)
-    signature = opener.key.sign(result_message(proposal.id, 0, listed, digest)).hex()
+    signature = opener.key.sign(result_message(proposal.id, 0, listed, digest, digest)).hex()
     signatures = [peer.key.sign(member_message(proposal.id, tokens.get(peer.id, 0))).hex() for peer in members]
-    results = [PartResult(hash=digest, signature=signature)]
-    return make_commit(opener.key, proposal, listed, results, signatures if proposal.rules.signs_work else [])
+    results = [PartResult(hash=digest, signature=signature, worksheet=digest)]
+    return make_commit(opener.key, proposal, listed, results, signatures)
 
 
 @pytest.fixture
-def peers(
-    make_run: Callable[..., RunConfig], keys: list[Keypair], layout: FragmentLayout, run_format: int
-) -> list[Peer]:
+def peers(make_run: Callable[..., RunConfig], keys: list[Keypair], layout: FragmentLayout) -> list[Peer]:
     swarm: dict[str, Peer] = {}
-    run = make_run({"total_tokens": 10**9, "warmup_tokens": 0}, format=run_format, tokens_per_round=100)
+    run = make_run({"total_tokens": 10**9, "warmup_tokens": 0}, tokens_per_round=100)
     return [Peer(run, key, layout, swarm) for key in keys[:4]]
 
 
@@ -366,7 +363,6 @@ def test_commits_are_served_to_those_who_ask_properly(peers: list[Peer]) -> None
 
 
 @pytest.mark.parametrize("was_in_the_other", [True, False])
-@pytest.mark.parametrize("run_format", [1])  # in later formats the commit with more signers replaces its own
 def test_the_loser_of_a_fork_moves_over_and_loses_nothing(peers: list[Peer], was_in_the_other: bool) -> None:
     """The lone peer has applied a commit of its own, better than the one of the others; but they went on from theirs
     before they heard of it, and have more tokens by now. What its commit absorbed is drift again."""
@@ -489,12 +485,9 @@ def test_a_download_keeps_what_is_in_the_history_that_it_leads_to(peers: list[Pe
     play(scene())
 
 
-@pytest.mark.parametrize(("number", "is_applied"), [(3, True), (4, False)])
-def test_a_long_last_round_of_an_earlier_release_is_applied_unless_it_is_stale(
-    make_run, keys, layout, number, is_applied
-):
+def test_no_commit_follows_the_final_version(make_run, keys, layout):
     async def scene() -> None:
-        run, swarm = make_run({"total_tokens": 1000, "warmup_tokens": 0}, format=number, tokens_per_round=100), {}
+        run, swarm = make_run({"total_tokens": 1000, "warmup_tokens": 0}, tokens_per_round=100), {}
         new, old, absent = peers = [Peer(run, key, layout, swarm) for key in keys[:3]]
         new.train(500)
         old.train(500)
@@ -503,7 +496,7 @@ def test_a_long_last_round_of_an_earlier_release_is_applied_unless_it_is_stale(
         absent.train(500)
         assert await consider(commit_of(peers, [absent]), new) == [False]
         old.train(500)
-        assert await consider(commit_of(peers, [old], nonce=1), new) == [is_applied]
+        assert await consider(commit_of(peers, [old], nonce=1), new) == [False]
 
     play(scene())
 

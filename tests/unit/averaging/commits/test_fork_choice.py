@@ -42,7 +42,7 @@ def view(own, other, *, known=None, **more):
             "weights": dict.fromkeys(known, 1.0),
             "fresh_tokens": 25,
             "is_owner_there": "owner" in other.supporters,
-            "closing_tokens": 0.0 if own.is_finished else None,
+            "is_final": own.is_finished,
             **more,
         },
     )
@@ -117,7 +117,6 @@ def forks(count):
     [
         {},
         {"is_invite_only": True},
-        {"is_invite_only": True, "has_older_peers": True},
         {"has_votes": False},
         {"common": None},
     ],

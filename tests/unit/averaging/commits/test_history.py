@@ -80,7 +80,7 @@ def test_history_is_bounded_and_keeps_the_newest(signed_commit: MakeCommit) -> N
     commit = signed_commit()
     for version in range(1, KEPT_COMMITS * 6):
         proposal = commit.proposal.model_copy(update={"version": version})
-        history.add(commit.model_copy(update={"opening": proposal}), f"{version:064x}")
+        history.add(commit.model_copy(update={"proposal": proposal}), f"{version:064x}")
     last = KEPT_COMMITS * 6 - 1
     assert len(history.since(last - KEPT_COMMITS, limit=10**6)) == KEPT_COMMITS
     assert history.since(last - KEPT_COMMITS - 1, limit=10**6) == []

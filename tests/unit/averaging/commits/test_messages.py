@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -10,9 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.commits.messages import Commit, Contributor, Invitation, RoundProposal, Subgroup
+from swarm.averaging.commits.messages import Commit, Contributor, Invitation, RoundProposal
+from swarm.averaging.commits.result_fetcher import sources_of_part
 from swarm.averaging.round.invitations import MADDRS_PER_MEMBER
-from swarm.averaging.state.policy import MAX_MEMBERS, MAX_SUBGROUP_PEERS
+from swarm.averaging.state.policy import MAX_MEMBERS
 from swarm.errors import BadMessage
 from swarm.network.wire import frames
 from swarm.network.wire.keys import Keypair
@@ -49,20 +51,13 @@ def test_a_sound_commit_passes_and_survives_the_wire(signed_commit: MakeCommit, 
     assert commit.proposal.reducer_of(commit.proposal.parts[1]) == keys[1].peer_id
 
 
-def test_a_key_that_only_newer_peers_know_is_part_of_the_hash_and_passed_on(signed_commit: MakeCommit) -> None:
+def test_an_unknown_key_is_part_of_the_hash_and_passed_on(signed_commit: MakeCommit) -> None:
     document = json.loads(over_the_wire(signed_commit()))
     newer = {**document, "opening": {**document["opening"], "novelty": [1]}}
     known, unknown = parse(Commit, document), parse(Commit, newer)
     assert unknown.proposal == known.proposal, "what it knows of it is the same"
     assert unknown.proposal.id != known.proposal.id and unknown.hash != known.hash
     assert json.loads(over_the_wire(unknown)) == newer
-
-
-def test_a_round_of_format_1_has_the_hash_that_the_first_release_gives_it(signed_commit: MakeCommit) -> None:
-    proposal = signed_commit().proposal
-    assert proposal.format == 1 and "format" not in proposal.document
-    newer = proposal.model_copy(update={"format": 2})
-    assert newer.document == {**proposal.document, "format": 2} and newer.id != proposal.id
 
 
 @pytest.mark.parametrize(
@@ -129,7 +124,6 @@ def test_members_are_named_once_and_reducers_are_members(signed_commit: MakeComm
         {"push_s": 601.0},
         {"push_s": float("nan")},
         {"push_s": float("inf")},
-        {"format": 0},
         {"parts": [{"start": -1, "end": 5, "owner": 0}]},
         {"parts": [{"start": 0, "end": 5, "owner": MAX_MEMBERS}]},
         {"parts": [{"start": 0, "end": 5}]},
@@ -203,7 +197,7 @@ def test_signatures_of_another_round_cannot_be_used_again(signed_commit: MakeCom
         signed_commit(push_s=7.5),
     ]
     for other in others:
-        for field in ("opening", "contributors", "results", "signature"):
+        for field in ("proposal", "contributors", "results", "signature"):
             if getattr(other, field) != getattr(commit, field):
                 with pytest.raises(BadMessage):
                     check(commit.model_copy(update={field: getattr(other, field)}))
@@ -271,61 +265,14 @@ def test_a_proposal_id_names_everything_in_it(signed_commit: MakeCommit) -> None
     assert len({proposal.id, *(other.id for other in others)}) == 1 + len(others)
 
 
-def party(**tokens: int) -> Subgroup:
-    return Subgroup(opening="e" * 64, tokens={KEYS[int(name[1:])].peer_id: count for name, count in tokens.items()})
-
-
-def test_commit_includes_the_contributions_of_subgroups(signed_commit: MakeCommit, keys: list[Keypair]) -> None:
-    commit = signed_commit(crowded=True, parties={2: party(k2=20, k5=30)})
-    assert received(over_the_wire(commit)) == commit and commit.tokens == 150
-    ids = [key.peer_id for key in keys]
-    assert commit.contributions == {ids[0]: (commit.proposal.id, 100), ids[2]: ("e" * 64, 20), ids[5]: ("e" * 64, 30)}
-    assert commit.subgroup_with(ids[5]) == (ids[2], party(k2=20, k5=30)) and commit.subgroup_with(ids[0]) is None
-
-
-def test_subgroup_result_is_refused_as_a_round(signed_commit: MakeCommit) -> None:
-    """Its reducers have signed for it as for a round's results: its guide could make a history of it."""
-    commit = signed_commit(crowded=True)
-    proposal = proposal_with(commit, party_of=commit.proposal.members[1])
-    with pytest.raises(BadMessage, match="instead of a round"):
-        check(commit.model_copy(update={"opening": proposal}))
-
-
-@pytest.mark.parametrize(
-    ("parties", "crowded", "why"),
-    [
-        ({2: party(k2=20, k5=30)}, False, "a place for every peer"),
-        ({2: party(k2=20, k5=31)}, True, "do not add up"),
-        ({2: party(k0=20, k5=30)}, True, "contributor twice"),
-        ({0: party(k5=100), 2: party(k5=50)}, True, "contributor twice"),
-    ],
-)
-def test_invalid_subgroups_are_refused(
-    signed_commit: MakeCommit, parties: dict[int, Subgroup], crowded: bool, why: str
-) -> None:
-    with pytest.raises(BadMessage, match=why):
-        check(signed_commit(crowded=crowded, parties=parties))
-
-
 def test_the_largest_commit_fits_a_message(signed_commit: MakeCommit, keys: list[Keypair]) -> None:
-    """64 members who bring six others each, 64 parts: it must still travel as a tip. Peers of format 1 accept 64 KiB,
-    and are sent no signatures of members."""
+    """With 64 members and 64 parts."""
     commit = signed_commit()
     many = commit.model_dump()
     many["opening"]["members"] = ["1" * 52] * MAX_MEMBERS
     many["opening"]["parts"] = [{"start": 2**40 - 1, "end": 2**40, "owner": 63}] * MAX_MEMBERS
-    many["contributors"] = [
-        {
-            "member": 63,
-            "tokens": 2**40,
-            "party": {
-                "opening": "f" * 64,
-                "tokens": {f"{number}" + "1" * 51: 10**9 for number in range(MAX_SUBGROUP_PEERS)},
-            },
-        }
-    ] * MAX_MEMBERS
-    many["results"] = [many["results"][0]] * MAX_MEMBERS
-    assert len(frames.pack_json({"m": "commit", "h": {"commit": many}, "n": 0})) < 64 * 1024
+    many["contributors"] = [{"member": 63, "tokens": 2**40}] * MAX_MEMBERS
+    many["results"] = [many["results"][0] | {"kept": [100] * MAX_MEMBERS}] * MAX_MEMBERS
     many["signatures"] = ["a" * 128] * MAX_MEMBERS
     assert len(frames.pack_json({"m": "commit", "h": {"commit": many}, "n": 0})) < frames.MAX_ENVELOPE_BYTES
 
@@ -335,7 +282,21 @@ def test_the_largest_invitation_fits_a_message(signed_commit: MakeCommit) -> Non
     proposal["parts"] = [{"start": 2**40 - 1, "end": 2**40, "owner": 63}] * MAX_MEMBERS
     proposal["members"] = ["1" * 52] * MAX_MEMBERS
     contact = {"peer_id": "1" * 52, "maddrs": ["/ip6/" + "f" * 195] * MADDRS_PER_MEMBER, "reach": "public"}
-    invitation = parse(Invitation, {"opening": proposal, "contacts": [contact] * MAX_MEMBERS}).model_dump()
+    invitation = parse(Invitation, {"proposal": proposal, "contacts": [contact] * MAX_MEMBERS}).model_dump()
     assert len(frames.pack_json({"m": "open", "h": invitation, "n": 0})) < 64 * 1024
     with pytest.raises(BadMessage, match="malformed Invitation"):
-        parse(Invitation, {"opening": proposal, "contacts": [contact] * (MAX_MEMBERS + 1)})
+        parse(Invitation, {"proposal": proposal, "contacts": [contact] * (MAX_MEMBERS + 1)})
+
+
+def test_members_ask_the_reducer_for_a_result_first_and_the_sender_last(signed_commit: MakeCommit) -> None:
+    commit = signed_commit()
+    proposal = commit.proposal
+    found = sources_of_part(commit, 0, me=proposal.members[1], source="somebody")
+    assert found == [proposal.reducer_of(proposal.parts[0]), *proposal.members, "somebody"]
+
+
+def test_the_rest_of_a_crowd_does_not_ask_the_same_members(signed_commit: MakeCommit) -> None:
+    commit = signed_commit(crowded=True)
+    first = Counter(sources_of_part(commit, 0, me=f"peer {number}")[0] for number in range(400))
+    assert set(first) == set(commit.proposal.members)
+    assert max(first.values()) < 2 * 400 / len(first)

@@ -2,11 +2,9 @@
 
 from swarm.averaging.commits.own_share import SHARE_WINDOW_ROUNDS, OwnShare
 from swarm.averaging.state.contribution import KeptShare
-from swarm.config import SPOKEN_FORMATS, DataConfig, ModelConfig, RunConfig
+from swarm.config import DataConfig, ModelConfig, RunConfig
 
-RUN = RunConfig(
-    name="a", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), format=SPOKEN_FORMATS[1]
-)
+RUN = RunConfig(name="a", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True))
 
 
 def test_a_part_that_is_always_left_out_is_discarded_with_one_warning_until_it_is_used_again():

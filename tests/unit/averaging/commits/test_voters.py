@@ -14,7 +14,7 @@ from swarm.averaging.commits.amendments import KnownAmendments
 from swarm.averaging.commits.fork_choice import choose
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.long_forks import Sides, yields
-from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, REFUSAL_S, Candidate, Voters, make_voters
+from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, REFUSAL_S, Candidate, Voters
 from swarm.averaging.decisions.standing import vote_weights
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState, Manifest
@@ -33,44 +33,35 @@ def state(**tokens: int) -> GlobalState:
     return made
 
 
-def status(digest: str = HERE, *, tokens: int = 1000, formats: Any = (1, 3), abstains: Any = ()) -> Status:
+def status(digest: str = HERE, *, tokens: int = 1000, abstains: Any = ()) -> Status:
     tip = Tip(version=5, digest=digest, tokens=tokens)
     return Status(
         run_id="run-0123456789ab",
         name="x",
         role="trainer",
         heads=[tip],
-        formats=list(formats),
         abstains=list(abstains),
     )
 
 
-def run_of(lowest_format: int) -> RunConfig:
-    return RunConfig(
-        name="test",
-        format=lowest_format,
-        model=ModelConfig(config={"model_type": "gptj"}),
-        data=DataConfig(stdlib=True),
-    )
+RUN = RunConfig(name="test", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True))
 
 
 def prefers_history(here: Voters, own: CommitHistory, mine: GlobalState, tip: Tip, found: Reconciliation) -> bool:
     return choose(here.view_of(own, mine, Manifest(tip.version, tip.tokens, tip.digest), found)).switches
 
 
-def voters(
-    alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = True, lowest_format: int = 3, caught: Any = ()
-) -> Voters:
+def voters(alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = True, caught: Any = ()) -> Voters:
     context: Any = SimpleNamespace(
         keypair=SimpleNamespace(peer_id=ME),
         directory=SimpleNamespace(alive=lambda: alive),
         trusted=trusted,
-        run=run_of(lowest_format),
+        run=RUN,
         colleagues=(),
         reputation=SimpleNamespace(is_caught=caught.__contains__),
-        amendments=KnownAmendments(run_of(lowest_format)),
+        amendments=KnownAmendments(RUN),
     )
-    made = make_voters(context, 0, is_new_run=is_new_run)
+    made = Voters(context, 0, is_new_run=is_new_run)
     made.is_newcomer = False
     made.poll(0.0)
     return made
@@ -179,15 +170,6 @@ def test_survivors_of_a_young_run_converge(trusted: list[str], moves: bool) -> N
     mine, more = state(me=100), Tip(version=4, digest=THERE, tokens=1001)
     here = voters({ANN: status(THERE)}, trusted=trusted)
     assert prefers_history(here, CommitHistory(), mine, more, Reconciliation(common=0)) is moves
-
-
-def test_format_1_decides_by_tokens_alone() -> None:
-    here = voters({ANN: status(formats=(1, 1)), BOB: status()}, lowest_format=1)
-    more, fewer = (Tip(version=9, digest=THERE, tokens=tokens) for tokens in (1001, 999))
-    mine = state(me=100, ann=100)
-    assert here.must_outrank(mine) is mine and here.stops_round([ME, ANN], [ANN])
-    assert prefers_history(here, CommitHistory(), mine, more, Reconciliation())
-    assert not prefers_history(here, CommitHistory(), mine, fewer, Reconciliation())
 
 
 def commit_of(peers: list[str], *, version: int) -> Any:

@@ -1,13 +1,11 @@
 from functools import partial
 
-import pytest
 import torch
 
 from swarm.averaging.methods import method_of
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
-from swarm.errors import ConfigError
 
 
 def test_the_ledger_keeps_the_drift_on_top_of_the_merge_base(make_run, layout):
@@ -37,11 +35,6 @@ def test_the_ledger_keeps_the_drift_on_top_of_the_merge_base(make_run, layout):
     assert working() == 36.25
     ledger.discard_drift()
     assert working() == 36
-
-
-def test_a_run_that_admits_older_peers_cannot_have_it(make_run):
-    with pytest.raises(ConfigError, match="lookahead needs format 7"):
-        make_run(long_run=True, lookahead=True, format=6)
 
 
 def test_what_was_not_sent_stays_in_the_working_weights(layout):

@@ -20,7 +20,6 @@ from swarm.averaging.reduce.robust import (
 )
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import policy
-from swarm.config import AveragingConfig
 
 N = 4096
 some = settings(max_examples=25, derandomize=True, deadline=None)
@@ -255,11 +254,11 @@ def test_a_sync_run_gets_the_exact_mean_without_accidents() -> None:
     assert verdict_of(nothing, exact=True).factors["d"] == pytest.approx(0.25)
 
 
-def test_run_config_selects_the_reduction() -> None:
+def test_run_config_selects_the_reduction(make_run) -> None:
     values, tokens = swarm(4) | {"peer-0": vector(0, 20.0)}, dict.fromkeys(swarm(4), 100)
     shares = policy.contribution_shares(tokens)
-    believed = Trust(AveragingConfig(robust=False), fragment=0, emit=print).judge(values, tokens, {})
+    believed = Trust(make_run(robust=False), fragment=0, emit=print).judge(values, tokens, {})
     assert believed.factors == shares and believed.centre is None
-    assert Trust(AveragingConfig(), fragment=0, emit=print).judge(values, tokens, {}).too_large == {"peer-0"}
-    exact = Trust(AveragingConfig(mode="sync", bits=32), fragment=0, emit=print).judge(swarm(4), tokens, {})
+    assert Trust(make_run(), fragment=0, emit=print).judge(values, tokens, {}).too_large == {"peer-0"}
+    exact = Trust(make_run(mode="sync", bits=32), fragment=0, emit=print).judge(swarm(4), tokens, {})
     assert exact.factors == pytest.approx(shares) and exact.centre is None

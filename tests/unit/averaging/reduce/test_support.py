@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from dataclasses import replace
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ from swarm.averaging.reduce import trust as support
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import agreement
 from swarm.averaging.state.contributor_history import Entry
-from swarm.config import AveragingConfig
+from swarm.config import AccessConfig, AveragingConfig
 from swarm.network.access.peer_names import PeerNames
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
@@ -57,25 +58,24 @@ def test_short_steps_cost_a_peer_nothing_unless_it_is_warm_and_competes_for_a_se
 
 @pytest.mark.parametrize("factor", [3, 10, 40])
 @pytest.mark.parametrize("is_adaptive", [True, False])
-def test_a_wrong_count_does_not_dilute_the_others(factor, is_adaptive):
-    trust = Trust(
-        AveragingConfig(adaptive=is_adaptive), fragment=0, emit=print, trusts=lambda peer_id: True, measures_work=True
-    )
+def test_a_wrong_count_does_not_dilute_the_others(make_run, factor, is_adaptive):
+    run = replace(make_run(adaptive=is_adaptive, tokens_per_round=800), access=AccessConfig(ADA, "invite"))
+    trust = Trust(run, fragment=0, emit=print)
     right = dict.fromkeys(IDS, 800)
     found = trust.judge(drifts([8] * 8), right | {ADA: factor * 800}, {})
     assert found.supported == pytest.approx(right, rel=0.05)
     assert found.factors == pytest.approx(dict.fromkeys(IDS, 1 / 8), rel=0.05)
 
 
-def commit_with(results, *, format=9):
+def commit_with(results):
     """Each member reduces one part."""
-    parts = [Part(start=index, end=index + 1, owner=index) for index in range(len(results))]
+    parts = [Part(start=index, end=index + 1, reducer=index) for index in range(len(results))]
     proposal = RoundProposal(
-        fragment=0, version=1, base="0" * 64, members=IDS, parts=parts, nonce="0" * 16, push_s=1, bits=1, format=format
+        fragment=0, version=1, base="0" * 64, members=IDS, parts=parts, nonce="0" * 16, push_s=1, bits=1
     )
     contributors = [Contributor(member=member, tokens=1000) for member in range(len(IDS))]
-    signed = [PartResult(hash="0" * 64, signature="0" * 128, **lists) for lists in results]
-    return make_commit(KEYS[0], proposal, contributors, signed)
+    signed = [PartResult(hash="0" * 64, signature="0" * 128, worksheet="0" * 64, **lists) for lists in results]
+    return make_commit(KEYS[0], proposal, contributors, signed, [])
 
 
 def test_one_reducer_can_neither_cut_tokens_nor_accuse_a_peer():
@@ -94,11 +94,10 @@ def test_seats_go_by_the_supported_tokens():
     assert IDS[3] in commit_with([{}]).roster_after(run, None).committee
 
 
-def test_measurements_are_signed_and_refused_in_earlier_formats():
-    plain, measured = commit_with([{}, {"cosines": [300] * 8}], format=8).results
-    assert plain.document.keys() == {"hash", "signature"}
+def test_measurements_are_signed_and_name_every_contributor():
+    plain, measured = commit_with([{}, {"cosines": [300] * 8}]).results
     assert plain.message("id", 0, []) != measured.message("id", 0, [])
-    assert measured.fits(commit_with([{}]).proposal, 8) and not measured.fits(commit_with([{}], format=8).proposal, 8)
+    assert measured.fits(8) and not measured.fits(7)
 
 
 def followed(rounds, *, ada, others=400, ada_tokens=100, state=agreement.NO_AGREEMENT):

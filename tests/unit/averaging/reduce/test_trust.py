@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 import torch
@@ -11,8 +12,9 @@ import torch
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state.policy import MAX_MEMBERS
-from swarm.config import AveragingConfig
+from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
 from swarm.events import Event, Warning
+from swarm.network.wire.keys import Keypair
 
 N = 2048
 SIGNED = Callable[..., Commit]
@@ -26,9 +28,12 @@ def contributions(*names: str) -> dict[str, torch.Tensor]:
     }
 
 
+RUN = RunConfig(name="test", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True))
+
+
 def trust(heard: list[Event] | None = None, **averaging: object) -> Trust:
     events = [] if heard is None else heard
-    return Trust(AveragingConfig(**averaging), fragment=2, emit=events.append)  # type: ignore[arg-type]
+    return Trust(replace(RUN, averaging=AveragingConfig(**averaging)), fragment=2, emit=events.append)
 
 
 def judged(reducer: Trust, values: dict[str, torch.Tensor], *, version: int = 2) -> dict[str, float]:
@@ -145,5 +150,6 @@ def test_warnings_about_contributors_are_bounded() -> None:
 @pytest.mark.parametrize(("plausible_below", "kept"), [(0.0, 0.0), (1.0, 0.0), (10.0, 1.0)])
 def test_a_member_who_still_learns_counts_beside_others_who_have_converged(plausible_below, kept):
     values = {name: one * (1 if name == "c" else 1e-4) for name, one in contributions("a", "b", "c").items()}
-    reducer = Trust(AveragingConfig(adaptive=True), fragment=0, emit=print, trusts=lambda peer_id: True)
+    access = AccessConfig(Keypair(bytes(32)).peer_id, "invite")
+    reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, emit=print)
     assert reducer.judge(values, dict.fromkeys(values, 100), {}, plausible_below=plausible_below).kept["c"] == kept

@@ -59,7 +59,6 @@ def slow_down(peer: Peer, seconds: float) -> None:
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("run_format", [1, 2])  # in format 3 the drift also has what reducers hold back
 def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         have_long_microbatches(peers[3], 100.0)

@@ -98,7 +98,7 @@ class World:
         order = [opener, *(number for number in range(3) if number != opener)]
         edges = [*range(len(reducers)), self.layout.num_blocks]
         parts = [
-            Part(start=edges[i], end=edges[i + 1], owner=order.index(reducer)) for i, reducer in enumerate(reducers)
+            Part(start=edges[i], end=edges[i + 1], reducer=order.index(reducer)) for i, reducer in enumerate(reducers)
         ]
         fields: dict[str, Any] = {
             "fragment": 0,
@@ -107,7 +107,6 @@ class World:
             "push_s": 0.5,
             "nonce": f"{nonce:016x}",
             "bits": BITS,
-            "format": self.context.run.format,
             "members": [self.ids[number] for number in order],
             "parts": parts,
         }
@@ -135,12 +134,13 @@ class World:
         )[0]
         named = [Contributor(member=proposal.members.index(self.ids[0]), tokens=tokens)]
         digest = hashlib.sha256(data).hexdigest()
-        signature = self.keys[reducer].sign(result_message(proposal.id, index, named, digest)).hex()
+        signature = self.keys[reducer].sign(result_message(proposal.id, index, named, digest, digest)).hex()
         header = {
             "id": proposal.id,
             "part": index,
             "contributors": [one.model_dump() for one in named],
             "hash": digest,
+            "worksheet": digest,
             "signature": signature,
         }
         return header, data
@@ -488,7 +488,7 @@ def test_results_of_rounds_that_it_is_not_in_are_not_held(play: Callable[[Scenar
         proposal = world.proposal()
         header, data = world.result(proposal, 0)
         world.member.receive_result(header, data, sender=world.ids[1])
-        assert not world.results, "it has never heard of that opening"
+        assert not world.results, "it has never heard of that proposal"
         await world.member.take_part(proposal)
         await world.member.take_part(world.proposal(nonce=1))
         world.member.receive_result(header, data, sender=world.ids[1])

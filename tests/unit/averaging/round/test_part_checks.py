@@ -211,7 +211,7 @@ def test_reducer_that_invents_results_is_caught_and_excluded(make_world, lies):
 
 def test_a_reducer_that_understates_the_tokens_of_others_fails_its_checks(make_world):
     async def scenario():
-        world = make_world(format=9)
+        world = make_world()
         *honest, liar = world.peers.values()
         real = reducer_of(liar).trust.judge
         reducer_of(liar).trust.judge = lambda *known: replace(real(*known), supported={honest[0].id: 1})

@@ -18,14 +18,13 @@ from swarm.averaging.commits.messages import Contributor, Part, PartResult, Roun
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import reducer
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
-from swarm.averaging.round.worksheet import Feedback
 from swarm.averaging.state.contributor_history import LEAST_WARMTH, Entry
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import compress
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.events import Event
@@ -51,6 +50,7 @@ class World:
         ledger = Ledger(initial_state(0, weights, 1), Drift(layout, parameters))
         nothing: Any = object()
         self.context = Context(run, keys[0], nothing, nothing, Boundary(), lambda event: None)
+        self.context.notify = self._send
         applier = Applier(self.context, fragment=0, layout=layout, ledger=ledger)
         self.ledger = ledger
         self.reducer = PartReducer(
@@ -58,7 +58,6 @@ class World:
             applier,
             is_current=lambda proposal_id: self.current,
             on_result=lambda proposal, index, contributors, result: self.results.append((contributors, result)),
-            send=self._send,
         )
         self.proposal = RoundProposal(
             fragment=0,
@@ -68,8 +67,7 @@ class World:
             nonce="0" * 16,
             push_s=push_s,
             bits=run.averaging.bits,
-            format=run.format,
-            parts=[Part(start=0, end=layout.num_blocks, owner=0)],
+            parts=[Part(start=0, end=layout.num_blocks, reducer=0)],
         )
 
     async def _send(self, peer_id: str, method: str, header: dict[str, Any], body: bytes, deadline_s: float) -> None:
@@ -86,7 +84,7 @@ class World:
         await self.push_bytes(number, header, data)
 
     async def push_bytes(self, number: int, header: dict[str, Any], data: bytes) -> None:
-        message = push_message(header["id"], header["part"], header["tokens"], 1, hashlib.sha256(data).hexdigest())
+        message = push_message(header["id"], header["part"], header["tokens"], hashlib.sha256(data).hexdigest())
         signed = {**header, "signature": self.keys[number].sign(message).hex()}
         await self.reducer.receive_contribution(signed, data, sender=self.ids[number])
 
@@ -106,12 +104,10 @@ class World:
 
 
 @pytest.fixture
-def play(
-    make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], run_format: int
-) -> Callable[[Scenario], None]:
+def play(make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair]) -> Callable[[Scenario], None]:
     def run(scenario: Scenario) -> None:
         async def told() -> None:
-            world = World(make_run(LARGE_STEPS, format=run_format, bits=8, tokens_per_round=1000), layout, keys)
+            world = World(make_run(LARGE_STEPS, bits=8, tokens_per_round=1000), layout, keys)
             await world.reducer.expect(world.proposal)
             await scenario(world)
 
@@ -152,34 +148,6 @@ def test_member_without_tokens_is_not_a_contributor(play: Callable[[Scenario], N
         await world.push(2, tokens=0)
         [(contributors, result)] = world.results
         assert contributors == ((1, 100),) and world.value_of(result) == pytest.approx(2.0, abs=0.02)
-
-    play(scenario)
-
-
-def test_subgroup_result_goes_only_to_its_member_without_feedback(
-    play: Callable[[Scenario], None],
-) -> None:
-    """Feedback is of rounds: added to a party's sum it would count twice."""
-
-    async def scenario(world: World) -> None:
-        def open_as(**change: Any) -> None:
-            world.proposal = RoundProposal(**{**world.proposal.model_dump(), "parts": world.proposal.parts, **change})
-
-        left = QuantisedVector.of(torch.full((world.layout.numel,), 50.0))
-        world.reducer._feedback[0, world.layout.num_blocks] = Feedback(left, 0, None)
-        open_as(
-            crowded=True,
-            party_of=world.ids[2],
-            members=[world.ids[1], world.ids[0], world.ids[2]],
-            parts=[Part(start=0, end=world.layout.num_blocks, owner=1)],
-        )
-        await world.reducer.expect(world.proposal)
-        for number in range(3):
-            await world.push(number)
-        await asyncio.sleep(0)
-        [(contributors, result)] = world.results
-        assert len(contributors) == 3 and world.value_of(result) == pytest.approx(2.0, abs=0.02)
-        assert [peer_id for peer_id, _, _ in world.sent] == [world.ids[1]]
 
     play(scenario)
 
@@ -304,7 +272,7 @@ def test_malformed_request_is_refused_and_changes_nothing(
 
     async def scenario(world: World) -> None:
         good = {"id": world.proposal.id, "part": 0, "tokens": 100}
-        bad = [{"id": 5}, {"tokens": True}, {"tokens": -1}, {"tokens": 10**9}, {"peers": 0}, {"peers": 8}]
+        bad = [{"id": 5}, {"tokens": True}, {"tokens": -1}, {"tokens": 10**9}]
         for header in [{}, *({**good, **change} for change in bad)]:
             with pytest.raises(BadMessage):
                 await world.reducer.receive_contribution(header, world.encoded(1), sender=world.ids[1])
@@ -342,7 +310,7 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
 
     async def told() -> None:
         world = World(make_run(bits=4, tokens_per_round=1000), layout, keys)
-        parts = [Part(start=0, end=cut, owner=0), Part(start=cut, end=layout.num_blocks, owner=0)]
+        parts = [Part(start=0, end=cut, owner=0), Part(start=cut, end=layout.num_blocks, reducer=0)]
         proposal = world.proposal = RoundProposal(**{**world.proposal.model_dump(), "parts": parts})
         await world.reducer.expect(proposal)
         values = torch.linspace(0.5, 1.0, layout.numel)  # so that quantising loses something
@@ -390,7 +358,7 @@ def test_contributors_are_in_order_and_have_something() -> None:
 def test_a_poisoner_among_three_is_left_out_and_named_once(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         events: list[Event] = []
-        world.reducer.trust = Trust(world.run.averaging, fragment=0, emit=events.append)
+        world.reducer.trust = Trust(world.run, fragment=0, emit=events.append)
         world.proposal = RoundProposal(**{**world.proposal.model_dump(), "version": 2})
         await world.reducer.expect(world.proposal)
         await world.push(0)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from swarm.averaging.round.admission import ranked_applicants, winning_ticket
 from swarm.averaging.state.roster import Roster, Seat
-from swarm.config import SPOKEN_FORMATS, AveragingConfig, DataConfig, ModelConfig, RunConfig
+from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 
@@ -15,7 +15,6 @@ RUN = RunConfig(
     name="seats",
     model=ModelConfig(config={"model_type": "gptj"}),
     data=DataConfig(stdlib=True),
-    format=SPOKEN_FORMATS[1],
     averaging=AveragingConfig(seats=4),
 )
 IDS = [Keypair(f"{number:32}".encode()).peer_id for number in range(112)]

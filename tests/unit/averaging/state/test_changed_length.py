@@ -11,7 +11,6 @@ from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 
 RUN = RunConfig(
     name="long",
-    format=7,
     fragments=1,
     model=ModelConfig(config={"model_type": "gptj"}),
     data=DataConfig(stdlib=True),
@@ -21,11 +20,11 @@ RUN = RunConfig(
 
 
 @pytest.mark.parametrize(
-    ("number", "tokens", "warmup", "decay"),
-    [(7, 25 * 10**6, 750_000, 0.04), (7, 10**6, 30_000, 0.1), (7, 2 * 10**9, 3e7, 0.0005), (6, 10**6, 3e7, 0.001)],
+    ("tokens", "warmup", "decay"),
+    [(25 * 10**6, 750_000, 0.04), (10**6, 30_000, 0.1), (2 * 10**9, 3e7, 0.0005)],
 )
-def test_warm_up_and_weight_decay_follow_the_length(number, tokens, warmup, decay):
-    train = Changes(total_tokens=tokens).applied_to(replace(RUN, format=number)).train
+def test_warm_up_and_weight_decay_follow_the_length(tokens, warmup, decay):
+    train = Changes(total_tokens=tokens).applied_to(RUN).train
     assert (train.warmup_tokens, train.weight_decay) == pytest.approx((warmup, decay))
 
 
@@ -44,3 +43,8 @@ def test_running_optimizer_applies_a_new_weight_decay_to_matrices_only(name, bit
     optimizer.set_gradients([torch.zeros(16, 16), torch.zeros(16)])
     optimizer.step(1.0)
     assert (matrix.mean().item(), vector.mean().item()) == pytest.approx((0.9, 1.0))
+
+
+def test_a_sync_run_changes_only_its_length():
+    run = replace(RUN, averaging=AveragingConfig(mode="sync", bits=32))
+    assert Changes(total_tokens=10**8).applied_to(run).train == replace(run.train, total_tokens=10**8)

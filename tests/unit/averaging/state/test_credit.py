@@ -55,7 +55,7 @@ def test_the_smallest_fall_out_and_come_back_once_they_have_enough(monkeypatch: 
 
 
 @pytest.mark.slow
-def test_40_000_peers_keep_their_credit_and_earlier_releases_read_the_first_page() -> None:
+def test_40_000_peers_keep_their_credit_on_two_pages() -> None:
     crowd = {f"{'z' * 46}{number + 100_000}".replace("0", "a"): 1 + number for number in range(40_000)}
     total = sum(crowd.values()) + 7
     table = credit.with_commit(crowd, {}, (), total)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from swarm.averaging.decisions.finality import is_final, max_closing_tokens
+from swarm.averaging.decisions.finality import is_final
 from swarm.averaging.decisions.staleness import Position, is_stale
 from swarm.averaging.state.control import NO_CONTROL, Amendment, Changes
 from swarm.averaging.state.global_state import GlobalState
@@ -41,12 +41,6 @@ def amendment(**changes):
 )
 def test_a_version_is_final_until_the_owner_continues_or_rolls_back(make_run, at, newest, final):
     assert is_final(make_run({"total_tokens": TOTAL, "warmup_tokens": 0}), at, newest) is final
-
-
-@pytest.mark.parametrize(("number", "tokens"), [(1, 2500), (3, 2500), (4, 0)])
-def test_only_formats_of_earlier_releases_allow_a_small_round_after_the_end(make_run, number, tokens):
-    run = make_run({"total_tokens": TOTAL, "warmup_tokens": 0}, format=number, tokens_per_round=1000)
-    assert max_closing_tokens(run, state(TOTAL)) == tokens
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,6 @@ LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), TENSORS))
 def run_of(total=TOTAL, *, adaptive=True, **changes):
     document = {
         "name": "long",
-        "format": 6,
         "model": {"config": {"model_type": "gptj"}},
         "data": {"stdlib": True},
         "train": {"total_tokens": total, "plateau": 0.4, "final_learning_rate": 0.0},
@@ -78,12 +77,6 @@ def test_the_decay_lowers_only_the_inner_rate():
     assert method_of(run).momentum(late, [ROUND] * 8) == method_of(run).momentum(state, [ROUND] * 8)
 
 
-@pytest.mark.parametrize("key", ["plateau", "muon_momentum", "vector_rate"])
-def test_keys_that_released_peers_lack_need_format_6(key):
-    with pytest.raises(ConfigError, match=f"train.{key} needs format 6"):
-        run_of(format=5, averaging={}, train={key: 0.5})
-
-
 def test_keys_that_would_have_no_effect_are_refused():
     with pytest.raises(ConfigError, match=r"muon_momentum needs train\.optimizer muon"):
         with_long_run_defaults(run_of(averaging={}, train={"muon_momentum": 0.5}), [], is_pretrained=True)
@@ -112,7 +105,6 @@ def test_extending_a_run_on_its_plateau_keeps_the_learning_rate():
 @pytest.mark.parametrize(
     "changes",
     [
-        {"format": 5},
         {"model": {"source": "some/model", "lora": {}}},
         {"averaging": {"long_run": True, "outer_momentum": 0.5}},
         {"averaging": {"long_run": True, "mode": "sync", "bits": 32}},

@@ -325,11 +325,11 @@ def test_last_round_has_at_least_four_bits(make_run: MakeRun, bits: int) -> None
 
 
 @pytest.mark.parametrize(("bits", "last_bits", "last"), [(1, 1, 1), (1, 2, 2), (3, 1, 3)])
-def test_a_run_may_spare_the_bits_of_its_last_round_unless_it_is_crowded(make_run, bits, last_bits, last):
+def test_a_run_may_spare_the_bits_of_its_last_round(make_run, bits, last_bits, last):
     run = make_run(bits=bits, last_bits=last_bits, tokens_per_round=1000)
     end = run.train.total_tokens - 1
     assert (policy.round_bits(run, 0), policy.round_bits(run, end)) == (bits, last)
-    assert policy.round_bits(run, end, crowded=True) == policy.max_bits(run) == 4
+    assert policy.max_bits(run) == last
 
 
 def test_last_round_takes_all_remaining_tokens(make_run: MakeRun) -> None:
@@ -339,23 +339,3 @@ def test_last_round_takes_all_remaining_tokens(make_run: MakeRun) -> None:
         tokens = run.train.total_tokens - left
         target = policy.target_tokens(run, fragment=0, version=9, tokens=tokens, staggered=True)
         assert (target == left) == (policy.round_bits(run, tokens) == 4)
-
-
-# ---- formats ----
-
-
-@pytest.mark.parametrize(
-    ("floor", "holders", "format_"),
-    [
-        (1, [], 2),
-        (1, [[1, 2], [1, 2]], 2),
-        (1, [[1, 2], [1, 1]], 1),
-        (1, [[1, 9], [2, 7]], 2),
-        (2, [[1, 2], [1, 1]], 2),
-    ],
-)
-def test_a_round_has_the_newest_format_that_all_holders_speak(
-    make_run: MakeRun, floor: int, holders: list[list[int]], format_: int
-) -> None:
-    run = dataclasses.replace(make_run(), format=floor)
-    assert policy.round_format(run, holders) == format_

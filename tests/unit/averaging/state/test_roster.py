@@ -11,14 +11,11 @@ from swarm.averaging.state import roster as rules
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.roster import Roster, RoundOutcome, Seat, next_roster
 from swarm.config import (
-    SPOKEN_FORMATS,
     AccessConfig,
     AveragingConfig,
     DataConfig,
     ModelConfig,
     RunConfig,
-    canonical_json,
-    load_run,
 )
 from swarm.errors import ConfigError
 from swarm.network.wire import records
@@ -34,7 +31,6 @@ def run_with(seats: int = 8, **more: object) -> RunConfig:
             "name": "seats",
             "model": ModelConfig(config={"model_type": "gptj"}),
             "data": DataConfig(stdlib=True),
-            "format": SPOKEN_FORMATS[1],
             "access": AccessConfig(IDS[0], "open"),
             "averaging": AveragingConfig(seats=seats),
             **more,
@@ -128,17 +124,9 @@ def test_each_seat_is_the_first_opener_equally_often_whatever_its_key() -> None:
     assert first == IDS[:8]
 
 
-def test_seats_do_not_change_the_id_of_a_run_that_does_not_set_them(tmp_path) -> None:
-    assert b'seats":' not in canonical_json(run_with(48)) and b"min_round_s" not in canonical_json(RUN)
-    path = tmp_path / "run.yaml"
-    path.write_text("name: x\nmodel: {config: {model_type: gptj}}\ndata: {stdlib: true}\naveraging: {seats: 4}\n")
-    assert load_run(path).format == 3
-
-
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"format": 2}, "need format 3"),
         ({"averaging": AveragingConfig(seats=49)}, "2 to 48"),
         ({"averaging": AveragingConfig(seats=1)}, "2 to 48"),
         ({"averaging": AveragingConfig(min_round_s=-1)}, "0 to 86400"),

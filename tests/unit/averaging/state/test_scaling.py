@@ -1,7 +1,6 @@
 """How an adaptive run follows its contributors."""
 
 import dataclasses
-import hashlib
 
 import pytest
 import torch
@@ -21,7 +20,7 @@ from swarm.model.fragments import FragmentSpec, TensorSpec
 @pytest.fixture
 def run(make_run):
     plain = make_run({"total_tokens": 200_000}, tokens_per_round=1000, bits=2, last_bits=2)
-    return dataclasses.replace(plain, format=3, averaging=dataclasses.replace(plain.averaging, adaptive=True))
+    return dataclasses.replace(plain, averaging=dataclasses.replace(plain.averaging, adaptive=True))
 
 
 def equal(peers, tokens=1000):
@@ -85,14 +84,13 @@ def test_the_step_of_a_swarm_grows_as_its_progress_does(run, peers):
 )
 def test_long_rounds_shrink_progress_and_both_rates_together(run, lora, tokens, speed_up):
     model = dataclasses.replace(run.model, source="a/b", config=None, lora=LoraConfig() if lora else None)
-    damped = with_steps(dataclasses.replace(run, format=4, model=model), 2000)
+    damped = with_steps(dataclasses.replace(run, model=model), 2000)
     first = advance(damped, initial_state(0, torch.zeros(4), 0), equal(4, tokens))
     second = advance(damped, first, equal(4, tokens))
     inner = method_of(damped).inner_scale(first.contributor_history)
     outer = float(first.weights[0] - second.weights[0])
     assert [inner * outer, first.tokens / tokens] == pytest.approx([speed_up] * 2, rel=0.01)
     assert 1 <= inner <= outer
-    assert method_of(run).pace.speed_up([tokens] * 4) == 40 / 13, "a run of format 3 keeps its rules"
 
 
 @pytest.mark.parametrize(
@@ -109,26 +107,19 @@ def test_long_rounds_shrink_progress_and_both_rates_together(run, lora, tokens, 
     ],
 )
 def test_a_short_run_gains_less_and_mostly_through_the_inner_rate(run, steps, peers, speed_up, inner):
-    short = with_steps(dataclasses.replace(run, format=4), steps)
+    short = with_steps(run, steps)
     first = advance(short, initial_state(0, torch.zeros(4), 0), equal(peers, 400))
     outer = float(first.weights[0] - advance(short, first, equal(peers, 400)).weights[0])
     found = method_of(short).inner_scale(first.contributor_history)
     assert [first.tokens / 400, found * outer, found] == pytest.approx([speed_up, speed_up, inner], rel=0.01)
 
 
-def test_a_short_run_of_format_3_keeps_its_rules(run):
-    short = with_steps(run, 30)
-    state = advance(short, initial_state(0, torch.zeros(4), 0), equal(4, 1300))
-    assert state.tokens == 4000
-    assert method_of(short).inner_scale(state.contributor_history) == 1 + 0.25 * (40 / 13 - 1)
-
-
 @pytest.mark.parametrize(
-    "number, steps, factors",
-    [(4, 80, (0.99, 1.01)), (4, 400, (0.75, 4 / 3)), (4, 800, (0.277, 2.675)), (3, 80, (0.277, 2.675))],
+    "steps, factors",
+    [(80, (0.99, 1.01)), (400, (0.75, 4 / 3)), (800, (0.277, 2.675))],
 )
-def test_a_short_run_is_whitened_less(run, number, steps, factors):
-    run = with_steps(dataclasses.replace(run, format=number), steps)
+def test_a_short_run_is_whitened_less(run, steps, factors):
+    run = with_steps(run, steps)
     layout = fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("w", (16, 16), False),)))
     singular, history = torch.tensor([10.0] + [1.0] * 15), updated_history((), 1, equal(4))
     drift = singular.diag().flatten()
@@ -136,30 +127,10 @@ def test_a_short_run_is_whitened_less(run, number, steps, factors):
     assert (sent.view(16, 16).diagonal() / singular)[:2].tolist() == pytest.approx(factors, rel=0.01)
 
 
-@pytest.mark.parametrize("number, hash_of", [(3, hashlib.sha256), (4, blake3)])
-def test_the_format_decides_how_a_new_state_is_hashed(run, number, hash_of):
-    state = advance(dataclasses.replace(run, format=number), initial_state(0, torch.zeros(4), 0), equal(2))
-    assert state.chunk_hashes == hash_of(state.weights.numpy().tobytes()).digest()
-    assert (b"chunk_hash" in state.control.canonical()) == (number == 4)
-
-
-def test_a_peer_that_is_left_alone_returns_to_plain_steps(run):
-    state = initial_state(0, torch.zeros(4), 0)
-    for contributions in (equal(8), equal(8)):
-        state = advance(run, state, contributions)
-    alone = advance(run, state, equal(1))
-    assert torch.equal(alone.weights, state.weights - 1) and alone.tokens == state.tokens + 1000
-    assert not whitens(alone.contributor_history)
-
-
-def test_a_peer_expects_the_others_to_keep_its_pace(run):
-    tokens = {"fast": 4000, "slow": 1000}
-    history = updated_history((), 1, method_of(run).pace.progress(tokens))
-    state = dataclasses.replace(initial_state(0, torch.zeros(4), 0), contributor_history=history)
-    for peer_id, count in tokens.items():
-        expected = method_of(run).pace.expected_tokens(state, peer_id, count)
-        assert expected == pytest.approx(sum(method_of(run).pace.progress(tokens).values()), rel=0.01)
-    assert method_of(run).pace.expected_tokens(state, "newcomer", 70) == 70
+def test_a_commit_switches_a_state_to_blake3(run):
+    state = advance(run, initial_state(0, torch.zeros(4), 0), equal(2))
+    assert state.chunk_hashes == blake3(state.weights.numpy().tobytes()).digest()
+    assert b"chunk_hash" in state.control.canonical()
 
 
 @pytest.mark.parametrize(
@@ -182,5 +153,3 @@ def test_a_round_is_due_by_the_fastest_peer_or_at_the_end(run, pending, tokens, 
 def test_a_key_that_the_run_would_ignore_is_refused(run, key, value):
     with pytest.raises(ConfigError, match=f"averaging.{key} cannot be set"):
         dataclasses.replace(run, averaging=dataclasses.replace(run.averaging, **{key: value}))
-    with pytest.raises(ConfigError, match="needs format 3"):
-        dataclasses.replace(run, format=2)

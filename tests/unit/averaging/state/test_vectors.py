@@ -25,7 +25,7 @@ from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec, TensorSpec
 from swarm.train.storage import state_file
 from swarm.train.storage.paused import PausedState
-from tests.unit.averaging.methods import test_released_methods as released
+from tests.unit.averaging.methods import test_recorded_methods as recorded_methods
 
 SHAPES = {"norm": (300,), "tall": (130, 101), "wide": (99, 150)}
 LAYOUT = fragment_layout(
@@ -72,27 +72,27 @@ def test_any_range_of_encoded_parts_has_the_bits_of_the_whole(bits):
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("in_files", [False, True])
-@pytest.mark.parametrize("name", released.SETTINGS)
-def test_outer_steps_by_window_give_the_released_digests(name, in_files, tmp_path):
-    run = released.run_of(f"{name}@7")
-    layout = released.LAYOUT
-    start = released.values_of(0)
+@pytest.mark.parametrize("name", recorded_methods.SETTINGS)
+def test_outer_steps_by_window_give_the_same_digests(name, in_files, tmp_path):
+    run = recorded_methods.run_of(name)
+    layout = recorded_methods.LAYOUT
+    start = recorded_methods.values_of(0)
     whole = initial_state(1, start, outer_step.num_buffers(run))
     parts = [(100, start[100:]), (0, start[:100])]
     store = StateStore(replace(FULL_RETENTION, in_files=in_files))
     state = initial_state_from_parts(1, layout.numel, parts, len(whole.buffers), folder=tmp_path if in_files else None)
-    for version, contributions in enumerate(released.CONTRIBUTIONS[12:19]):
-        average = released.values_of(version)
+    for version, contributions in enumerate(recorded_methods.CONTRIBUTIONS[12:19]):
+        average = recorded_methods.values_of(version)
         whole = outer_step.advance(run, whole, contributions, average.clone(), layout)
         state = outer_step.advance(run, state, contributions, vectors.scaled(average, 1), layout, store=store)
     assert state.digest == whole.digest and (state.source is not None) == in_files
-    assert outer_step.merge_base(run, layout, state)[:].equal(released.method_of(run).merge_base(whole, layout))
+    assert outer_step.merge_base(run, layout, state)[:].equal(recorded_methods.method_of(run).merge_base(whole, layout))
 
 
 def test_lookahead_by_range_equals_that_of_the_whole(make_run):
     run = make_run(long_run=True, lookahead=True)
     state = initial_state(0, draw(0), 1).with_vectors([draw(0), draw(1)])
-    assert outer_step.merge_base(run, LAYOUT, state)[:].equal(released.method_of(run).merge_base(state, LAYOUT))
+    assert outer_step.merge_base(run, LAYOUT, state)[:].equal(recorded_methods.method_of(run).merge_base(state, LAYOUT))
 
 
 @pytest.mark.parametrize("settings", [Whitening(48, 1.5), Whitening(48), Whitening()])
@@ -149,7 +149,7 @@ def test_a_commit_need_not_wait_while_the_weights_are_written():
 
 
 def test_a_new_lookahead_ledger_copies_nothing():
-    run = released.run_of("lookahead@7")
+    run = recorded_methods.run_of("lookahead")
     state = initial_state(0, draw(0), 1)
     drift = Drift(LAYOUT, dict(LAYOUT.views(draw(0))))
     Ledger(state, drift, merge_base=partial(outer_step.merge_base, run, LAYOUT))
@@ -158,7 +158,7 @@ def test_a_new_lookahead_ledger_copies_nothing():
 
 
 @pytest.mark.parametrize("has_feedback", [False, True])
-def test_paused_work_resumes_with_the_error_feedback_of_release_0_8(has_feedback, tmp_path, monkeypatch):
+def test_paused_work_resumes_with_its_stored_error_feedback(has_feedback, tmp_path, monkeypatch):
     def write_with_feedback(path, tensors, *arguments, **options):
         feedback = torch.frombuffer(bytearray(QuantisedVector.of(draw(2)).data), dtype=torch.uint8)
         return write_tensors(path, tensors | {"feedback": feedback}, *arguments, **options)

@@ -1,26 +1,25 @@
 """A text belongs to a person, is identified by its rows, and has one state."""
 
-import dataclasses
 import math
 
 import pytest
 
-from swarm.averaging.state.control import NO_CHANGES, sign_amendment
+from swarm.averaging.state.control import NO_CHANGES, Amendment, RunText, sign_amendment
 from swarm.averaging.texts.listing import TextPeer, list_texts, text_of
 from swarm.averaging.texts.plan import TextPlan, replan
 from swarm.averaging.texts.states import RETURN_S, TextState, paced_texts, view_texts
 from swarm.data.base.sample import Sample
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair, friendly_name
-from swarm.network.wire.records import MAX_PAUSES, Status, TextPace, TextPresence
+from swarm.network.wire.records import MAX_PAUSES, Status, TextPace, TextPresence, parse
 from swarm.participant.text import own_rows
 from swarm.participant.text.own_rows import OwnRows, RowHashes
 from swarm.participant.text.pause_book import PauseBook
 from swarm.participant.text.text_limits import describe_texts, limit_text
 from swarm.participant.text.text_messages import describe_left_out, describe_own, describe_wait, takeover_note
-from tests.unit.averaging.texts import test_text_balance as format_5
+from tests.unit.averaging.texts import test_text_balance as balance
 
-RUN = dataclasses.replace(format_5.RUN, format=6)
+RUN = balance.RUN
 IDS = [Keypair(bytes([number]) * 32).peer_id for number in range(MAX_PAUSES + 1)]
 OWNER, LAPTOP, DESKTOP = IDS[:3]
 
@@ -102,7 +101,7 @@ def test_changed_rows_get_their_epochs_but_a_typo_does_not_repeat_the_run(group,
     before = replan(RUN, TextPlan(group.texts[:1], 30_000), group.texts, tokens=0)
     group.join(LAPTOP, "ada", lines("new", changed) + lines("ada")[changed:])
     tokens = before.total_tokens * 3 // 4
-    assert least <= format_5.budgets(replan(RUN, before, group.texts, tokens=tokens), tokens)[1] / 10_000 <= most
+    assert least <= balance.budgets(replan(RUN, before, group.texts, tokens=tokens), tokens)[1] / 10_000 <= most
 
 
 def test_the_newest_rows_of_a_person_are_read_and_an_older_computer_only_stands_in(group):
@@ -174,7 +173,7 @@ def test_the_table_names_the_texts_that_are_not_read(group):
 
 def test_a_second_invitation_under_one_name_says_that_it_takes_over(group):
     assert not takeover_note(RunStore(group.folder), "ada")
-    signed = sign_amendment(format_5.OWNER, RUN, NO_CHANGES, [], group.texts)
+    signed = sign_amendment(balance.OWNER, RUN, NO_CHANGES, [], group.texts)
     RunStore(group.folder).amendment.write(signed.model_dump_json())
     assert "takes it over" in takeover_note(RunStore(group.folder), "Ada") and not takeover_note(
         RunStore(group.folder), "bo"
@@ -211,12 +210,29 @@ def test_peers_skip_an_unreadable_text_and_resume_it_without_the_owner(group):
     assert [text.share for text in paced_texts(group.views(), group.statuses())] == [1, 1]
 
 
-def test_format_5_signs_the_released_keys_and_knows_no_persons():
-    texts = format_5.BOTH.texts
-    assert list(texts[1].model_dump()) == ["tokens", "num_bytes", "holder", "name", "limit", "share"]
-    pace = TextPace(own=format_5.text("ada", 10_001), clock=0.0, times={}, read={})
-    statuses = {LAPTOP: Status(run_id=RUN.run_id, name="ada", role="trainer", pace=pace)}
-    assert view_texts(texts, statuses, {}, 0.0)[1].state is TextState.GONE
+@pytest.mark.parametrize("stored_tokens", [10_000, 10_050, 9950])
+def test_the_first_fingerprint_of_a_holder_replaces_a_size_and_is_no_edit(group, stored_tokens):
+    fingerprinted = [text.key for text in group.texts]
+    stored = [
+        RunText(holder=text.holder, name=text.name, tokens=stored_tokens, num_bytes=text.num_bytes + place, share=0.5)
+        for place, text in enumerate(group.texts)
+    ]
+    assert list(stored[1].model_dump()) == ["tokens", "num_bytes", "holder", "name", "limit", "share"], "as signed"
+    group.texts = stored
+    assert [view.state for view in group.views()] == [TextState.READ] * 2, "also while the owner is away"
+    group.relist()
+    assert [text.key for text in group.texts] == fingerprinted
+    plan = replan(RUN, TextPlan(stored, 70_000), group.texts, tokens=60_000)
+    assert plan.total_tokens == pytest.approx(70_000, rel=0.02)
+    signed = sign_amendment(balance.OWNER, RUN, NO_CHANGES, [], plan.texts)
+    parse(Amendment, signed.model_dump()).check(RUN)
+
+
+def test_only_the_holder_gives_a_text_its_first_fingerprint(group):
+    group.texts[1] = stored = group.texts[1].model_copy(update={"fingerprint": "", "num_rows": 0})
+    del group.online[LAPTOP]
+    group.join(DESKTOP, "ada", lines("other"))
+    assert group.texts[1] == stored and group.views()[1].readers == [DESKTOP]
 
 
 @pytest.mark.parametrize("computer", [LAPTOP, DESKTOP])

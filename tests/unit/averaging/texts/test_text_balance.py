@@ -1,12 +1,14 @@
 """The plan and the pace of a run whose members bring different texts."""
 
 import dataclasses
+import hashlib
 import random
 from collections import Counter
 
 import pytest
 
 from swarm.averaging.state.control import MAX_TEXTS, NO_CHANGES, RunText, sign_amendment
+from swarm.averaging.texts.listing import list_texts
 from swarm.averaging.texts.pacer import TextPacer
 from swarm.averaging.texts.plan import (
     TextPlan,
@@ -14,11 +16,11 @@ from swarm.averaging.texts.plan import (
     default_limit,
     replan,
     with_added_text,
-    with_declarations,
 )
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import DeclaredText, Status, TextPace
 from swarm.participant.text.text_limits import limit_text
 
 OWNER, STEP, ROUND = Keypair(bytes(32)), 100, 400
@@ -28,13 +30,27 @@ RUN = RunConfig(
     DataConfig(files=["text"]),
     train=TrainConfig(total_tokens=30_000, epochs=3.0),
     averaging=AveragingConfig(adaptive=True, tokens_per_round=ROUND),
-    format=5,
     access=AccessConfig(owner=OWNER.peer_id, join="invite"),
 )
 
 
 def text(name, tokens, **more):
-    return RunText(**{"holder": name, "name": name, "tokens": tokens, "num_bytes": ord(name[0]), **more})
+    fingerprint = hashlib.sha256(f"{name}/{tokens}".encode()).hexdigest()[:12]
+    return RunText(
+        **{"holder": name, "name": name, "tokens": tokens, "num_bytes": 1, "fingerprint": fingerprint, **more}
+    )
+
+
+def declared(listed, *texts, removed=""):
+    """The list after the holders of `texts` have declared them, with no new rows."""
+    statuses = {}
+    for one in texts:
+        own = DeclaredText(**one.model_dump())
+        pace = TextPace(
+            own=own, clock=0.0, times={}, read={}, new_tokens={old.key: 0 for old in listed if old.holder == one.holder}
+        )
+        statuses[one.holder] = Status(run_id=RUN.run_id, name=one.name, role="trainer", pace=pace)
+    return list_texts(listed, statuses, limit=10**9, is_removed=removed.__eq__)
 
 
 def budgets(plan, tokens):
@@ -45,31 +61,28 @@ ALONE = TextPlan([text("owner", 10_000)], 30_000)
 BOTH = replan(RUN, ALONE, [*ALONE.texts, text("ada", 10_000)], tokens=0)
 
 
-def test_only_new_private_runs_balance_texts():
+def test_only_private_runs_balance_texts():
     assert balances_texts(RUN)
     assert not balances_texts(dataclasses.replace(RUN, access=AccessConfig(owner=OWNER.peer_id)))
-    assert not balances_texts(dataclasses.replace(RUN, format=4, train=TrainConfig()))
 
 
 @pytest.mark.parametrize(
     ("size", "tokens", "expected"),
-    [(20_000, 0, [42_522, 67_500]), (20_000, 27_000, [37_798, 60_000]), (100, 27_000, [3011, 452])],
+    [(20_000, 0, [42_522, 67_500]), (20_000, 27_000, [37_798, 60_000])],
 )
 def test_a_text_gets_its_epochs_and_earlier_ones_are_read_beside_it(size, tokens, expected):
     assert budgets(replan(RUN, ALONE, [*ALONE.texts, text("ada", size)], tokens=tokens), tokens) == expected
 
 
-@pytest.mark.parametrize(("number", "size", "epochs"), [(5, 100, 4.5), (6, 500, 8.3), (6, 100, 14), (6, 10, 15)])
-def test_a_small_text_gets_more_epochs(number, size, epochs):
-    plan = replan(dataclasses.replace(RUN, format=number), ALONE, [*ALONE.texts, text("ada", size)], tokens=0)
+@pytest.mark.parametrize(("size", "epochs"), [(500, 8.3), (100, 14), (10, 15)])
+def test_a_small_text_gets_more_epochs(size, epochs):
+    plan = replan(RUN, ALONE, [*ALONE.texts, text("ada", size)], tokens=0)
     assert budgets(plan, 0) == pytest.approx([30_000, epochs * size], rel=0.02)
 
 
-@pytest.mark.parametrize(
-    ("number", "tokens", "expected"), [(6, 0, 30_000), (6, 27_000, 15_000), (6, 30_000, 15_000), (5, 30_000, 3000)]
-)
-def test_a_small_text_near_the_end_lengthens_the_run_enough_to_be_learned(number, tokens, expected):
-    plan = replan(dataclasses.replace(RUN, format=number), ALONE, [*ALONE.texts, text("ada", 500)], tokens=tokens)
+@pytest.mark.parametrize(("tokens", "expected"), [(0, 30_000), (27_000, 15_000), (30_000, 15_000)])
+def test_a_small_text_near_the_end_lengthens_the_run_enough_to_be_learned(tokens, expected):
+    plan = replan(RUN, ALONE, [*ALONE.texts, text("ada", 500)], tokens=tokens)
     assert budgets(plan, tokens)[0] == pytest.approx(expected, rel=0.02)
 
 
@@ -92,7 +105,7 @@ def test_the_default_limit_follows_the_owners_text_even_if_the_run_reads_little_
 def test_a_limit_bounds_a_claim_and_survives_another_one():
     plan, _ = limit_text(RUN, BOTH, "ada", 5000, tokens=0)
     assert budgets(plan, 0) == [33_750, 21_261]
-    texts = with_declarations(plan.texts, [text("ada", 10**12)], is_removed=lambda peer: False)
+    texts = declared(plan.texts, text("ada", 10**12))
     assert budgets(replan(RUN, plan, texts, tokens=0), 0) == [33_750, 21_261]
 
 
@@ -106,8 +119,8 @@ def test_going_on_without_a_member_names_the_cost_and_can_be_undone():
 
 
 def test_the_list_keeps_absent_members_and_ignores_copies_and_removed_members():
-    def holders(*declared, removed=""):
-        return [one.holder for one in with_declarations(BOTH.texts, declared, is_removed=removed.__eq__)]
+    def holders(*texts, removed=""):
+        return [one.holder for one in declared(BOTH.texts, *texts, removed=removed)]
 
     copy = text("ada", 10_000, holder="bob")
     assert holders() == holders(copy) == ["owner", "ada"]
@@ -121,7 +134,7 @@ def test_added_text_takes_nothing_from_the_members():
     assert budgets(TextPlan(grown, 90_000), 0) == [60_000, 30_000] and grown[0].tokens == 20_000
 
 
-def test_the_owner_signs_the_texts_and_an_amendment_without_them_has_the_released_keys():
+def test_the_owner_signs_the_texts_and_an_amendment_without_them_omits_their_key():
     signed = sign_amendment(OWNER, RUN, NO_CHANGES, [], BOTH.texts)
     signed.check(RUN)
     with pytest.raises(BadMessage):

@@ -7,7 +7,7 @@ from simulators.faults import schedule
 
 
 def stored_schedule(seed: int) -> schedule.Schedule:
-    """`seed`: with which it was drawn. Each line has the format, and the fields that differ from their defaults."""
+    """`seed`: with which it was drawn. Each line has the fields that differ from their defaults."""
     lines = Path(__file__).with_name("stored_schedules.jsonl").read_text().splitlines()
     [fields] = [fields for fields in map(json.loads, lines) if fields["seed"] == seed]
     faults = tuple(getattr(schedule, kind)(*_tuples(values)) for kind, *values in fields.pop("faults"))

@@ -81,7 +81,7 @@ def test_a_surplus_peer_does_not_delay_the_summary_of_the_owner(has_helper, end)
     owner = LoneFriend()
     known = owner.seen.agreement
     result = known.result.signed_by(DRAWN_KEYS[0], known.run)
-    status = {"run_id": known.run.run_id, "name": "a", "role": "trainer", "formats": [1, 6], "leaving": True}
+    status = {"run_id": known.run.run_id, "name": "a", "role": "trainer", "leaving": True}
     partners = {"surplus": Status(**status, duty="surplus")}
     if has_helper:
         partners["helper"] = Status(**status, heads=result.final)

@@ -9,8 +9,7 @@ import pytest
 from simulators.faults.long_schedule import KEPT_COMMITS, MAX_PEERS, draw_long
 from simulators.faults.scenario import Outcome, outcome_of
 from simulators.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule
-from swarm.averaging.commits.history import KEPT_COMMITS as RELEASED_KEPT_COMMITS
-from swarm.config import SPOKEN_FORMATS
+from swarm.averaging.commits.history import KEPT_COMMITS as REAL_KEPT_COMMITS
 from tests.seeds import some
 from tests.unit.testing.faults.stored import stored_schedule
 
@@ -61,7 +60,7 @@ def movers(outcome: Outcome) -> set[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kept_commits", "away_s"), [(KEPT_COMMITS, 15.0), (RELEASED_KEPT_COMMITS, 300.0)])
+@pytest.mark.parametrize(("kept_commits", "away_s"), [(KEPT_COMMITS, 15.0), (REAL_KEPT_COMMITS, 300.0)])
 def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits: int, away_s: float) -> None:
     outcome = play(
         founded(Crash(AWAY_AT_S, 0, 0, away_s), Cut(AWAY_AT_S + away_s - 1, (0,), 15.0), kept_commits=kept_commits)
@@ -71,7 +70,7 @@ def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kept_commits", "apart_s"), [(KEPT_COMMITS, 45.0), (RELEASED_KEPT_COMMITS, 850.0)])
+@pytest.mark.parametrize(("kept_commits", "apart_s"), [(KEPT_COMMITS, 45.0), (REAL_KEPT_COMMITS, 850.0)])
 def test_both_sides_of_a_long_partition_come_together(kept_commits: int, apart_s: float) -> None:
     schedule = founded(Cut(AWAY_AT_S, (0,), apart_s), peers=3, kept_commits=kept_commits)
     outcome = play(schedule)
@@ -81,7 +80,7 @@ def test_both_sides_of_a_long_partition_come_together(kept_commits: int, apart_s
 
 def test_a_founder_that_crashed_before_its_first_checkpoint_follows_its_friend() -> None:
     """It remembers nobody, but the friend's commits carry its own signature."""
-    schedule = founded(Crash(8.0, 0, 0, 12.0), Cut(19.0, (0,), 13.0), peers=2, kept_commits=RELEASED_KEPT_COMMITS)
+    schedule = founded(Crash(8.0, 0, 0, 12.0), Cut(19.0, (0,), 13.0), peers=2, kept_commits=REAL_KEPT_COMMITS)
     assert movers(play(schedule)) == {"p0"}
 
 
@@ -112,13 +111,6 @@ def test_drawn_schedules_hold(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("format", range(*SPOKEN_FORMATS))
-def test_drawn_schedules_hold_in_older_formats(format: int) -> None:
-    seed = format % 6
-    assert play(draw_long(seed, format=format, liar=seed % 3 == 2)).versions > 1
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", FOUND_BUGS)
 def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
     assert play(stored_schedule(seed)).versions > 1
@@ -136,7 +128,6 @@ def test_each_fragment_must_advance_from_its_own_version(versions: int, expected
 def test_drawn_schedules_resemble_default_runs_and_cover_all_sizes_and_limits() -> None:
     schedules = [draw_long(seed) for seed in range(1000)]
     assert schedules[7] == draw_long(7)
-    assert {schedule.format for schedule in schedules} == {SPOKEN_FORMATS[1]}
     assert sum(one.is_private and one.adaptive and len(one.holds[0]) > 1 for one in schedules) > 800
     assert any(schedule.is_private and schedule.run_s for schedule in schedules)
     assert max(len(schedule.holds) for schedule in schedules) == MAX_PEERS

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from dataclasses import replace
 
 import pytest
@@ -10,7 +9,6 @@ import pytest
 from simulators.faults.reverts import REVERTS
 from simulators.faults.scenario import outcome_of
 from simulators.faults.schedule import Amend, Crash, Cut, Freeze, Schedule
-from swarm.config import SPOKEN_FORMATS
 from tests.seeds import slow
 from tests.unit.testing.faults.test_long_schedules import founded, movers, play
 
@@ -32,12 +30,6 @@ def friends(*faults, peers=2, run_s=200.0, **changes) -> Schedule:
     )
 
 
-def in_format(number: int, schedule: Schedule) -> Schedule:
-    if number >= 3:
-        return replace(schedule, format=number)
-    return replace(schedule, format=number, has_owner=False, is_private=False, adaptive=False)
-
-
 ABSENCES = {
     "split": Cut(12.0, (0,), 50.0),
     "suspended": Freeze(12.7, 1, 0, 50.0),
@@ -50,12 +42,9 @@ AWAY_DURING_A_ROLLBACK = friends(Cut(14.0, (0,), 40.0), Amend(20.0, "rollback"),
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize(
-    ("absence", "number"),
-    [*((one, SPOKEN_FORMATS[1]) for one in ABSENCES), *zip(itertools.cycle(ABSENCES), range(*SPOKEN_FORMATS))],
-)
-def test_stale_work_is_discarded_with_one_warning(absence, number):
-    outcome = play(in_format(number, friends(ABSENCES[absence])))
+@pytest.mark.parametrize("absence", ABSENCES)
+def test_stale_work_is_discarded_with_one_warning(absence):
+    outcome = play(friends(ABSENCES[absence]))
     assert outcome.tokens_lost == outcome.tokens_stale > 0
     assert sum("discarded" in text for text in outcome.warnings) == 1
 

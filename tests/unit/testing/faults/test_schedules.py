@@ -16,11 +16,9 @@ import pytest
 from simulators.faults.long_schedule import draw_long
 from simulators.faults.scenario import KEYS, LAYOUTS, Outcome, outcome_of
 from simulators.faults.schedule import Crash, Cut, Freeze, Join, Schedule, Storm, draw
-from swarm.config import SPOKEN_FORMATS
 
 SEEDS = range(0, 1000, 31)
 CROWD_SEEDS = range(0, 150, 10)
-OLDER_FORMATS = range(*SPOKEN_FORMATS)
 
 
 @pytest.mark.slow
@@ -33,19 +31,10 @@ def test_invariants_hold_under_every_schedule() -> None:
 
 @pytest.mark.slow
 def test_invariants_hold_with_two_places_per_round() -> None:
-    """So that most swarms are crowds, and members bring others along (party.py)."""
+    """So that most swarms are crowds, whose peers take turns."""
     for seed in CROWD_SEEDS:
         outcome = outcome_of(draw(seed, places=2))
         assert not outcome.problem, f"scripts/faults.py --places 2 --seed {seed}: {outcome.problem}"
-        check_figures(outcome)
-
-
-@pytest.mark.slow
-def test_invariants_hold_in_older_formats() -> None:
-    for seed in SEEDS:
-        format = OLDER_FORMATS[seed % len(OLDER_FORMATS)]
-        outcome = outcome_of(draw(seed, format=format))
-        assert not outcome.problem, f"scripts/faults.py --format {format} --seed {seed}: {outcome.problem}"
         check_figures(outcome)
 
 
@@ -66,8 +55,8 @@ HARD = [
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize(("seed", "places"), HARD)
 def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
-    outcome = outcome_of(draw(seed, places=places, format=1))
-    assert not outcome.problem, f"scripts/faults.py --format 1 --places {places} --seed {seed}: {outcome.problem}"
+    outcome = outcome_of(draw(seed, places=places))
+    assert not outcome.problem, f"scripts/faults.py --places {places} --seed {seed}: {outcome.problem}"
     check_figures(outcome)
 
 
@@ -87,8 +76,8 @@ def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
         (10338, True),  # the only one left was in the liar's rounds all the time
     ],
 )
-def test_seeds_that_split_a_protected_run_pass(seed: int, liar: bool) -> None:
-    outcome = outcome_of(draw(seed, format=2, liar=liar))
+def test_seeds_that_split_a_run_pass(seed: int, liar: bool) -> None:
+    outcome = outcome_of(draw(seed, liar=liar))
     assert not outcome.problem, outcome.problem
 
 

@@ -1,7 +1,7 @@
-"""Every released method gives the results that release 0.7 (d487cd53) gave, in every format that has it.
+"""Every method gives its recorded results.
 
-A change that makes one of these tests fail splits running swarms. Do not update `released_methods.json`: give the new
-behavior a new method or a rule of the next format, and add its results when it is released.
+A change that makes one of these tests fail changes stored runs, whose commits would no longer replay. Do not update
+`recorded_methods.json`: give the new behavior a new method.
 """
 
 import hashlib
@@ -23,7 +23,7 @@ from swarm.averaging.state.layout import FragmentLayout, Slot
 from swarm.averaging.state.ledger import Ledger
 from swarm.config.run import run_from_dict
 
-RECORDED = json.loads(Path(__file__).with_name("released_methods.json").read_text())
+RECORDED = json.loads(Path(__file__).with_name("recorded_methods.json").read_text())
 LAYOUT = FragmentLayout(
     (Slot("norm", (200,), 0, 200), Slot("matrix", (64, 60), 256, 3840), Slot("head", (16, 16), 4096, 256, True)), 1, 17
 )
@@ -63,18 +63,16 @@ EXTENDED_AT = 35
 PENDING = [[tokens] * peers for peers in (1, 4) for tokens in (100, 1500, 3000, 6000, ROUND, 60_000, 80_000)]
 
 
-def run_of(case):
-    name, number = case.split("@")
+def run_of(name):
     settings = SETTINGS[name]
     document = {
         "name": "recorded",
-        "format": int(number),
         "data": {"stdlib": True},
         "model": {"config": {"model_type": "gptj"}, **settings.get("model", {})},
         "train": {"total_tokens": 1_200_000, "warmup_tokens": 50_000, **settings.get("train", {})},
         "averaging": {"tokens_per_round": ROUND, **settings.get("averaging", {})},
     }
-    return run_from_dict(document, origin=case)
+    return run_from_dict(document, origin=name)
 
 
 def values_of(seed):
@@ -114,7 +112,6 @@ def results_of(run):
     working = dict(LAYOUT.views(values_of(0)))
     work_type = Drift if run.averaging.method.has_inner_steps else GradientAccumulator
     ledger = Ledger(state, work_type(LAYOUT, working), merge_base=partial(method_of(run).merge_base, layout=LAYOUT))
-    run_id = run.run_id
     series = defaultdict(list)
     for version, contributions in enumerate(CONTRIBUTIONS, 1):
         if version == EXTENDED_AT:
@@ -132,10 +129,10 @@ def results_of(run):
         series["working_weights"].append(hashlib.sha256(LAYOUT.flatten(working).numpy()).hexdigest())
     assert state.tokens > run.train.total_tokens
     digests = {name: hashlib.sha256(json.dumps(values).encode()).hexdigest()[:12] for name, values in series.items()}
-    return {"run_id": run_id, "tokens": state.tokens, **digests}
+    return {"tokens": state.tokens, **digests}
 
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("case", RECORDED)
-def test_method_gives_its_released_results(case):
+def test_method_gives_its_recorded_results(case):
     assert results_of(run_of(case)) == RECORDED[case]
