@@ -68,9 +68,9 @@ def voters(alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = Tr
 
 
 def test_vote_weight_is_capped_at_the_median() -> None:
-    assert vote_weights(run_of(2), {ANN: 100, BOB: 300, STRANGER: 10**9}) == {ANN: 100.0, BOB: 300.0, STRANGER: 300.0}
-    assert vote_weights(run_of(2), {ANN: 100, STRANGER: 10**9}) == {ANN: 100.0, STRANGER: 100.0}
-    assert vote_weights(run_of(2), {}) == {}
+    assert vote_weights(RUN, {ANN: 100, BOB: 300, STRANGER: 10**9}) == {ANN: 100.0, BOB: 300.0, STRANGER: 300.0}
+    assert vote_weights(RUN, {ANN: 100, STRANGER: 10**9}) == {ANN: 100.0, STRANGER: 100.0}
+    assert vote_weights(RUN, {}) == {}
 
 
 @pytest.mark.parametrize(
