@@ -26,12 +26,16 @@ import logging
 import multiprocessing
 import os
 import signal
+import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # for the simulators, which are not installed
 
 from swarm.errors import ConfigError
 from swarm.host.program import guarded, quiet_libraries, start
@@ -313,7 +317,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     if options.long and options.places != MOST_PLACES:
         parser.error("--long draws the places itself: leave out --places")
-
     if options.day in (None, "gpt-jt") and (options.hours or options.halves):
         parser.error("--hours and --halves need --day with a size")
     if story := next((name for name in ("texts", "day", "storage") if getattr(options, name)), None):

@@ -84,6 +84,15 @@ def test_negated_gradients_of_queries_and_keys_are_found(monkeypatch):
     assert "in one matrix" in check_device(GPU).problem
 
 
+def test_a_repeated_check_finds_a_device_that_has_become_faulty(monkeypatch, tmp_path):
+    monkeypatch.setattr(device_check, "CHECK_CASES", ())
+    verdicts = tmp_path / "cache" / "devices"
+    verdicts.mkdir(parents=True)
+    assert not device_check.repeat_check(GPU, "auto", tmp_path) and not verdicts.exists()
+    break_operator(monkeypatch, "baddbmm", [torch.bfloat16, torch.float16, torch.float32])
+    assert "Muon's update differs" in device_check.repeat_check(GPU, "auto", tmp_path)
+
+
 def test_a_forecast_avoids_the_16_bits_in_which_muon_is_wrong(monkeypatch):
     monkeypatch.setattr(device_check, "CHECK_CASES", ())
     break_operator(monkeypatch, "baddbmm", [torch.bfloat16])

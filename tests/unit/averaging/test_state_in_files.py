@@ -13,7 +13,7 @@ from simulators.faults.peer import Peer
 from simulators.faults.scenario import LAYOUTS, outcome_of
 from simulators.faults.schedule import draw
 from swarm.averaging.commits.result_log import ResultLog
-from swarm.averaging.state import vectors
+from swarm.averaging.state import state_store, vectors
 from swarm.averaging.state.global_state import initial_state, initial_state_from_parts
 from swarm.averaging.state.state_store import StateStore
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION, MINIMAL_RETENTION
@@ -263,6 +263,36 @@ def test_space_that_is_freed_late_costs_no_second_checkpoint(tmp_path, monkeypat
     monkeypatch.setattr(state_file, "free_bytes", lambda folder: state.num_bytes // 2)
     autosave._require_room(tmp_path, [state])
     assert len(checkpoint.all_checkpoints(tmp_path)) == 2
+
+
+def test_older_checkpoints_give_way_to_the_results_of_the_next_rounds(tmp_path, no_autosave, monkeypatch):
+    async def scenario(swarm):
+        peer = swarm.add(keep=FILE_RETENTION)
+        disk_bytes = 3.2 * state_of(peer).num_bytes
+
+        def free_bytes(folder):
+            files = {path.stat().st_ino for path in tmp_path.glob("*/*.safetensors")}
+            return disk_bytes - len(files) * state_of(peer).num_bytes
+
+        monkeypatch.setattr(state_file, "free_bytes", free_bytes)
+        for version in (1, 2, 3):
+            await reach(peer, version)
+            assert save(peer, tmp_path) is None
+        assert free_bytes(tmp_path) > state_of(peer).num_bytes and load(tmp_path).version == 3
+
+    play_live(scenario, **PLAIN)
+
+
+def test_a_lone_peer_does_not_wear_its_disk_with_rounds_by_the_clock(no_autosave, monkeypatch):
+    """As for a model of 50 M parameters, whose rounds may be 100 s apart."""
+    monkeypatch.setattr(state_store, "LONE_VALUES_PER_S", LAYOUTS[0].numel / 100)
+
+    async def scenario(swarm):
+        peer = swarm.add(keep=FILE_RETENTION)
+        await asyncio.sleep(150)
+        assert state_of(peer).version == 1
+
+    play_live(scenario, tokens_per_round=10**6, max_round_s=10.0)
 
 
 def test_initial_weights_are_stored_on_a_drive_that_cannot_inspect_a_deleted_file(tmp_path, monkeypatch):

@@ -210,3 +210,25 @@ def test_each_new_chunk_renews_the_patience():
             assert await patience.retries(has_donors=False) and await patience.retries(has_donors=False)
 
     play(scenario, random.Random(0))
+
+
+@pytest.mark.parametrize("change", [lambda data: data[:-1], lambda data: data + b"x"], ids=["short", "long"])
+def test_a_chunk_of_the_wrong_length_is_taken_from_another_source(tmp_path, change):
+    class Mixed(Download):
+        async def request_part(self, source, file, part):
+            data = await super().request_part(source, file, part)
+            return change(data) if source == "b" else data
+
+    download = Mixed(tmp_path)
+    assert simulate(download.fetch("ab"))[0] is None
+    assert download.sent["a"] == 20 and download.file.path.read_bytes()[: len(CONTENT)] == CONTENT
+
+
+def test_a_night_of_sleep_does_not_end_a_large_transfer():
+    async def wake_up():
+        patience = Patience(is_large=True)
+        assert await patience.retries()
+        await asyncio.sleep(8 * 3600)
+        assert await patience.retries()
+
+    assert simulate(wake_up())[0] is None

@@ -56,6 +56,12 @@ def test_short_steps_cost_a_peer_nothing_unless_it_is_warm_and_competes_for_a_se
     assert support.supported_tokens(products, claimed, {}, has_roster=True)[ADA] == pytest.approx(160, rel=0.05)
 
 
+def test_one_peer_of_three_that_understates_its_tokens_cuts_no_honest_claim():
+    values = dict(list(drifts([8] * 8).items())[:3])
+    claimed = dict(zip(values, (800, 800, 100), strict=True))
+    assert support.supported_tokens(robust.inner_products(values), claimed, {}, has_roster=True) == claimed
+
+
 @pytest.mark.parametrize("factor", [3, 10, 40])
 @pytest.mark.parametrize("is_adaptive", [True, False])
 def test_a_wrong_count_does_not_dilute_the_others(make_run, factor, is_adaptive):

@@ -10,7 +10,7 @@ from swarm.host.hardware.averaging_memory import averaging_rows
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION
 from swarm.host.hardware.workload import StageSize, Workload
 from swarm.train.holding.plan.disk_needs import plan_disk
-from tests.unit.averaging.methods.test_released_methods import run_of
+from tests.unit.averaging.methods.test_recorded_methods import run_of
 
 GPT_J = [FragmentLayout((), 0, values // 256) for values in (408_000_000, *[201_000_000] * 26, 408_000_000)]
 
@@ -18,7 +18,7 @@ GPT_J = [FragmentLayout((), 0, values // 256) for values in (408_000_000, *[201_
 @pytest.mark.parametrize("peers", [2, 4, 32])
 @pytest.mark.parametrize("method", ["fine_tune", "lookahead"])
 def test_gpt_j_writes_at_most_300_gb_a_day_at_20_mbit(method, peers):
-    run = run_of(f"{method}@8")
+    run = run_of(method)
     uploaded = uploaded_fragments(1 / peers, peers) * sum(layout.usual_bytes(run.averaging.bits) for layout in GPT_J)
     rounds = DAY_S * LINE_SHARE * 2.5e6 / uploaded
     assert plan_disk(run, GPT_J, BUFFERED_FILE_RETENTION, rounds_per_day=rounds, num_peers=peers).daily_bytes < 300e9
@@ -28,14 +28,14 @@ def test_gpt_j_writes_at_most_300_gb_a_day_at_20_mbit(method, peers):
 def test_the_fragment_in_a_round_takes_twice_its_share_of_the_buffer(num_fragments, saved_per_value):
     layouts = GPT_J[1 : 1 + num_fragments]
     unbuffered, buffered = (
-        plan_disk(run_of("fine_tune@8"), layouts, retention, rounds_per_day=1, num_peers=2).daily_bytes
+        plan_disk(run_of("fine_tune"), layouts, retention, rounds_per_day=1, num_peers=2).daily_bytes
         for retention in (FILE_RETENTION, BUFFERED_FILE_RETENTION)
     )
     assert unbuffered - buffered == pytest.approx(saved_per_value * sum(layout.numel for layout in layouts))
 
 
 def test_a_small_model_writes_only_its_checkpoints():
-    assert plan_disk(run_of("lookahead@8"), GPT_J[1:2], FULL_RETENTION, rounds_per_day=1000).daily_bytes == 20e9
+    assert plan_disk(run_of("lookahead"), GPT_J[1:2], FULL_RETENTION, rounds_per_day=1000).daily_bytes == 20e9
 
 
 @pytest.mark.parametrize(("largest", "limit"), [(200e6, 0.7e9), (750e6, 0.8e9), (2e9, 1.5e9)])
