@@ -27,8 +27,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.cli.model_options import add_options, check_options, chosen_checkpoint, positive
+from swarm.evaluation.offline.card_note import CardNote
 from swarm.host.libraries.installation import require
-from swarm.host.program import CommandParser, default_home, guarded, print_stderr
+from swarm.host.program import CommandParser, guarded, print_stderr
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
@@ -45,8 +46,6 @@ def main(argv: Sequence[str] | None = None, *, labels: Sequence[str] | None = No
     """`labels` name the model of --compare and the target in the report."""
     parser = make_parser()
     options = parser.parse_args(argv, argparse.Namespace(labels=labels))
-    if options.target is None and not options.initial_peers:
-        options.target = options.home
     check_options(parser, options)
     if options.card and options.target is None:
         parser.error("--card writes into an export: give it as TARGET")
@@ -72,6 +71,7 @@ def run(options: argparse.Namespace) -> int:
         initial_peers=options.initial_peers,
         run_id=options.run_id,
         base=options.base,
+        home=options.home,
         device=options.device,
         join_timeout_s=options.join_timeout_s,
         say=print_stderr,
@@ -79,8 +79,6 @@ def run(options: argparse.Namespace) -> int:
     ) as asked:
         if asked.run is None and options.eval_data is None and (options.tasks or not options.no_held_out):
             asked, options = with_held_out_text(asked, options)
-        elif asked.run is not None and asked.run.text_digest and asked.folder is not None and options.data is None:
-            asked = with_shared_text(asked, options.home)
         found = evaluate(asked, options)
     if options.card:
         evaluation_report.write_into_card(options.target, found)
@@ -114,19 +112,6 @@ def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple
         dataclasses.replace(asked, run=config, files=files, prompt_format=prompt_format),
         argparse.Namespace(**{**vars(options), "data": None, "objectives": objectives}),
     )
-
-
-def with_shared_text(asked: OpenedModel, home: Path) -> OpenedModel:
-    """Find the text of an exported run that shares its text: a peer that joined has it only in its home folder."""
-    from swarm.host.home import Home
-    from swarm.participant.entry.run_folder import noted_files
-
-    assert asked.run is not None
-    if not home.expanduser().is_dir():
-        return asked
-    store = Home.open(home, exclusive=False).run_store(asked.run.run_id)
-    files = noted_files(asked.run, store) if store.folder.is_dir() else None
-    return asked if files is None else dataclasses.replace(asked, files=files)
 
 
 def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfig, LocalFiles] | None:
@@ -183,9 +168,8 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
             asked.folder, options.lm_eval, limit=options.questions, num_fewshot=options.shots, device=options.device
         )
         if asked.prompt_format.has_bidirectional_prompt:
-            warnings.append(
-                "lm-evaluation-harness uses a causal mask; this model was trained to read prompts in both directions"
-            )
+            causal = "lm-evaluation-harness uses a causal mask"
+            warnings.append(CardNote(f"{causal}; this model was trained to read prompts in both directions"))
     if not has_text and not options.no_held_out and options.raft is None and not options.lm_eval:
         warnings.append("nothing was measured, since the model is from no known run: name a text with --data")
     return found | {"warnings": list(dict.fromkeys(warnings)), "seconds": round(time.monotonic() - began, 2)}
@@ -211,7 +195,7 @@ def measure_raft(
         with open_compared(asked, options) as (other, names):
             found = names | raft_report(asked, other, tasks, questions_max=options.questions, on_progress=report)
     for note in (*raft_notes([Score(**score) for score in found["raft"]], options.questions), OVERLAP):
-        warn(note)
+        warn(CardNote(note))
     return found
 
 
@@ -290,7 +274,8 @@ def choose_rows(
         is_for_reward=options.reward is not None,
     )
     if run is not None and (trained := text.count_trained(run, asked.files)):
-        warn(f"the run has trained on {trained:,} of these {len(text.samples):,} rows, which flatters the model")
+        share = f"{trained:,} of these {len(text.samples):,} rows"
+        warn(CardNote(f"the run has trained on {share}, which flatters the model"))
     return text.name, ChosenRows.of_file(
         asked, text, most=options.examples, sequences=options.sequences, max_tokens=options.max_tokens, warn=warn
     )
@@ -306,7 +291,7 @@ def open_reward(
     own = asked.run.all_phases()[0].reward if asked.run is not None else None
     name = options.reward or (own if own in BUILTIN_REWARDS else None)
     if own and name is None and (options.tasks or options.compare is not None):
-        warn(f"answers were compared exactly. To use the run's reward, add --reward {own}")
+        warn(CardNote(f"answers were compared exactly. To use the run's reward, add --reward {own}"))
     if name is None:
         return contextlib.nullcontext()
     reward = Reward(RewardSource.read(name))
@@ -331,11 +316,11 @@ def open_compared(asked: OpenedModel, options: argparse.Namespace) -> Iterator[t
     from swarm.errors import ConfigError
     from swarm.inference.opened_model import open_model
 
-    original = asked.metadata.get("base") or options.base or (asked.run.model.source if asked.run else None)
+    original = options.base or asked.original
     if not (options.compare or original):
         raise ConfigError(
             "the original of this model is not known",
-            why="it was not trained from a model on the hub",
+            why="it is neither on the hub, nor the frozen base of a run in the home folder",
             do="name its folder: --compare FOLDER",
         )
     other, labels = Path(options.compare or str(original)), ["original", "trained"]
@@ -347,7 +332,7 @@ def open_compared(asked: OpenedModel, options: argparse.Namespace) -> Iterator[t
     revision = None
     if not options.compare and asked.run is not None and original == asked.run.model.source:
         revision = asked.run.model.revision
-    with open_model(other, revision=revision, device=options.device, say=print_stderr) as opened:
+    with open_model(other, revision=revision, home=options.home, device=options.device, say=print_stderr) as opened:
         yield opened, {"compared_with": opened.what, "labels": labels}
 
 
@@ -371,7 +356,10 @@ def text_files(asked: OpenedModel, folder: str | None) -> LocalFiles:
     files = asked.files if folder is None else FilesBelow(asked.run, Path(folder))
     problem = files.problem()
     if problem is not None:
-        do = "name its folder: --data FOLDER; or measure without the run's text: --no-held-out, and no --tasks"
+        do = (
+            "name its folder: --data FOLDER, or the run's home folder: --home DIR; or measure without the run's text:"
+            " --no-held-out, and no --tasks"
+        )
         raise ConfigError(problem.what, why=problem.why, do=do)
     return files
 
@@ -429,13 +417,6 @@ def make_parser() -> argparse.ArgumentParser:
         const="",
         metavar="MODEL",
         help="show scores and answers beside those of another model (the original)",
-    )
-    parser.add_argument(
-        "--home",
-        type=Path,
-        default=default_home(),
-        metavar="DIR",
-        help="home folder of your peer, whose run provides the held-out text (~/.swarm)",
     )
     parser.add_argument("--no-held-out", action="store_true", help="skip the loss on held-out text")
     parser.add_argument("--tasks", action="store_true", help="generate answers to chats and tasks, and score them")

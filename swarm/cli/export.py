@@ -56,8 +56,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     for name in ("converter", "quantize"):
         if getattr(options, name) is not None and not wants_gguf(options):
             parser.error(f"--{name} is for --gguf and --ollama")
-    if options.out is None and (options.license or options.language):
-        parser.error("--license and --language are for the model card in FOLDER")
+    if options.out is None and (options.license or options.language or options.card_samples):
+        parser.error("--license, --language and --card-samples are for the model card in FOLDER")
     return guarded(lambda: run(options))
 
 
@@ -116,7 +116,12 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
     if targets is not None:
         targets.prepare(found, _torch_dtype(options.dtype))
     result = write(
-        found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter, dtype=options.dtype
+        found,
+        options.out,
+        max_shard_bytes=options.max_shard_size,
+        adapter=options.adapter,
+        dtype=options.dtype,
+        card_samples=options.card_samples,
     )
     if not options.json:
         which = " (the best checkpoint)" if found.is_best else ""
@@ -141,15 +146,18 @@ def write(
     max_shard_bytes: int | None = None,
     adapter: bool = False,
     dtype: str = "auto",
+    card_samples: bool = False,
 ) -> dict[str, Any]:
-    """Write the model with these global weights, or only its adapters, to `out`; returns a summary. `dtype`: as for
-    --dtype. Raises ConfigError or HomeError."""
+    """Write the model with these global weights, or only its adapters, to `out`; returns a summary. The other arguments
+    are the options of these names. Raises ConfigError or HomeError."""
     from swarm.inference import run_export
 
     if out is not None and adapter:
-        run_export.export_adapter(found, out, say=say)
+        run_export.export_adapter(found, out, card_samples=card_samples, say=say)
     elif out is not None:
-        run_export.export_run(found, out, max_shard_bytes=max_shard_bytes, dtype=_torch_dtype(dtype), say=say)
+        run_export.export_run(
+            found, out, max_shard_bytes=max_shard_bytes, dtype=_torch_dtype(dtype), card_samples=card_samples, say=say
+        )
     return {
         "run_id": found.run.run_id,
         "tokens": found.tokens,
@@ -285,6 +293,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--license", metavar="ID", help="for the model card, such as mit (that of the original model)")
     parser.add_argument(
         "--language", metavar="CODES", help="for the model card, such as en,de (those of the original model)"
+    )
+    parser.add_argument(
+        "--card-samples", action="store_true", help="quote held-out rows in the model card, even from a local text"
     )
     add_join_timeout(parser)
     parser.add_argument(

@@ -31,6 +31,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument("--base", metavar="DIR", help=BASE)
+    parser.add_argument(
+        "--home",
+        type=Path,
+        default=default_home(),
+        metavar="DIR",
+        help="home folder of your peer, which knows the text and the base of an export's run (~/.swarm)",
+    )
     parser.add_argument("--device", default="auto", metavar="NAME", help="auto | cpu | cuda[:N] | xpu[:N] | mps (auto)")
     add_join_timeout(parser)
 
@@ -55,6 +62,7 @@ def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
             initial_peers=options.initial_peers,
             run_id=options.run_id,
             base=options.base,
+            home=options.home,
             device=options.device,
             join_timeout_s=options.join_timeout_s,
             say=print_wrapped,
@@ -75,7 +83,7 @@ def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:
 
 
 def chosen_checkpoint(options: argparse.Namespace) -> Which:
-    """The checkpoint that the options select. Callers may build their own options, which lack the newer ones."""
+    """The checkpoint that the options select."""
     return "best" if options.best else "newest" if options.newest else "auto"
 
 
@@ -83,7 +91,7 @@ def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) 
     if options.target is not None and options.initial_peers:
         parser.error("give only one of TARGET and --initial-peers")
     if options.target is None and not options.initial_peers:
-        options.target = default_home()
+        options.target = options.home
     if options.base is not None and options.initial_peers:
         parser.error("--base is for a home folder or a checkpoint: a live swarm has its own")
 

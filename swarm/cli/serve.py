@@ -13,12 +13,13 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import secrets
 import socket
 from collections.abc import Sequence
 
 from swarm.cli.model_options import add_options, add_system_option, check_options, open_target, positive
 from swarm.errors import ConfigError
-from swarm.host.program import CommandParser, default_home, guarded, print_stderr
+from swarm.host.program import CommandParser, guarded, print_stderr
 from swarm.host.store.run_store import RunStore
 
 USUAL_CONTEXT_LENGTH = 8192
@@ -45,8 +46,9 @@ def run(options: argparse.Namespace) -> int:
         host, port = listener.getsockname()[:2]
         is_local = is_loopback_host(host)
         name = options.name or (options.target.resolve().name if target.run is None else target.run.name)
-        path = (options.target or default_home()).expanduser().resolve()
-        home = next((one for one in (path, *path.parents) if RunStore.all_in(one)), default_home())
+        path = (options.target or options.home).expanduser().resolve()
+        home = next((one for one in (path, *path.parents) if RunStore.all_in(one)), options.home)
+        page_key = secrets.token_hex(10)
         app = make_app(
             target,
             name=name,
@@ -55,12 +57,14 @@ def run(options: argparse.Namespace) -> int:
             is_local=is_local,
             origins=options.origin,
             page=ResultPage(target, home, device=options.device, base=options.base),
+            page_key=page_key,
         )
         if not is_local and not options.api_key:
             print_stderr("warning: everyone who can reach this address can use the model. --api-key restricts that")
         print_stderr(f"Serving {target.what} as {name!r}, with up to {context_length:,} tokens. Ctrl+C stops it.")
         url = f"http://{f'[{host}]' if ':' in host else host}:{port}"
-        print_stderr(f"Try it in a browser at {url.replace('//0.0.0.0', '//localhost')}. OpenAI clients use:")
+        link = f"{url.replace('//0.0.0.0', '//localhost')}/page/{page_key}"
+        print_stderr(f"Try it in a browser at {link}\nOpenAI clients use:")
         print(f"{url}/v1", flush=True)
         config = uvicorn.Config(
             app, log_level="warning", lifespan="off", limit_concurrency=MAX_CONNECTIONS, timeout_graceful_shutdown=2

@@ -44,7 +44,7 @@ def without_folders(run: RunConfig) -> RunConfig:
     return replace(
         run,
         tokenizer=tokenizer,
-        model=replace(run.model, config=_without_origins(run.model.config)),
+        model=replace(run.model, config=without_origins(run.model.config)),
         data=run.data and _hidden_source(run.data, places),
         sources={name: _hidden_source(source, places) for name, source in run.sources.items()},
     )
@@ -112,8 +112,8 @@ def _as_path(pattern: str) -> PurePosixPath:
     return PurePosixPath(os.path.expanduser(pattern).replace("\\", "/"))
 
 
-def _without_origins(value: Any) -> Any:
+def without_origins(value: Any) -> Any:
     """transformers records in each part of a model's config from where it was loaded."""
     if not isinstance(value, dict):
         return value
-    return {key: _without_origins(item) for key, item in value.items() if not key.endswith("name_or_path")}
+    return {key: without_origins(item) for key, item in value.items() if not key.endswith("name_or_path")}

@@ -20,7 +20,7 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.errors import ConfigError, JoinError, NetworkError, StateError, SwarmError
 from swarm.host.control_socket import ask_peer, status_in_run
 from swarm.host.home import Home
-from swarm.host.saved_run import saved_run
+from swarm.host.saved_run import saved_run, with_local_paths
 from swarm.host.store.checkpoints import MANIFEST
 from swarm.host.store.run_store import RunStore, StoredProgress
 from swarm.host.store.states import Schedule
@@ -145,7 +145,7 @@ def from_folder(
     False: only the adapters are needed, so it is an error if the run has none. Raises SwarmError."""
     folder = path.expanduser().resolve()
     if (run_folder := enclosing_run_folder(folder)) is not None:
-        run = _read_run(RunStore(run_folder).config.path)
+        run = read_run(RunStore(run_folder))
         only = folder if (folder / MANIFEST).is_file() else None
         return _saved(run, RunStore(run_folder), only or which, base=base, with_base=with_base, say=say)
     return from_home(path, run_id=run_id, base=base, with_base=with_base, say=say, which=which)
@@ -257,9 +257,11 @@ def journal_names(path: Path) -> list[str]:
     return sorted(names)
 
 
-def _read_run(path: Path) -> RunConfig:
+def read_run(store: RunStore) -> RunConfig:
+    """The run in this folder, which may have been copied under another name. Raises SwarmError."""
+    path = store.config.path
     try:
-        return run_from_json(path.read_bytes())
+        return with_local_paths(run_from_json(path.read_bytes()), store)
     except OSError as error:
         raise ConfigError(f"cannot read {path}", why=str(error.strerror or error), do="check the folder") from None
 

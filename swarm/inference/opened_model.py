@@ -12,7 +12,9 @@ from typing import Any
 from transformers import AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig
+from swarm.config.local_paths import is_hidden
 from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.shared.manifest import file_sources
 from swarm.data.text.tokenizer import spell_out_tokens, trained_tokenizer
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.events import Event, Warning
@@ -39,12 +41,19 @@ from swarm.inference.swarm_model import SwarmModel
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.adapters.peft_folder import PeftAdapter, find_adapter
 from swarm.model.architecture import architecture, hub_error, max_positions
-from swarm.model.export.exported_run import run_of_export, run_of_model
+from swarm.model.export.exported_run import (
+    base_of_export,
+    run_id_of_export,
+    run_of_export,
+    run_of_model,
+    store_of_export,
+)
 from swarm.model.export.peft_adapter import CONFIG_FILE
 from swarm.model.fragments import embedding_rows
 from swarm.model.weights.pretrained import load_pretrained
 from swarm.model.weights.safetensors_reader import download_weights
 from swarm.observer import Observer
+from swarm.participant.entry.run_folder import is_unchanged, noted_files
 from swarm.train.holding.checks.device_check import choose_checked_device
 from swarm.train.storage.scorecard import Scorecard, read_scorecard
 
@@ -79,6 +88,13 @@ class OpenedModel:
     max_positions: int | None = None
     """the architecture's context length, if known; it may exceed the sequence length of the training"""
     scorecard: Scorecard | None = None
+    base: str | None = None
+    """folder or hub id of the frozen model that its adapters were trained on, if known"""
+
+    @property
+    def original(self) -> str | None:
+        """The folder or hub id of the model before training, if known."""
+        return self.base or (self.run.model.source if self.run else None)
 
     @property
     def longest_context(self) -> int:
@@ -122,6 +138,7 @@ def open_model(
     initial_peers: list[str] | None = None,
     run_id: str | None = None,
     base: str | None = None,
+    home: Path | None = None,
     device: str = "auto",
     join_timeout_s: float = 20.0,
     say: Callable[[str], None],
@@ -132,6 +149,7 @@ def open_model(
     run's folder, a checkpoint, or OWNER/NAME on the hub. Without `path`, the live swarm of `initial_peers`.
 
     `device` is for a local model; `base` is the folder of the frozen base, for adapters; `revision` is for the hub.
+    The `home` folder, by default the usual one, may have the run of an export.
     Raises SwarmError, also if the GPU runs out of memory while the model is open."""
     if which == "best" and (path is None or not model_folder(path).is_dir() or _is_model_folder(path.expanduser())):
         raise ConfigError(
@@ -144,12 +162,12 @@ def open_model(
             yield _live(observer, say)
         return
     assert path is not None
-    folder = model_folder(path)
+    folder, home = model_folder(path), home or default_home()
     is_on_hub = is_hub_id(path)
     check_target(path)
     place = _placer(device, say, folder if (folder / "runs").is_dir() else None)
     is_checkpoint = not is_on_hub and not _is_model_folder(folder)
-    adapter = find_adapter(path.as_posix(), base=base)
+    adapter = find_adapter(path.as_posix(), base=base, trained_on=base_of_export(folder, home))
     if base is not None and not is_checkpoint and adapter is None:
         raise ConfigError(
             "--base is for a home folder or a checkpoint, or for an adapter",
@@ -158,11 +176,13 @@ def open_model(
         )
     with explained_memory_errors():
         if adapter is not None:
-            yield _adapted(adapter, place, folder=None if is_on_hub else folder)
+            yield _with_stored_run(_adapted(adapter, place, folder=None if is_on_hub else folder), adapter.folder, home)
         elif is_checkpoint:
             yield _checkpoint(global_weights.from_folder(folder, run_id=run_id, base=base, say=say, which=which), place)
+        elif is_on_hub:
+            yield _from_hub(path.as_posix(), revision, place, say)
         else:
-            yield _from_hub(path.as_posix(), revision, place, say) if is_on_hub else _export(folder, place)
+            yield _with_stored_run(_export(folder, place), folder, home)
 
 
 def open_weights(found: GlobalWeights, *, device: str, say: Callable[[str], None]) -> OpenedModel:
@@ -230,13 +250,34 @@ def _export(folder: Path, place: Placer) -> OpenedModel:
     return _opened(f"the model in {folder}", model, tokenizer, run_of_export(folder), folder, metadata)
 
 
+def _with_stored_run(opened: OpenedModel, folder: Path, home: Path) -> OpenedModel:
+    """An export names no local folder. If the home folder has its run, that knows the text and the base."""
+    if (run := opened.run) is None:
+        return opened
+    files, base = None, opened.base
+    if store := store_of_export(folder, home):
+        run = global_weights.read_run(store)
+        files = noted_files(run, store)
+        base = base or _unchanged_base(run, store)
+    if files is None and any(is_hidden(pattern) for source in file_sources(run).values() for pattern in source.files):
+        files = FilesBelow(run, None, origin="an export names no folder")
+    metadata = opened.metadata | {"run_id": run_id_of_export(folder)}
+    return replace(opened, run=run, files=files or opened.files, base=base, metadata=metadata)
+
+
+def _unchanged_base(run: RunConfig, store: RunStore) -> str | None:
+    """The user's folder with a base that is not on the hub, unless its weights have been replaced since."""
+    folder = store.base.read_path() if run.model.source is None else None
+    return folder if folder and (not store.base_stamp.exists() or is_unchanged(folder, store)) else None
+
+
 def _adapted(adapter: PeftAdapter, place: Placer, *, folder: Path | None) -> OpenedModel:
     def build(placement: Placement) -> PreTrainedModel:
         # merging in fp32, where there is room for that, keeps changes that 16 bits would round away
         return plain_model(adapter.merge_into(in_fp32_if_possible(adapter.load_base())), placement)
 
     model = place(build)
-    return _opened(
+    opened = _opened(
         f"the adapter {adapter.name} on {adapter.base}",
         model,
         adapter.load_tokenizer(),
@@ -244,6 +285,7 @@ def _adapted(adapter: PeftAdapter, place: Placer, *, folder: Path | None) -> Ope
         folder,
         {"adapter": adapter.name, "base": adapter.base},
     )
+    return replace(opened, base=adapter.base)
 
 
 def _opened(
@@ -267,7 +309,7 @@ def _opened(
         run,
         folder=folder,
         scorecard=read_scorecard(RunStore(folder)) if folder else None,
-        metadata=metadata | ({} if run is None else {"run_id": run.run_id}),
+        metadata=metadata,
         max_positions=max_positions(model.config),
     )
 

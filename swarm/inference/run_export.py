@@ -14,13 +14,13 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state.credit import mean_credit
-from swarm.config import RunConfig, canonical_json, run_from_json
+from swarm.config import RunConfig
 from swarm.data.shared.manifest import file_sources
 from swarm.data.text.tokenizer import BYTES, trained_tokenizer
-from swarm.errors import ConfigError
 from swarm.host import operations
 from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.inference import exported_tokenizer
+from swarm.inference.export_privacy import is_private_model
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.merged_weights import default_dtype, plain_weights
 from swarm.inference.prompt_format import prompt_format_of_run, separators_of_run
@@ -30,7 +30,8 @@ from swarm.model.architecture import checkpoint_config
 from swarm.model.base.received_base import is_received
 from swarm.model.export import export_settings, model_card
 from swarm.model.export.disk_space import check_disk_space
-from swarm.model.export.hf_folder import MAX_SHARD_BYTES, RUN_FILE, export, new_folder
+from swarm.model.export.exported_run import run_files, run_id_of_export
+from swarm.model.export.hf_folder import MAX_SHARD_BYTES, export, new_folder
 from swarm.model.export.other_programs import expect_tied_lm_head
 from swarm.model.export.peft_adapter import adapter_files
 from swarm.model.export.replaced_exports import keep_replaced
@@ -42,6 +43,7 @@ from swarm.model.wrappers import is_multimodal, lacks_causal_class
 from swarm.train.storage.scorecard import Scorecard, exported_scores
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import scorecard_markdown
+from swarm.units import is_path
 
 RANDOM_LOSS_SHARE = 0.95
 """Of the loss of guessing uniformly. A model with more is untrained, whichever way its run was started"""
@@ -54,9 +56,11 @@ def export_run(
     max_shard_bytes: int | None = None,
     dtype: torch.dtype | None = None,
     with_adapters: bool = True,
+    card_samples: bool = False,
     say: Say = lambda text: None,
 ) -> None:
     """Write the run to the folder `out`, by default in its `default_dtype`. Without adapters it is the run's base.
+    `card_samples`: the card also quotes rows of a local text.
     Raises ConfigError if `out` holds anything but an earlier export or the frozen base is not the run's, HomeError if
     it cannot be written."""
     run, weights = found.run, plain_weights(found, with_adapters=with_adapters)
@@ -69,7 +73,9 @@ def export_run(
         say(extras.warning)
         limits.append(extras.warning)
     facts = dataclasses.replace(
-        model_card_facts(found, model, tokenizer, has_towers=bool(extras.towers), limits=limits),
+        model_card_facts(
+            found, model, tokenizer, has_towers=bool(extras.towers), limits=limits, card_samples=card_samples
+        ),
         parameters=weights.num_parameters,
         dtype=str(dtype).removeprefix("torch."),
     )
@@ -91,38 +97,41 @@ def export_run(
             generation=generation,
             extras=extras,
             before_replacing=partial(_keep_earlier_export, say=say),
+            is_private=is_private_model(found),
             more_files={
                 **exported_tokenizer.vocabulary_files(run, found.base),
                 **exported_scores(found.scorecard),
-                RUN_FILE: canonical_json(run),
+                **run_files(run),
                 model_card.FILE: model_card.render_model_card(facts).encode(),
             },
         )
 
 
-def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: None) -> None:
-    """Write the adapters of the run to the folder `out`, for PEFT. Errors are those of `export_run`."""
+def export_adapter(
+    found: GlobalWeights, out: Path, *, card_samples: bool = False, say: Say = lambda text: None
+) -> None:
+    """Write the adapters of the run to the folder `out`, for PEFT. Options and errors are those of `export_run`."""
     run, lora = found.run, found.run.model.lora
     assert lora is not None
     tokenizer = _tokenizer(found, found.held.model)
-    facts = model_card_facts(found, found.held.model, trained_tokenizer(run, base=found.base), is_adapter=True)
-    base = run.model.source
-    if base is None and found.base is not None and not is_received(found.base):
-        base = str(Path(found.base).expanduser().resolve())
-        with contextlib.suppress(OSError):
-            Path(base, DISPOSABLE_MARKER).unlink()
-    if base is None:
+    facts = model_card_facts(
+        found, found.held.model, trained_tokenizer(run, base=found.base), is_adapter=True, card_samples=card_samples
+    )
+    if run.model.source is None:
+        if found.base is not None and not is_received(found.base):
+            with contextlib.suppress(OSError):
+                Path(found.base, DISPOSABLE_MARKER).expanduser().unlink()
         say(
-            "the base model is neither on the hub nor in a folder here, so adapter_config.json has no"
-            " base_model_name_or_path. Set it to a copy of that model, or export without --adapter"
+            "the base model is not on the hub, so adapter_config.json has no base_model_name_or_path. Give PEFT a copy"
+            " of that model, as the model card shows, or export without --adapter"
         )
     files = {
-        **adapter_files(found.parameters(), run, base=base, frozen_rows=_new_frozen_rows(found)),
+        **adapter_files(found.parameters(), run, frozen_rows=_new_frozen_rows(found)),
         **exported_scores(found.scorecard),
-        RUN_FILE: canonical_json(run),
+        **run_files(run),
         model_card.FILE: model_card.render_model_card(facts).encode(),
     }
-    with new_folder(out, partial(_keep_earlier_export, say=say)) as folder:
+    with new_folder(out, partial(_keep_earlier_export, say=say), is_private=is_private_model(found)) as folder:
         tokenizer.save_pretrained(folder)
         export_settings.for_use(folder, tokenizer, {})
         for name, content in files.items():
@@ -141,10 +150,7 @@ def _new_frozen_rows(found: GlobalWeights) -> dict[str, torch.Tensor]:
 
 def _keep_earlier_export(folder: Path, *, say: Say) -> None:
     if any(folder.glob("*.safetensors")):
-        run_id = "unknown-run"
-        with contextlib.suppress(OSError, ConfigError):
-            run_id = run_from_json((folder / RUN_FILE).read_bytes()).run_id
-        keep_replaced(folder, run_id, say)
+        keep_replaced(folder, run_id_of_export(folder) or "unknown-run", say)
 
 
 def model_card_facts(
@@ -155,12 +161,13 @@ def model_card_facts(
     is_adapter: bool = False,
     has_towers: bool = False,
     limits: Sequence[str] = (),
+    card_samples: bool = False,
 ) -> model_card.ModelCardFacts:
     run, prompt_format = found.run, prompt_format_of_run(found.run, tokenizer, embedding_rows(model))
     card = found.scorecard or Scorecard()
     is_chat = card.samples[0].is_chat if card.samples else prompt_format.is_chat
-    if card.own_rows or (file_sources(run) and not run.share_text):
-        card = card.model_copy(update={"samples": []})  # they quote a text that was not shared
+    if (card.own_rows or _has_local_text(run)) and not card_samples:
+        card = card.model_copy(update={"samples": []})
     original_loss = next((one.before for one in card.scores if one.name == "loss"), None)
     if original_loss and original_loss > RANDOM_LOSS_SHARE * math.log(len(tokenizer)):
         card = card.model_copy(update={"samples": [one.model_copy(update={"before": None}) for one in card.samples]})
@@ -183,7 +190,7 @@ def model_card_facts(
         contributors=[(row["name"] if row["peer_id"] else None, row["tokens"]) for row in contributors],
         has_bidirectional_prompt=prompt_format.has_bidirectional_prompt,
         leading_ids=prompt_format.leading_ids,
-        datasets=[source.hub for source in sources.values() if source.hub is not None],
+        datasets=[source.hub for source in sources.values() if source.hub and not is_path(source.hub)],
         is_multimodal=is_multimodal(config),
         needs_wrapper=lacks_causal_class(config) and (is_adapter or has_towers),
         is_adapter=is_adapter,
@@ -195,6 +202,10 @@ def model_card_facts(
         provenance=found.provenance,
         unconfirmed=[(row["name"], row["tokens"]) for row in unconfirmed],
     )
+
+
+def _has_local_text(run: RunConfig) -> bool:
+    return bool(file_sources(run)) or any(is_path(source.hub or "") for source in run.named_sources().values())
 
 
 def limits_elsewhere(run: RunConfig, model: CausalModel, *, is_tied: bool) -> list[str]:

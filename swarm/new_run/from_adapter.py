@@ -37,10 +37,11 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
     """The folder with the adapter `source` merged into its base; None if `source` is no adapter. Raises SwarmError."""
     from swarm.host.hardware.device import available_bytes  # not at the top, since they import torch
     from swarm.model.adapters.peft_folder import find_adapter
+    from swarm.model.export.exported_run import RUN_ID_FILE, base_of_export
     from swarm.model.export.hf_folder import MARKER, RUN_FILE, new_folder
     from swarm.model.export.provenance import CARD_FILE
 
-    adapter = find_adapter(source)
+    adapter = find_adapter(source, trained_on=base_of_export(Path(source).expanduser(), home))
     if adapter is None:
         return None
     folder = home.expanduser().absolute() / MERGED_MODELS / f"adapted-{adapter_digest(adapter.folder)}"
@@ -58,7 +59,7 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
             (fresh / DISPOSABLE_MARKER).touch()
             model.save_pretrained(fresh)
             tokenizer.save_pretrained(fresh)
-            for name in (CARD_FILE, RUN_FILE):
+            for name in (CARD_FILE, RUN_FILE, RUN_ID_FILE):
                 if (adapter.folder / name).is_file():
                     shutil.copyfile(adapter.folder / name, fresh / name)
     return with_tilde(str(folder))

@@ -20,7 +20,7 @@ from swarm.host.program import runnable
 from swarm.host.store.run_store import RunStore
 from swarm.participant.reports.stage_map import format_stage
 from swarm.train.storage.validation_record import read_validations, shown_curve
-from swarm.ui.blocks import ending_block, friend_line, wrap_words
+from swarm.ui.blocks import ending_block, wrap_words
 from swarm.ui.curve_start import curve_start
 from swarm.ui.journal import json_safe, last_progress
 from swarm.ui.peer_summary import summarise_peer
@@ -205,7 +205,6 @@ def page_data(
         "model": ready.model if ready else "",
         "trend": trend_of(status.validations),
         "can_invite": bool(ready and ready.can_invite),
-        "friend": friend_line(ready) if ready else None,
         "maddrs": ready.maddrs if ready else [],
         "validations": [result.as_json() for result in shown_curve(status.validations)],
         "member_scores": [score.as_json() for score in status.members],

@@ -1,7 +1,7 @@
 """Serves a peer's web page, from one file that loads nothing from the web (page.html).
 
-    GET   /  /status.json  /metrics               for programs on this machine
-    GET   /KEY  /KEY/status.json  /KEY/metrics    the same, and with --phone also for the home network
+    GET   /  /status.json  /metrics               only numbers, for any user of this machine
+    GET   /KEY  /KEY/status.json  /KEY/metrics    everything, and with --phone also for the home network
     POST  /KEY/pause  /KEY/resume  /KEY/finish
     POST  /KEY/invite?name=NAME                   answers with a new invitation
 
@@ -34,6 +34,7 @@ from swarm.errors import ConfigError, HomeError, SwarmError
 from swarm.host.files import atomic_write
 from swarm.network.wire.interfaces import usable_addresses
 from swarm.ui.dashboard import Dashboard
+from swarm.ui.public_status import public_status
 
 HOST, FIRST_PORT, PORTS = "127.0.0.1", 8390, 10
 IDLE_S = 10.0
@@ -141,10 +142,8 @@ class Page:
             return HTMLResponse(PAGE_FILE.read_bytes())
         if name == "status.json":
             document = self.dashboard.document()
-            if not has_key:  # the prompts are from the user's files
-                document["validations"] = [{**one, "samples": []} for one in document["validations"]]
             self.read_at = time.monotonic()
-            return _json(document)
+            return _json(document if has_key else public_status(document))
         if name == "attachment" and has_key and (file := self.dashboard.attachment()):
             return FileResponse(file, filename=file.name, media_type="application/gzip")
         if name == "metrics":

@@ -18,6 +18,7 @@ from swarm.evaluation.generation import context_length
 from swarm.evaluation.held_out_evaluation import Loss, overall, target_bytes
 from swarm.evaluation.metrics import row_scores
 from swarm.evaluation.offline import task_accuracy
+from swarm.evaluation.offline.card_note import CardNote
 from swarm.evaluation.offline.given_text import GivenText
 from swarm.evaluation.validation_set import answer_limit, held_out_examples, held_out_sequences
 from swarm.inference.opened_model import OpenedModel
@@ -53,7 +54,7 @@ class ChosenRows:
         assert run is not None
         rows = held_out_examples(run, most=most, files=files)
         if any(len(found) == most for found in rows.values()):
-            warn(f"a sample of {most:,} held-out rows was asked; --examples sets its size")
+            warn(CardNote(f"a sample of {most:,} held-out rows was asked; --examples sets its size"))
         windows = held_out_sequences(
             run, model.tokenizer, vocabulary=model.vocabulary, sequences=sequences, files=files
         )
@@ -74,7 +75,7 @@ class ChosenRows:
         rows, windows = text.rows(), text.windows(model.tokenizer, length if model.run else min(length, LONGEST_WINDOW))
         some_rows, some_windows = spread(rows, most or len(rows)), spread(windows, sequences or len(windows))
         if (left := len(some_rows) + len(some_windows)) < (total := len(rows) + len(windows)):
-            warn(f"only {left:,} of the {total:,} rows of {text.name} were used")
+            warn(CardNote(f"only {left:,} of the {total:,} rows were used"))
         chosen = {text.name: some_rows} if rows else {}
         return cls(model, chosen, some_windows, max_tokens or answer_limit(model.run), warn)
 
@@ -95,12 +96,12 @@ class ChosenRows:
         dataset = self._dataset(is_scored=True)
         scores, answers = task_accuracy.ask_questions(self.model, dataset, reward=reward, on_progress=on_progress)
         if unscored := [one for one in answers if one["reward"] is None]:
-            self.warn(
-                f"{len(unscored):,} of {len(answers):,} rows have no answer that can be compared, and are left out."
-                f" The first is {unscored[0]['prompt'][-60:]!r}"
-            )
+            share = f"{len(unscored):,} of {len(answers):,} rows"
+            self.warn(CardNote(f"{share} have no answer that can be compared, and are left out"))
+            self.warn(f"the first row without such an answer is {unscored[0]['prompt'][-60:]!r}")
         if cut := sum(one["is_cut"] for one in answers):
-            self.warn(f"{cut:,} of {len(answers):,} answers did not end and were cut off; --max-tokens sets the limit")
+            share = f"{cut:,} of {len(answers):,} answers"
+            self.warn(CardNote(f"{share} did not end and were cut off; --max-tokens sets the limit"))
         return scores, answers
 
     def compare_with(
@@ -123,9 +124,8 @@ class ChosenRows:
                 do="name others with --data",
             )
         if translated.unusable:
-            self.warn(
-                f"{translated.unusable:,} of {len(whole.examples):,} rows do not fit {other.what}, and are left out"
-            )
+            share = f"{translated.unusable:,} of {len(whole.examples):,} rows"
+            self.warn(CardNote(f"{share} do not fit the other model, and are left out"))
         before, after = (
             task_accuracy.measure_model(model, dataset, own.whole, reward, partial(on_progress, model.what))
             for model, dataset in ((other, translated), (self.model, own))
@@ -150,8 +150,6 @@ class ChosenRows:
         )
         total = sum(map(len, self.rows.values()))
         if left_out := dataset.unusable:
-            self.warn(
-                f"{left_out:,} of {total:,} rows are left out: they are longer than the model's {length:,} tokens, or"
-                " its chat template refuses them"
-            )
+            why = f"they are longer than the model's {length:,} tokens, or its chat template refuses them"
+            self.warn(CardNote(f"{left_out:,} of {total:,} rows are left out: {why}"))
         return dataset

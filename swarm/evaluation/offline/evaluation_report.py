@@ -9,9 +9,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from swarm.evaluation.offline.card_note import CardNote
 from swarm.model.export import model_card
 from swarm.train.storage.scorecard import Scorecard
-from swarm.ui.scorecard_text import scorecard_lines, scorecard_markdown
+from swarm.ui.scorecard_text import LABELS, scorecard_lines, scorecard_markdown
 from swarm.units import printable
 
 Report = dict[str, Any]
@@ -39,7 +40,7 @@ def report_lines(report: Mapping[str, Any]) -> list[str]:
 
 def markdown(report: Mapping[str, Any]) -> str:
     """The report for a model card; empty if nothing was measured."""
-    found = []
+    report, found = _without_local_names(report), []
     if "comparison" in report:
         card, how = _comparison(report)
         found += [scorecard_markdown(card.model_copy(update={"samples": []}), **how), ""]  # the rows may be private
@@ -49,6 +50,18 @@ def markdown(report: Mapping[str, Any]) -> str:
         found.append("")
     found += [f"- Note: {printable(warning)}." for warning in report.get("warnings", [])]
     return "\n".join(found).strip()
+
+
+def _without_local_names(report: Mapping[str, Any]) -> dict[str, Any]:
+    """The text of --data and the model of --compare are named after local files or folders."""
+    public = {**report, "warnings": [note for note in report.get("warnings", []) if isinstance(note, CardNote)]}
+    if report.get("file"):
+        public["file"] = "a separate text"
+        public["held_out"] = [{**loss, "source": "all rows"} for loss in report.get("held_out", [])]
+        public["tasks"] = [{**score, "name": "all rows"} for score in report.get("tasks", [])]
+    if tuple(report.get("labels", LABELS)) != LABELS:
+        public["labels"] = ["other", "this"]
+    return public
 
 
 def write_into_card(folder: Path, report: Mapping[str, Any]) -> None:

@@ -28,6 +28,7 @@ from swarm.data.files.csv_rows import read_csv
 from swarm.data.files.text_encoding import find_encoding
 from swarm.data.sources.hub import PARQUET, converted_files
 from swarm.errors import ConfigError, one_line
+from swarm.evaluation.offline.card_note import CardNote
 from swarm.evaluation.offline.raft_benchmark import FIELDS, LABEL, TASKS, UNLABELLED, RaftRow, RaftTask, row_text
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 
@@ -76,8 +77,10 @@ def read_tasks(source: str, *, names: Sequence[str] = (), say: Callable[[str], N
     if without:
         where = "give that file to --raft" if is_on_hub else "put it into the folder"
         say(
-            f"prompts of {len(without)} tasks open with their labels only, which is not HELM's protocol: get "
-            f"{SETTINGS[0]} of github.com/oughtinc/raft-baselines, and {where}"
+            CardNote(
+                f"prompts of {len(without)} tasks open with their labels only, which is not HELM's protocol: get "
+                f"{SETTINGS[0]} of github.com/oughtinc/raft-baselines, and {where}"
+            )
         )
     return tasks
 

@@ -20,6 +20,7 @@ from swarm.data.text.template_traits import TemplateTraits
 from swarm.data.text.tokenizer import BYTES
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.host.files import replace_path
+from swarm.inference.export_privacy import is_private_model
 from swarm.inference.exported_tokenizer import exported_tokenizer, is_gguf_byte_model
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.prompt_format import prompt_format_of_run
@@ -149,6 +150,8 @@ class GgufExport:
                 if self._quantization:
                     self._say(f"quantizing to {self._quantization.name}")
                     quantize_gguf(made, self._quantization)
+                if is_private_model(self._found):
+                    made.chmod(0o600)
                 if file is not None and file.exists():
                     keep_replaced(file, time.strftime("%Y%m%d-%H%M%S", time.localtime(file.stat().st_mtime)), self._say)
                 made = made if file is None else made.replace(file)
@@ -167,7 +170,7 @@ class GgufExport:
             self._say(f"the earlier model is kept. To get it back: ollama cp {model.keep_previous()} {model.name}")
         ids = dict.fromkeys(token for token in (self._format.end, self._format.end_of_turn) if token is not None)
         stops = [str(self._tokenizer.convert_ids_to_tokens(token)) for token in ids]
-        self._say("copying the model to Ollama")
+        self._say("copying the model to Ollama, which lets every user of its machine ask it")
         system, greedy = self._format.system_prompt, prefers_greedy(self._found.scorecard)
         model.create(file, template=template, system=system, stops=stops, greedy=greedy)
 

@@ -36,6 +36,7 @@ from swarm.inference.serving.result_page import ResultPage
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest, RequestError, parse_request
 from swarm.network.wire.timeouts import wait_for
 from swarm.ui.page import PAGE_FILE, PAGE_HEADERS
+from swarm.ui.public_status import public_status
 from swarm.units import format_bytes
 
 MAX_REQUEST_BYTES = 4_000_000
@@ -52,14 +53,15 @@ def make_app(
     is_local: bool = True,
     origins: Sequence[str] = (),
     page: ResultPage | None = None,
+    page_key: str = "",
 ) -> Starlette:
     """`name`: the model's id in responses. `is_local`: the server listens on loopback. Without an `api_key` it then
     refuses other host names, by which a web page could reach it through DNS rebinding. `origins`: the web pages that
-    may use the server."""
-    api = _Api(target, name, context_length, api_key, is_local, page or ResultPage(target, default_home()))
+    may use the server. `page_key`: the secret in the link of the page, without which it has only numbers."""
+    api = _Api(target, name, context_length, api_key, is_local, page or ResultPage(target, default_home()), page_key)
     return Starlette(
         routes=[
-            Route("/", lambda _: HTMLResponse(PAGE_FILE.read_bytes(), headers=PAGE_HEADERS)),
+            Route("/", _page),
             Route("/status.json", api.status),
             Route("/original/chat/completions", partial(api.complete, is_chat=True, original=True), methods=["POST"]),
             Route("/original/completions", partial(api.complete, is_chat=False, original=True), methods=["POST"]),
@@ -67,10 +69,16 @@ def make_app(
             Route("/v1/models/{name:path}", api.models),
             Route("/v1/chat/completions", partial(api.complete, is_chat=True), methods=["POST"]),
             Route("/v1/completions", partial(api.complete, is_chat=False), methods=["POST"]),
+            Route("/page/{key}", _page),
+            Route("/page/{key}/status.json", api.status),
         ],
         middleware=[Middleware(CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=["*"])],
         exception_handlers=dict.fromkeys((RequestError, HTTPException, ClientDisconnect, Exception), _error_response),
     )
+
+
+def _page(request: Request) -> Response:
+    return HTMLResponse(PAGE_FILE.read_bytes(), headers=PAGE_HEADERS)
 
 
 def is_loopback_host(host: str) -> bool:
@@ -82,19 +90,29 @@ def is_loopback_host(host: str) -> bool:
 
 class _Api:
     def __init__(
-        self, target: OpenedModel, name: str, context_length: int, api_key: str | None, is_local: bool, page: ResultPage
+        self,
+        target: OpenedModel,
+        name: str,
+        context_length: int,
+        api_key: str | None,
+        is_local: bool,
+        page: ResultPage,
+        page_key: str,
     ) -> None:
         self._name, self._context_length = name, context_length
         self._encoder, self._sampling = PromptEncoder(target, context_length), default_sampling(target)
         self._api_key, self._is_local, self._created = api_key, is_local, int(time.time())
         self._worker = ThreadPoolExecutor(1, thread_name_prefix="serve")
-        self._document = cache(page.document)
+        self._document, self._page_key = cache(page.document), page_key
         # loaded at the first question, since it doubles the memory
         self._original = cache(lambda: PromptEncoder(page.open_original(), context_length))
 
     def status(self, request: Request) -> Response:
         self._admit_to_page(request)
-        return Response(json.dumps(self._document()), media_type="application/json", headers=PAGE_HEADERS)
+        key = request.path_params.get("key", "")
+        has_key = self._api_key or (key and secrets.compare_digest(key.encode(), self._page_key.encode()))
+        document = self._document() if has_key else public_status(self._document())
+        return Response(json.dumps(document), media_type="application/json", headers=PAGE_HEADERS)
 
     async def models(self, request: Request) -> Response:
         self._admit(request)

@@ -28,7 +28,9 @@ class ResultPage:
         target, run, card, dashboard = self._target, self._target.run, self._target.scorecard, Dashboard()
         if card is not None:
             dashboard(Complete([], {}, card.model_dump()))
-        found = dashboard.document() | ({"model": model_name(run), "run_id": run.run_id} if run else {})
+        found = dashboard.document() | (
+            {"model": model_name(run), "run_id": target.metadata.get("run_id", run.run_id)} if run else {}
+        )
         if run is not None and card is not None:
             with contextlib.suppress(SwarmError):
                 stored = stored_status(Home.open(self._home, exclusive=False), run.run_id)
@@ -39,7 +41,7 @@ class ResultPage:
     def open_original(self) -> OpenedModel:
         """The model before training, which is prompted like the trained one. Raises SwarmError."""
         target, run = self._target, self._target.run
-        if source := target.metadata.get("base") or self._base or (run and run.model.source):
+        if source := self._base or target.original:
             with open_model(Path(source), device=self._device, say=print_stderr) as original:
                 return replace(target, model=original.model)
         if run is None or run.model.lora is None:

@@ -43,7 +43,7 @@ _HUB_FILES = [
     "vocab.*",
     "merges.txt",
 ]
-_NAME_BASE = f"set base_model_name_or_path in its {CONFIG_FILE}; chat, serve and evaluate also take --base"
+_NAME_BASE = f"set base_model_name_or_path in its {CONFIG_FILE}; chat, serve and evaluate also take --base or --home"
 _LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError, AttributeError, SafetensorError)
 
 
@@ -134,8 +134,9 @@ class PeftAdapter:
         )
 
 
-def find_adapter(source: str, *, base: str | None = None) -> PeftAdapter | None:
-    """The adapter in a folder or at a hub id; None if something else is there. `base` replaces the base that it names.
+def find_adapter(source: str, *, base: str | None = None, trained_on: str | None = None) -> PeftAdapter | None:
+    """The adapter in a folder or at a hub id; None if something else is there. `base` replaces the base that it names,
+    and `trained_on` is used if it names none.
     Raises ConfigError for an adapter that cannot be used, and the errors of `hub_error`."""
     folder = Path(source).expanduser()
     if not folder.is_dir() and not is_path(source):
@@ -152,7 +153,7 @@ def find_adapter(source: str, *, base: str | None = None) -> PeftAdapter | None:
     if "num_virtual_tokens" in config or config.get("task_type") not in (None, "CAUSAL_LM"):
         why = f"it is of type {config.get('peft_type')}, for {config.get('task_type')}"
         raise ConfigError(what, why=why, do="use a LoRA adapter of a causal language model")
-    named = base or config.get("base_model_name_or_path")
+    named = base or config.get("base_model_name_or_path") or trained_on
     if not named or not isinstance(named, str):
         raise ConfigError(what, why="it does not name its base model", do=_NAME_BASE)
     revision = None if base or not config.get("revision") else str(config["revision"])

@@ -14,13 +14,14 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
+from swarm.config.local_paths import without_origins
 from swarm.errors import ConfigError
 from swarm.model.architecture import from_values
 
 TOKENIZER_FILE = "tokenizer_config.json"
 GENERATION_FILE = "generation_config.json"
-OF_THIS_MACHINE = ("backend", "is_local", "local_files_only", "vocab_file")
-"""Keys in which transformers records how it loaded a tokenizer."""
+OF_THIS_MACHINE = ("backend", "is_local", "local_files_only", "name_or_path", "cache_dir")
+"""Keys in which transformers records how it loaded a tokenizer, beside the paths of its files."""
 _NEOX_NAMES = {"rope_theta": "rotary_emb_base", "partial_rotary_factor": "rotary_pct"}
 _COUNT_EXPERTS_BY_OTHER_NAME = ("qwen3_moe", "qwen3_vl_moe_text")
 _GRANITE_LAYERS = {"linear_attention": "mamba", "full_attention": "attention"}
@@ -40,7 +41,7 @@ def for_use(folder: Path, tokenizer: PreTrainedTokenizerBase, generation: Mappin
     for path in (folder / "config.json", folder / GENERATION_FILE):
         if not path.exists():
             continue
-        values = _read(path)
+        values = without_origins(_read(path))
         for part in (values, values.get("text_config") or {}):
             part["use_cache"] = True
         # documents end with the tokenizer's end token; with the default of the model class (50256 for GPT-J, whatever
@@ -59,7 +60,7 @@ def for_use(folder: Path, tokenizer: PreTrainedTokenizerBase, generation: Mappin
 
 
 def _tokenizer_settings(values: dict[str, Any], tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
-    values = {key: value for key, value in values.items() if key not in OF_THIS_MACHINE}
+    values = {key: value for key, value in values.items() if key not in OF_THIS_MACHINE and not key.endswith("_file")}
     if values.get("tokenizer_class") == "TokenizersBackend":  # transformers 4 knows the same class by this name only
         values["tokenizer_class"] = "PreTrainedTokenizerFast"
     if isinstance(values.get("extra_special_tokens"), list):

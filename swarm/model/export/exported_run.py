@@ -1,15 +1,37 @@
-"""Finds the run that an exported model came from. Its last objective determines how the model reads a prompt."""
+"""Records the run that an exported model came from, and finds it again.
+
+An export has the run's config without local folders, and its id. Through the id, the home folder of a peer gives the
+text and the base. The config's last objective determines how the model reads a prompt.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import re
 from collections.abc import Callable
 from pathlib import Path
 
 from huggingface_hub import hf_hub_download, try_to_load_from_cache
 
-from swarm.config import RunConfig, run_from_json
+from swarm.config import RunConfig, canonical_json, run_from_json
+from swarm.config.local_paths import without_folders
 from swarm.errors import SwarmError
+from swarm.host.store.run_store import RunStore
 from swarm.model.export.hf_folder import RUN_FILE
+
+RUN_ID_FILE = "run-id.txt"
+
+
+def public_config(run: RunConfig) -> bytes:
+    """The run's own JSON, unless that names folders."""
+    stored = run_from_json(canonical_json(run))
+    hidden = without_folders(stored)
+    return canonical_json(stored if hidden == stored else hidden)
+
+
+def run_files(run: RunConfig) -> dict[str, bytes]:
+    """Name -> content of the files in which an export records its run."""
+    return {RUN_FILE: public_config(run), RUN_ID_FILE: f"{run.run_id}\n".encode()}
 
 
 def run_of_export(folder: Path) -> RunConfig | None:
@@ -18,11 +40,35 @@ def run_of_export(folder: Path) -> RunConfig | None:
     return run_from_json(file.read_bytes()) if file.is_file() else None
 
 
+def run_id_of_export(folder: Path) -> str | None:
+    """None if the folder records no run that can be read."""
+    with contextlib.suppress(OSError, ValueError):
+        if re.fullmatch("[a-z0-9-]{1,60}", run_id := (folder / RUN_ID_FILE).read_text("ascii").strip()):
+            return run_id
+    with contextlib.suppress(OSError, SwarmError):
+        if run := run_of_export(folder):
+            return run.run_id
+    return None
+
+
+def store_of_export(folder: Path, home: Path) -> RunStore | None:
+    """The folder of the export's run, if the home folder has it."""
+    run_id = run_id_of_export(folder)
+    store = RunStore.of(home.expanduser(), run_id) if run_id else None
+    return store if store is not None and store.config.exists() else None
+
+
+def base_of_export(folder: Path, home: Path) -> str | None:
+    """The folder of the frozen model on which the export's run was trained, if the home folder knows it."""
+    store = store_of_export(folder, home)
+    return store.base.read_path() if store else None
+
+
 def run_of_model(
     source: str, revision: str | None = None, warn: Callable[[str], object] = lambda text: None
 ) -> RunConfig | None:
-    """The same for any folder or hub id. Another program may have written a file of that name, so one that cannot be
-    read is no error."""
+    """As `run_of_export`, for any folder or hub id. Another program may have written a file of that name, so one that
+    cannot be read is no error."""
     folder = Path(source).expanduser()
     try:
         if not folder.is_dir():

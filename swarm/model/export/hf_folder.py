@@ -45,6 +45,7 @@ def export(
     more_files: Mapping[str, bytes] = {},
     extras: Extras = NO_EXTRAS,
     before_replacing: Callable[[Path], None] = lambda folder: None,
+    is_private: bool = False,
 ) -> None:
     """Write config.json, the weights, generation_config.json and the tokenizer's files to `folder`.
 
@@ -52,11 +53,11 @@ def export(
     fp32, `AutoModelForCausalLM.from_pretrained(folder)` then gives bit-identical logits. The model must not be trained
     during the export. `generation`: settings of the model that this one was trained from, as in its
     generation_config.json. `more_files`: name -> content, such as the model card. `extras`: the towers and processor
-    files of a multimodal checkpoint. `before_replacing`: see `new_folder`.
+    files of a multimodal checkpoint. `before_replacing` and `is_private`: see `new_folder`.
     Raises ConfigError if `folder` holds anything but an earlier export, HomeError if it cannot be written.
     """
     weights = model if isinstance(model, PlainWeights) else PlainWeights.of(model)
-    with new_folder(folder, before_replacing) as fresh:
+    with new_folder(folder, before_replacing, is_private=is_private) as fresh:
         weights.write(fresh, dtype=dtype, max_shard_bytes=max_shard_bytes, extras=extras)
         tokenizer.save_pretrained(fresh)
         export_settings.for_use(fresh, tokenizer, generation)
@@ -65,9 +66,11 @@ def export(
 
 
 @contextlib.contextmanager
-def new_folder(folder: Path, before_replacing: Callable[[Path], None] = lambda folder: None) -> Iterator[Path]:
+def new_folder(
+    folder: Path, before_replacing: Callable[[Path], None] = lambda folder: None, *, is_private: bool = False
+) -> Iterator[Path]:
     """Yields a temporary folder for an export, which replaces `folder` if the block succeeds. Just before that,
-    `before_replacing(folder)` may move the earlier export away.
+    `before_replacing(folder)` may move the earlier export away. `is_private`: only this user may read it.
 
     Raises ConfigError if `folder` holds anything but an earlier export, HomeError if it cannot be written."""
     folder = folder.expanduser().resolve()
@@ -75,9 +78,10 @@ def new_folder(folder: Path, before_replacing: Callable[[Path], None] = lambda f
     fresh, old = (folder.parent / f".{folder.name}.{word}-{os.getpid()}" for word in ("new", "old"))
     try:
         _remove_leftovers(folder, "new")
-        fresh.mkdir(parents=True)
+        fresh.mkdir(mode=0o700 if is_private else 0o777, parents=True)
         yield fresh
         names = sorted(path.name for path in fresh.iterdir())
+        (fresh / MARKER).touch(mode=0o600 if is_private else 0o666)
         (fresh / MARKER).write_text("\n".join(names) + "\n", encoding="utf-8")
         for name in names:  # safetensors makes its files private, whatever the umask
             if (fresh / name).is_file():

@@ -13,9 +13,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from swarm.config import RunConfig, canonical_json
+from swarm.config import RunConfig
 from swarm.config.describe import data_names
 from swarm.errors import ConfigError, HomeError
+from swarm.model.export.exported_run import public_config
 from swarm.model.export.provenance import CARD_FILE, HISTORY_HEADING, PEOPLE_HEADING, Provenance
 from swarm.units import printable
 
@@ -323,4 +324,4 @@ def _folded(title: str, text: str) -> str:
 
 
 def _config(run: RunConfig) -> str:
-    return json.dumps(json.loads(canonical_json(run)), indent=1, sort_keys=True)
+    return json.dumps(json.loads(public_config(run)), indent=1, sort_keys=True)

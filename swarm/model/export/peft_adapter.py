@@ -33,11 +33,10 @@ def adapter_files(
     parameters: Mapping[str, torch.Tensor],
     run: RunConfig,
     *,
-    base: str | None = None,
     frozen_rows: Mapping[str, torch.Tensor] = {},
 ) -> dict[str, bytes]:
-    """File name -> content. `parameters`: all trained tensors, by their names in the model. `base`: the folder of a
-    base model that is not on the hub. `frozen_rows`: the last rows of tables, which that base lacks."""
+    """File name -> content. `parameters`: all trained tensors, by their names in the model.
+    `frozen_rows`: the last rows of tables, which the base lacks."""
     lora, modules = run.model.lora, dict(build_skeleton(run).named_modules())
     assert lora is not None
     prefixes, tensors = composite_prefixes(run), dict[str, torch.Tensor]()
@@ -48,7 +47,7 @@ def adapter_files(
         stored = renamed(_wrapper_name(layer, modules) if layer in stacks else layer, prefixes)
         tensors |= {f"{stored}.{theirs}": parameters[f"{layer}.{ours}"] for ours, theirs in PEFT_NAMES.items()}
     config: dict[str, Any] = {
-        "base_model_name_or_path": run.model.source or base,
+        "base_model_name_or_path": run.model.source,
         "bias": "none",
         "inference_mode": True,
         "fan_in_fan_out": any(modules[name].is_transposed for name in linears),

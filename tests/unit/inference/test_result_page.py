@@ -42,23 +42,33 @@ def served_result(folder, card=CARD, **options):
         store(home, FIRST, 1000, Complete(["The run is complete."], {}, CARD.model_dump()))
     page = ResultPage(trained := export_that_says("new", card), folder)
     page.open_original = lambda: export_that_says("old")
-    with serving(trained.model, page=page, **options) as client:
+    with serving(trained.model, page=page, page_key="key", **options) as client:
         yield str(client.base_url).removesuffix("v1/")
 
 
 def test_the_page_has_the_result_and_the_original_but_not_for_other_sites(tmp_path):
     with served_result(tmp_path, origins=["*"]) as url, httpx.Client(base_url=url, trust_env=False) as client:
         question = {"prompt": "a:", "temperature": 0}
-        assert "Ask both models" in client.get("/").text and "Private" in client.get("/status.json").text
+        assert (
+            "Ask both models" in client.get("/page/key").text and "Private" in client.get("/page/key/status.json").text
+        )
         assert client.post("/original/completions", json=question).json()["choices"][0]["text"] == "old"
         for headers in ({"Origin": "http://example.org"}, {"X-Forwarded-For": "192.0.2.1"}):
-            assert client.get("/status.json", headers=headers).status_code == 403
+            assert client.get("/page/key/status.json", headers=headers).status_code == 403
             assert client.post("/original/completions", json=question, headers=headers).status_code == 403
+
+
+@pytest.mark.parametrize("path", ["status.json", "page/guess/status.json"])
+def test_other_users_of_the_machine_get_only_numbers(tmp_path, path):
+    with served_result(tmp_path) as url:
+        answer = httpx.get(url + path, trust_env=False)
+    assert answer.json()["complete"]["result"]["scores"][0]["after"] == 0.9
+    assert "Private" not in answer.text and FIRST.run_id not in answer.text
 
 
 def test_other_weights_of_the_run_show_only_their_own_scores(tmp_path):
     with served_result(tmp_path, CARD.model_copy(update={"digests": ["cd"]})) as url:
-        text = httpx.get(f"{url}status.json", trust_env=False).text
+        text = httpx.get(f"{url}page/key/status.json", trust_env=False).text
     assert "answers right" in text and "Private" not in text
 
 

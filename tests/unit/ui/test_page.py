@@ -16,7 +16,7 @@ import pytest
 
 import swarm.ui.page as pages
 from swarm.errors import ConfigError
-from swarm.events import Validation
+from swarm.events import Activity, Check, Complete, Progress, Ready, Validation, Warning
 from swarm.host.home import Home
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.wire.keys import friendly_name
@@ -179,6 +179,26 @@ def test_only_its_own_page_with_the_key_steers(run):
             assert get(f"{url}/finish", b"", **headers)[0] == get(f"{url}/invite", b"", **headers)[0] == 403
         assert get(f"{page.url}/finish")[0] == get(f"{page.url}/limits", b"")[0] == 404 and not commands
         assert get(f"{page.url}/pause", b"", Origin=root)[0] == 200 and commands == [{"command": "pause"}]
+
+
+def test_other_users_get_only_the_listed_numbers(page, run):
+    line = "/ip4/1.2.3.4/tcp/5/key/SECRET/p2p/me"
+    card = {"scores": [{"name": "SECRET", "after": 0.9, "rows": 40}], "samples": [{"prompt": "SECRET"}]}
+    for event in (
+        Ready("SECRET", "SECRET", [line], line, install=line, model="SECRET"),
+        Check("files", "/home/SECRET", 1.0),
+        Activity("paused", "SECRET"),
+        Warning("SECRET"),
+        Progress(5, 10, 2.5, 1.0, 2, names=["SECRET"]),
+        Validation(0, 1.0, samples=[{"prompt": "SECRET", "text": ""}], rows={"loss": [0.25]}),
+        Complete(["SECRET"], {"SECRET": "SECRET"}, card | {"a later field": 12345}),
+    ):
+        page.dashboard(event)
+    text = get(f"{page.url.removesuffix('/secret')}/status.json")[2]
+    seen = json.loads(text)
+    assert re.findall(r'"([^"]*)"[,\]}]', text) == ["paused"] and "12345" not in text and "0.25" not in text
+    assert (seen["progress"]["loss"], seen["complete"]["result"]["scores"]) == (2.5, [{"after": 0.9, "rows": 40}])
+    assert line in get(f"{page.url}/status.json")[2]
 
 
 def test_the_page_makes_invitations(tmp_path):
