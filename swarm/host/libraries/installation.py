@@ -6,6 +6,7 @@ import contextlib
 import importlib.machinery
 import importlib.metadata
 import importlib.util
+import io
 import json
 import re
 import shutil
@@ -18,6 +19,7 @@ from urllib.parse import urlsplit
 
 from swarm.errors import ConfigError
 from swarm.host.environment import CHECKOUT
+from swarm.host.presets import preset_path
 from swarm.host.program import installed_script
 from swarm.host.system import shell_command
 
@@ -34,6 +36,13 @@ _PROJECT_FILES = (
     "LICENSE",
 )
 """what an installable copy needs beside the package; a wheel has them as data_files (setup.cfg)"""
+_PRESETS = (
+    *(f"runs/{name}" for name in ("bench", "demo", "gpt-jt", "gpt-jt-small")),
+    *(f"topologies/{name}" for name in ("gpt-jt", "home-100", "home-asym", "nat", "thin-10", "yardstick")),
+)
+"""They are listed, because users keep their own run files beside them"""
+_PACKAGE_ENDINGS = (".py", ".json", ".html", ".cpp", ".typed")
+"""Not those of caches, which contain local paths"""
 
 
 def require(package: str, purpose: str, *, distribution: str = "") -> None:
@@ -102,16 +111,16 @@ def installable_copy(folder: Path) -> Path | None:
     """Write an archive of this program to `folder`, from which a friend can install it. None if that fails."""
     if (project := _project_folder()) is None:
         return None
-    files = {name: project / name for name in _PROJECT_FILES}
-    for file in [*CHECKOUT.glob("swarm/**/*"), *project.glob("peers/**/*.yaml")]:
-        if file.is_file() and file.parent.name != "__pycache__":  # numba caches code for this CPU there too
-            files[file.relative_to(CHECKOUT).as_posix().replace("swarm/presets/", "peers/")] = file
-    with contextlib.suppress(OSError), tarfile.open(folder / ARCHIVE, "w:gz", compresslevel=1, dereference=True) as tar:
+    package = (file for file in CHECKOUT.glob("swarm/**/*") if file.suffix in _PACKAGE_ENDINGS and file.is_file())
+    files = {file.relative_to(CHECKOUT).as_posix(): file for file in package}
+    files |= {name: project / name for name in _PROJECT_FILES}
+    files |= {f"peers/{name}.yaml": preset_path(f"{name}.yaml") for name in _PRESETS}
+    with contextlib.suppress(OSError), tarfile.open(folder / ARCHIVE, "w:gz", compresslevel=1) as tar:
         for name, file in sorted(files.items()):
-            entry = tar.gettarinfo(file, f"my-swarm/{name}")
+            entry, content = tarfile.TarInfo(f"my-swarm/{name}"), file.read_bytes()  # it names no owner
+            entry.size, entry.mtime = len(content), int(file.stat().st_mtime)
             entry.mode = 0o755 if name == "scripts/install" else 0o644
-            with file.open("rb") as content:
-                tar.addfile(entry, content)
+            tar.addfile(entry, io.BytesIO(content))
         return folder / ARCHIVE
     return None
 

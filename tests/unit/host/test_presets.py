@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarm.errors import ConfigError
+from swarm.host.libraries import installation
 from swarm.host.libraries.installation import ARCHIVE, installable_copy
 from swarm.host.presets import is_preset, preset_path, run_file
 
@@ -95,6 +96,19 @@ def test_the_wheel_has_the_demo_run_and_finds_it_from_anywhere(tmp_path):
     with tarfile.open(tmp_path / ARCHIVE) as first, tarfile.open(tmp_path / "share" / ARCHIVE) as second:
         assert "my-swarm/examples/chats.jsonl" in second.getnames()
         assert set(first.getnames()) == set(second.getnames())
+
+
+def test_archive_has_only_the_shipped_files_and_names_no_owner(tmp_path, monkeypatch):
+    shutil.unpack_archive(installable_copy(tmp_path), tmp_path)
+    checkout = tmp_path / "my-swarm"
+    shipped = {file.relative_to(installation.CHECKOUT) for file in installation.CHECKOUT.glob("peers/*/*.yaml")}
+    assert {file.relative_to(checkout) for file in checkout.glob("peers/*/*.yaml")} == shipped
+    for own in ("peers/runs/diary.yaml", "swarm/diary.jsonl", "swarm/ui/.diary.swp"):
+        (checkout / own).write_text("private")
+    monkeypatch.setattr(installation, "CHECKOUT", checkout)
+    with tarfile.open(installable_copy(tmp_path)) as archive:
+        assert not [name for name in archive.getnames() if "diary" in name]
+        assert {(one.uname, one.gname, one.uid, one.gid) for one in archive} == {("", "", 0, 0)}
 
 
 @pytest.mark.parametrize(
