@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.program import print_stderr, runnable
+from swarm.host.system import shell_word
 from swarm.units import printable
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ class GgufTargets:
                 raise ConfigError(
                     f"{self._file} is not outside FOLDER",
                     why="each export replaces all of FOLDER",
-                    do=f"for the GGUF file alone: swarm export --gguf {self._file.name}",
+                    do=f"for the GGUF file alone: swarm export --gguf {shell_word(self._file.name)}",
                 )
             check_gguf_replaceable(self._file)
         # not the system's temporary folder, which is often in main memory

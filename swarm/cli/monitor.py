@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import JoinError
+from swarm.host.output_filter import unfiltered
 from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded
 from swarm.host.system import clear_screen_code
 from swarm.participant.reports.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
@@ -135,13 +136,14 @@ def show(
     if options.json:
         print(json.dumps(view), flush=True)
     else:
-        clear = clear_screen_code() if sys.stdout.isatty() and not options.once else ""
         is_narrow = sys.stdout.isatty() and shutil.get_terminal_size().columns < WIDTH_WITH_IDS
         lines = table(view, seen, ids=not is_narrow, blocks=blocks)
         if history is not None:
             history.add(view["time"], view["peers"])
             lines[1:1] = history.lines(encoding=sys.stdout.encoding or "ascii")
-        print(clear + "\n".join(lines) + ("" if options.once else "\n"), flush=True)
+        if sys.stdout.isatty() and not options.once:
+            unfiltered(sys.stdout).write(clear_screen_code())
+        print("\n".join(lines) + ("" if options.once else "\n"), flush=True)
     return view
 
 

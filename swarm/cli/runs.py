@@ -31,6 +31,7 @@ from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, guarded, print_stderr, print_wrapped, runnable, start_words
 from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
 from swarm.host.store.run_store import RunStore
+from swarm.host.system import shell_word
 from swarm.new_run.unused_models import freed_with_run
 from swarm.train.storage.validation_record import change_of, read_validations
 from swarm.ui.journal import json_safe
@@ -63,7 +64,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     folder = options.home.expanduser().absolute()
     if options.action == "list" and options.run is not None:
-        raise ConfigError("swarm runs list takes no run", do=f"swarm status --run-id {printable(options.run)}")
+        raise ConfigError("swarm runs list takes no run", do=f"swarm status --run-id {shell_word(options.run)}")
     chosen = [find_run_id(folder, start) for start in (options.run, *getattr(options, "others", ())) if start]
     if options.action == "delete":
         if len(chosen) != 1:

@@ -25,6 +25,7 @@ from typing import Any, NoReturn, TextIO
 
 from swarm.errors import SwarmError, did_you_mean
 from swarm.host import operations, system
+from swarm.host.output_filter import filter_standard_streams
 from swarm.host.pasted import plain_addresses, plain_arguments
 
 PRIVATE = {
@@ -76,6 +77,7 @@ class CommandParser(argparse.ArgumentParser):
         )
 
     def error(self, message: str) -> NoReturn:
+        prepare_streams()
         super().error("; ".join([message, *typos(self._typed, self._option_string_actions)]))
 
 
@@ -166,7 +168,7 @@ def typos(typed: Iterable[str], options: Collection[str]) -> list[str]:
 
 
 def prepare_streams() -> None:
-    """Treat a closed standard stream as /dev/null, and replace characters that the locale cannot show."""
+    """Treat a closed standard stream as /dev/null, and replace control codes and what the locale cannot show."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115
@@ -174,6 +176,7 @@ def prepare_streams() -> None:
     if isinstance(stdout, io.TextIOWrapper) and stdout.errors in ("strict", "surrogateescape"):
         # in UTF-8, only the bytes of file names in other encodings can fail, and scripts need those unchanged
         stdout.reconfigure(errors="surrogateescape" if stdout.encoding.lower() == "utf-8" else "replace")
+    filter_standard_streams()
 
 
 def guarded(work: Callable[[], int]) -> int:
@@ -197,6 +200,7 @@ def guarded(work: Callable[[], int]) -> int:
 
 def start(main: Callable[[Sequence[str]], int], arguments: Sequence[str] | None = None) -> NoReturn:
     """Run a command's `main` as the program, with the arguments that it was started with."""
+    prepare_streams()
     quiet_libraries(False)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that child processes are cleaned up
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import sys
@@ -31,6 +32,14 @@ def shell_command(words: Sequence[str]) -> str:
         return shlex.join(words)
     command = " ".join(map(_powershell_word, words))
     return f"& {command}" if command.startswith("'") else command
+
+
+def shell_word(value: object) -> str:
+    """A path or a name as one argument of a suggested command. A leading `~/` keeps its meaning."""
+    word = str(value)
+    if IS_WINDOWS:
+        return _powershell_word(os.path.expanduser(word))
+    return f"~/{shlex.quote(word[2:])}" if word.startswith("~/") else shlex.quote(word)
 
 
 def _powershell_word(word: str) -> str:

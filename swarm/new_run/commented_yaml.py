@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
-import shlex
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,6 +13,7 @@ import yaml
 from swarm.config import RunConfig
 from swarm.config.migration import FORMAT
 from swarm.config.reader import Yaml, default_of
+from swarm.host.system import shell_word
 from swarm.units import printable
 
 COMMENT_COLUMN = 36
@@ -93,11 +93,11 @@ def commented_yaml(run: RunConfig, *, file: str, text_tokens: int = 0) -> str:
     comments = dict(COMMENTS)
     if text_tokens:
         comments["train.total_tokens"] += f"; one epoch is {text_tokens:_}"
-    path = file if re.fullmatch(r"[\w~/.-]+", file) else shlex.quote(file).replace("'~/", "~/'", 1)
+    path = printable(shell_word(file), max_chars=5000)
     preamble = f"""\
 # Edit this file as you like. The command that wrote it will use your changes, and so does:
 #
-#   swarm peer --new-swarm --run {printable(path, max_chars=5000)}
+#   swarm peer --new-swarm --run {path}
 #
 # With --check it shows what the run would do, and starts nothing. All peers of a run share these settings, so a changed
 # file starts a new run from the initial weights. docs/reference/run-file.md lists all keys.

@@ -17,6 +17,7 @@ from swarm.host.presets import run_file
 from swarm.host.program import default_home, start_words
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
+from swarm.host.system import shell_word
 from swarm.model.export.hf_folder import RUN_FILE
 from swarm.new_run.chosen_text import choose_data, with_tilde
 from swarm.new_run.from_model import find_run_file
@@ -111,7 +112,7 @@ def _restart_notes(
         elif config.from_scratch:
             then += ", and with --full in place of --from-scratch"
     else:
-        file = with_tilde(str(run_file(config.run)))
+        file = shell_word(with_tilde(str(run_file(config.run))))
         then = f"set model.source to {folder} in the run file, and start that with --new-swarm --run {file}"
     yield Warning(
         f"this is a new run: it does not use the {format_count(tokens)} tokens that {earlier.run_id} has trained, and "

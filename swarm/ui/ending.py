@@ -15,6 +15,7 @@ from swarm.host.home import Home
 from swarm.host.libraries.installation import hf_command
 from swarm.host.program import default_home, start_words
 from swarm.host.store.run_store import RunStore
+from swarm.host.system import shell_word
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations
 from swarm.ui.status import member_line, validation_line
 from swarm.units import format_time_left
@@ -28,7 +29,7 @@ LONGEST_GAP_S = 600.0
 
 def home_option(home: Home) -> str:
     """What a command needs to find this home folder, with a leading space."""
-    return "" if home.path == default_home().expanduser().absolute() else f" --home {shlex.quote(str(home.path))}"
+    return "" if home.path == default_home().expanduser().absolute() else f" --home {shell_word(home.path)}"
 
 
 def ending_of(
@@ -78,7 +79,7 @@ def ending_of(
         summary.append("This peer holds a part of the model. An export needs a running peer for each part.")
         steps = steps if stays else {"offer it": f"{start_words('peer')} --stay{where}", **steps}
     summary += notes
-    summary.append("The model can repeat its training text; its card names files, peers and rows.")
+    summary.append("The model can repeat its training text; its card names files and peers.")
     return Complete(summary, steps, None if scorecard is None else scorecard.model_dump())
 
 

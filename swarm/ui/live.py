@@ -20,6 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from swarm.events import TOLD_TO_STOP, Check, Complete, Event, Progress, Ready, Round, Validation, Warning
+from swarm.host.output_filter import unfiltered
 from swarm.host.program import runnable
 from swarm.ui.blocks import ending_block, join_block, wrap_words
 from swarm.ui.status import (
@@ -61,7 +62,7 @@ class LiveView:
 
     def __init__(self, stream: TextIO, *, verbose: bool = False) -> None:
         self._verbose = verbose
-        self._console = Console(file=stream, highlight=False, markup=False, emoji=False)
+        self._console = Console(file=unfiltered(stream), highlight=False, markup=False, emoji=False)
         self._live = Live(console=self._console, auto_refresh=False, redirect_stdout=True, redirect_stderr=True)
         self._status = UiState()
         self._drawn_at = float("-inf")
@@ -112,11 +113,11 @@ class LiveView:
 
     def _start(self) -> None:
         self._started = True
-        before = sys.stdout, sys.stderr
+        before = unfiltered(sys.stdout), unfiltered(sys.stderr)
         self._live.start()
         self._console.show_cursor(True)  # rich hides it, and it would stay hidden after a kill
         for handler in _stream_handlers():
-            if handler.stream in before:  # they have the real stream, which rich has replaced
+            if unfiltered(handler.stream) in before:  # they have the real stream, which rich has replaced
                 self._rerouted.append((handler, handler.stream))
                 handler.setStream(sys.stderr)
 

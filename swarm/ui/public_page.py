@@ -23,6 +23,7 @@ from pydantic import TypeAdapter
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
 from swarm.host.files import atomic_write
+from swarm.host.system import shell_word
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Strict
 from swarm.participant.reports.model_size import describe_model
@@ -67,7 +68,8 @@ _SAMPLES = TypeAdapter(list[Sample])
 
 def prepare_page_path(path: Path) -> None:
     if path.is_dir():
-        raise ConfigError(f"{path} is a folder", why="--html writes one file", do=f"use --html {path / 'index.html'}")
+        do = f"use --html {shell_word(path / 'index.html')}"
+        raise ConfigError(f"{path} is a folder", why="--html writes one file", do=do)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:

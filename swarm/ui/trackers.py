@@ -18,6 +18,7 @@ from swarm.errors import ConfigError, one_line
 from swarm.events import Event, Progress, Validation
 from swarm.host.libraries.installation import require
 from swarm.host.store.run_store import RunStore
+from swarm.host.system import shell_word
 
 _WANDB_HINT = "run `wandb login`, or set WANDB_MODE=offline"
 
@@ -35,7 +36,7 @@ class TensorBoardTracker:
         from torch.utils.tensorboard import SummaryWriter
 
         self._writer = SummaryWriter(store.tensorboard, flush_secs=10)  # type: ignore[no-untyped-call]
-        self.location = f"tensorboard --logdir {store.tensorboard}"
+        self.location = f"tensorboard --logdir {shell_word(store.tensorboard)}"
 
     def log(self, metrics: dict[str, float], tokens: int) -> None:
         for name, value in metrics.items():

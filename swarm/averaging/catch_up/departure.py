@@ -15,6 +15,7 @@ from swarm.averaging.state.credit import OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError
 from swarm.events import Warning
+from swarm.host.system import shell_word
 from swarm.network.wire.records import Tip
 
 APART_S = 60.0
@@ -67,7 +68,7 @@ class Departures:
                 self._kept = {state.fragment: (state.version, state.digest) for state in states}
                 is_whole = len(states) == self._context.run.fragments
                 where = (
-                    f"Its previous model is saved; to use it: swarm export FOLDER --home {path}"
+                    f"Its previous model is saved; to use it: swarm export FOLDER --home {shell_word(path)}"
                     if is_whole
                     else f"Its part of the previous model is saved in {path}"
                 )

@@ -35,6 +35,7 @@ from swarm.data.text.messages import (
     read_transcript,
 )
 from swarm.errors import ConfigError
+from swarm.host.system import shell_word
 
 MAX_MESSAGES = 10_000
 MIN_REPEATED_CHARS = 8
@@ -84,7 +85,8 @@ def _note_not_asked(chat: dict[str, Any], cells: dict[str, Any], note: Note) -> 
     asked = chat["prompt"] if "completion" in chat else _text_of(chat["messages"])
     for name, value in cells.items():
         if _lines(value).strip() not in asked:
-            note(f"the column {name!r} is not part of the prompt: to append it, use --column context={name}")
+            option = f"--column context={shell_word(name)}"
+            note(f"the column {name!r} is not part of the prompt: to append it, use {option}")
 
 
 def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[str, Any] | None:

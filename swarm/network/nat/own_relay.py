@@ -9,6 +9,7 @@ from pathlib import Path
 from swarm.config import PeerConfig
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
+from swarm.host.system import shell_word
 from swarm.network.nat.relay_choice import chosen_relay, relay_notice, store_relay, stored_relay
 from swarm.network.nat.relayed_links import RelayedLinks
 from swarm.network.wire.maddr import located_forwarders, maddr_scope
@@ -55,7 +56,7 @@ class OwnRelay:
         """Who must do what if nobody has answered; empty if the network is not the likely reason."""
         if relay := relay_in(self._maddrs):
             if not links.relay:
-                return f"the invitation needs a relay, which you have turned off: add --relay {relay}"
+                return f"the invitation needs a relay, which you have turned off: add --relay {shell_word(relay)}"
             return "" if await links.go_online() else _UNREACHABLE
         if max(map(maddr_scope, [*self._maddrs, *located_forwarders(self._maddrs)]), default=0) == 2:
             return (

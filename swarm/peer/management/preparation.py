@@ -13,6 +13,7 @@ from swarm.host.control_socket import status_in_run
 from swarm.host.home import Home
 from swarm.host.program import print_stderr, quiet_libraries
 from swarm.host.store.run_store import RunStore
+from swarm.host.system import shell_word
 from swarm.units import format_bytes, format_time_left, printable
 
 INSTALLATION_BYTES = 3_000_000_000
@@ -74,7 +75,7 @@ def arrival_note(home: Home, run: RunConfig) -> str:
         return note
     if run.model.source is None:
         return f"{note} Next time, ask friends to install swarm before you start."
-    return f"{note} Next time, before you start: swarm invite --prepare {printable(run.model.source)}"
+    return f"{note} Next time, before you start: swarm invite --prepare {shell_word(printable(run.model.source))}"
 
 
 def _model_bytes(home: Home, run: RunConfig) -> int:

@@ -1,0 +1,38 @@
+"""Keeps control codes out of everything that a command prints.
+
+File names, rows and other peers' names can contain escape sequences, with which a terminal changes its screen, title or
+clipboard. The standard streams filter them, so that no single message can forget to.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import Any, TextIO, cast
+
+_COLOR = re.compile(r"\x1b\[[0-9;]*m")
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202d\u202e]")
+
+
+class _TextStream:
+    def __init__(self, stream: TextIO) -> None:
+        self.stream = stream
+
+    def write(self, text: str) -> int:
+        self.stream.write(_CONTROL.sub("?", _COLOR.sub("", text)))  # libraries color their messages
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)
+
+
+def filter_standard_streams() -> None:
+    """A stream that a caller has replaced is that caller's, and stays."""
+    for name in ("stdout", "stderr"):
+        if (stream := getattr(sys, name)) is getattr(sys, f"__{name}__"):
+            setattr(sys, name, _TextStream(stream))
+
+
+def unfiltered(stream: TextIO) -> TextIO:
+    """For views that draw with escape sequences. They must clean their own text."""
+    return cast(TextIO, stream.stream if isinstance(stream, _TextStream) else stream)
