@@ -18,6 +18,7 @@ from swarm.host.saved_run import saved_runs
 
 MAX_EVAL_FILES_NAMED = 8
 """A run config has little room."""
+UNNAMED = "my-text"
 HUB_PREFIX = "hf://datasets/"
 _HUB_DATA = re.compile(rf"(?P<prefix>{HUB_PREFIX}|https://huggingface\.co/datasets/)?(?P<id>\w[\w.-]*/\w[\w.-]*)", re.A)
 _FILE_ENDINGS = (".txt", ".md", ".docx", ".pdf", ".zip", *TABLES, *PACKED)
@@ -26,7 +27,7 @@ _FILE_ENDINGS = (".txt", ".md", ".docx", ".pdf", ".zip", *TABLES, *PACKED)
 @dataclass(frozen=True)
 class ChosenText:
     name: str
-    """A name for the run, derived from the files, such as "letters"."""
+    """A name for the run file, derived from the files, such as "letters"."""
     pattern: str
     """the files, as a run config names them"""
     summary: str
@@ -37,6 +38,11 @@ class ChosenText:
     """Same as the run config key `all_files`"""
     hub: str | None = None
     """The id of a data set on the hub, in which case only `--tasks` have `paths`"""
+
+    @property
+    def public_name(self) -> str:
+        """A name for the run. Others see it, so it is never that of a folder."""
+        return self.name if self.hub or Path(self.pattern).expanduser().is_file() else UNNAMED
 
 
 def choose_data(config: PeerConfig) -> ChosenText:
@@ -134,12 +140,11 @@ def choose_eval_files(text: ChosenText, eval_data: str | None) -> list[str]:
 
 def run_name(text: str) -> str:
     """`text` as the name of a run: "My letters!" -> "my-letters"."""
-    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:40].strip("-") or "my-text"
+    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:40].strip("-") or UNNAMED
 
 
 def with_tilde(path: str) -> str:
-    """Abbreviate the user's folder as ~, because peers that join a run see the paths in its config. They
-    recognize a path by its forward slashes."""
+    """Abbreviate the user's folder as ~, with forward slashes on every system."""
     home = Path.home().as_posix()
     path = path.replace(os.sep, "/")
     return f"~{path[len(home) :]}" if home != "/" and path.startswith(f"{home}/") else path

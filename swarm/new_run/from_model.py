@@ -16,6 +16,7 @@ from swarm.data.sources.hub_commits import current_commits, with_commits
 from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.host.home import Home
+from swarm.host.system import shell_word
 from swarm.new_run.chosen_text import ChosenText, choose_data, with_tilde
 from swarm.new_run.commented_yaml import commented_yaml
 from swarm.new_run.from_adapter import adapter_digest, merged_model_folder
@@ -211,13 +212,13 @@ def _refuse_to_pass_over_edits(files: list[RunFile], options: RunOptions) -> Non
             raise ConfigError(
                 f"you have edited {file}, and this command would not use it",
                 why=f"it was written for a command that differs in {flags}",
-                do=f"make the change in that file, and start it with --new-swarm --run {file}. To have all settings "
-                "chosen again, move the file out of its folder",
+                do=f"make the change in that file, and start it with --new-swarm --run {shell_word(file)}. To have "
+                "all settings chosen again, move the file out of its folder",
             )
 
 
 def _unused(file: RunFile) -> str:
-    return f"{file} is not used by this command. To use that file: --new-swarm --run {file}"
+    return f"{file} is not used by this command. To use that file: --new-swarm --run {shell_word(file)}"
 
 
 def _text_change(file: RunFile, text: ChosenText) -> str:

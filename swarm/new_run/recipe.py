@@ -51,7 +51,7 @@ def recipe_run(config: PeerConfig, text: ChosenText, model: str, upload_bytes_pe
     revision = preset.model.revision if model.lower() == str(preset.model.source).lower() else None
     run = replace(
         _with_sources(preset, config, text, given),
-        name=text.name,
+        name=text.public_name,
         model=ModelConfig(source=model, revision=revision),
         tokenizer=model,
         fragments=1,

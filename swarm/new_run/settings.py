@@ -161,7 +161,7 @@ def choose_settings(
         sources = {"data": hub_source(text.hub, chats if chat else SourceConfig(**asdict(data)), given)}
     run = with_objective(
         RunConfig(
-            name=text.name,
+            name=text.public_name,
             model=ModelConfig(source=model, lora=LoraConfig() if lora else None),
             tokenizer=model,
             data=None if sources else data,

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
+from swarm.data.shared.manifest import file_sources
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
 from swarm.host.home import Home
@@ -18,8 +19,9 @@ from swarm.host.program import default_home, start_words
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
+from swarm.model.export.exported_run import run_id_of_export
 from swarm.model.export.hf_folder import RUN_FILE
-from swarm.new_run.chosen_text import choose_data, with_tilde
+from swarm.new_run.chosen_text import UNNAMED, choose_data, with_tilde
 from swarm.new_run.from_model import find_run_file
 from swarm.new_run.run_files import is_private
 from swarm.units import format_count
@@ -78,8 +80,11 @@ def _is_unfinished(home: Home, run: RunConfig) -> bool:
 
 def _is_related(earlier: RunConfig, run: RunConfig) -> bool:
     """Whether a user could take `run` for a continuation of `earlier`."""
+    files = [[source.files for source in file_sources(one).values()] for one in (earlier, run)]
+    if earlier.name == run.name and (run.name != UNNAMED or files[0] == files[1]):
+        return True
     same_start = (earlier.initial_digests, earlier.base_digests) == (run.initial_digests, run.base_digests)
-    return earlier.name == run.name or (same_start and earlier.named_sources() == run.named_sources())
+    return same_start and earlier.named_sources() == run.named_sources()
 
 
 def _is_superseded(earlier: RunConfig, config: PeerConfig, home: Home) -> bool:
@@ -88,7 +93,7 @@ def _is_superseded(earlier: RunConfig, config: PeerConfig, home: Home) -> bool:
         source = config.model or load_run(run_file(config.run)).model.source or ""
         exported = Path(source).expanduser() / RUN_FILE
         stored = RunStore.of(home.path, earlier.run_id).config.path
-        return exported.read_bytes() == stored.read_bytes() or exported.stat().st_mtime > stored.stat().st_mtime
+        return run_id_of_export(exported.parent) == earlier.run_id or exported.stat().st_mtime > stored.stat().st_mtime
     return False
 
 

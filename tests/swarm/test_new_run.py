@@ -36,7 +36,7 @@ def test_a_model_and_a_folder_are_enough(run_peer: RunPeer, tmp_path: Path) -> N
     assert code == 0
     run = load_run(home / "run-files" / "letters.yaml")
     [folder] = (home / "runs").iterdir()
-    assert folder.name.startswith("letters-") and run.train.sequence_length == 128
+    assert folder.name.startswith("my-text-") and run.train.sequence_length == 128
     assert (folder / "data.txt").read_text() == "started here", "the next start reads the same text"
 
 

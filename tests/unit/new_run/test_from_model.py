@@ -13,6 +13,7 @@ from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.new_run import settings
+from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import run_from_model, write_run_file
 
@@ -90,6 +91,12 @@ def test_the_options_arrive_in_the_run(asked):
     assert run == chosen and run.access.join == "invite" and run.share_text and run.model.lora is not None
     assert (run.train.learning_rate, source.text_field, source.prompt_field) == (1.2345e-5, "say", "ask")
     assert run.train.total_tokens == pytest.approx(7 * size.tokens, rel=0.05)
+
+
+def test_run_is_named_after_a_file_but_not_after_a_folder(asked):
+    assert run_from_model(asked)[0].name == "my-text"
+    assert choose_text("letters/*.txt").public_name == "my-text"
+    assert choose_text("letters/0.txt").public_name == "0"
 
 
 def test_all_files_reads_what_a_folder_leaves_out(asked):
