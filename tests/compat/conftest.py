@@ -1,0 +1,82 @@
+import contextlib
+import os
+import runpy
+import sys
+
+import pytest
+
+from simulators.forked import Forked
+from swarm.host.saved_run import saved_runs
+from swarm.host.store.run_store import RunStore
+from tests.compat.program import Program
+from tests.compat.stored_homes import record_of, unpacked
+from tests.compat.watched import watch_documents
+
+
+def run_module(arguments):
+    folder, output, log, module, *words = arguments
+    os.chdir(folder)
+    sys.path.insert(0, folder)
+    os.environ["HOME"] = f"{folder}/user"
+    with open(output, "a") as file:
+        for stream in (1, 2):
+            os.dup2(file.fileno(), stream)
+    watch_documents(log)
+    sys.argv[1:] = words
+    try:
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
+    except SystemExit as ending:
+        return ending.code or 0
+    return 0
+
+
+class StoredFolder:
+    """The folder in which a release has written its homes. `said` has what it said about each peer."""
+
+    def __init__(self, name, path, scratch):
+        self.path, self.record, self.scratch, self.programs = path, record_of(name), scratch, []
+        self.said = self.record["peers"]
+
+    def start(self, *command):
+        """`command`: the words after `python -m`."""
+        output, log = (self.scratch / f"{len(self.programs)}.{kind}" for kind in ("out", "log"))
+        output.touch()
+        command = [str(word) for word in command]
+        process = Forked(run_module, [str(self.path), str(output), str(log), *command])
+        process.stdout.close()
+        process.stderr.close()
+        self.programs.append(Program(process, command, output, log))
+        return self.programs[-1]
+
+    def repeat(self, peer, *more):
+        """Type the command with which this peer was started."""
+        return self.start(*self.said[peer]["command"], *more)
+
+    def swarm(self, *words):
+        """The output of a command that succeeds."""
+        return self.start("swarm", *words).wait().output.read_text()
+
+    def run_and_store(self, peer="ada"):
+        """Fails if the home has a second run."""
+        [run] = saved_runs(self.path / peer)
+        return run, RunStore.of(self.path / peer, run.run_id)
+
+    def end_programs(self):
+        for program in self.programs:
+            program.process.kill()
+            program.process.wait()
+
+
+@pytest.fixture
+def stored(tmp_path):
+    """Unpacks the homes of a name."""
+    if sys.platform != "linux":
+        pytest.skip("the stored runs name their files by paths of Linux")
+    with contextlib.ExitStack() as stack:
+
+        def open_folder(name):
+            folder = StoredFolder(name, stack.enter_context(unpacked(name)), tmp_path)
+            stack.callback(folder.end_programs)
+            return folder
+
+        yield open_folder

@@ -1,0 +1,206 @@
+"""The command that began a run with any release continues it."""
+
+import json
+import re
+import shlex
+
+import pytest
+import yaml
+
+from swarm.host.saved_run import saved_runs
+from swarm.train.storage.validation_record import read_validations
+from tests.compat.stored_homes import NAMES, record_of
+
+pytestmark = pytest.mark.slow
+
+FINISHED = [name for name in NAMES if name.endswith("finished")]
+ALONE = [name for name in NAMES if name not in FINISHED and list(record_of(name)["peers"]) == ["ada"]]
+LOSS_NOISE = 0.4
+"""Of the mean over a few steps. An untrained model is worse by at least 0.7"""
+
+
+def stored_versions(said):
+    return {int(fragment): state["version"] for fragment, state in said["checkpoint"].items()}
+
+
+def credit_of(folder, peer):
+    """The tokens of each contributor in the first fragment that this peer holds."""
+    from safetensors import safe_open
+
+    run, store = folder.run_and_store(peer)
+    with safe_open(min(store.newest_checkpoint(run).path.glob("fragment-*")), "pt") as tensors:
+        return json.loads(tensors.metadata()["credit"])
+
+
+def first_loss(peer):
+    return peer.wait_for(lambda: [event["loss"] for event in peer.events("progress") if event["loss"]])[0]
+
+
+def check_continues(folder, name, peer):
+    """Of a peer that has left again."""
+    said = folder.said[name]
+    ready = peer.first("ready")
+    assert (ready["run_id"], ready["peer_id"]) == (said["run_id"], said["peer_id"])
+    assert first_loss(peer) < said["last_loss"] + LOSS_NOISE
+    run, store = folder.run_and_store(name)
+    for state in store.newest_checkpoint(run).states:
+        assert state.version > said["rounds"][str(state.fragment)][0]
+    assert not set(peer.documents("trained")) & set(said.get("held_out", ()))
+    assert credit_of(folder, name)[said["peer_id"]] > 0
+
+
+def train_alone(folder, name):
+    peer = folder.repeat(name)
+    first_loss(peer)
+    peer.stop()
+    return peer
+
+
+def train_together(*peers):
+    peers[-1].wait_for(lambda: [event for event in peers[-1].events("round") if event["contributors"] == 2])
+    for peer in peers:
+        first_loss(peer)
+    for peer in reversed(peers):
+        peer.stop()
+
+
+@pytest.mark.parametrize("name", ALONE)
+def test_the_original_command_resumes_the_run(stored, name):
+    folder = stored(name)
+    said = folder.said["ada"]
+    ada = train_alone(folder, "ada")
+    check_continues(folder, "ada", ada)
+    assert ada.documents("trained") and credit_of(folder, "ada")[said["peer_id"]] > said["tokens"]
+    record = read_validations(folder.run_and_store()[1])
+    curve = {point.swarm_tokens: point.loss for point in record.curve}
+    for tokens, loss in said["curve"]:
+        assert curve[tokens] == pytest.approx(loss, abs=1e-3)
+
+
+@pytest.mark.parametrize("name", FINISHED)
+def test_a_finished_run_is_not_trained_again(stored, name):
+    folder = stored(name)
+    run, store = folder.run_and_store()
+    before = [state.digest for state in store.newest_checkpoint(run).states]
+    ada = folder.repeat("ada").wait()
+    assert ada.events("complete") and not ada.events("round") and not ada.documents("trained")
+    run, store = folder.run_and_store()
+    assert run.run_id == folder.said["ada"]["run_id"]
+    assert [state.digest for state in store.newest_checkpoint(run).states] == before
+
+
+def test_the_owner_continues_a_finished_run(stored):
+    folder = stored("0.4-finished")
+    folder.swarm("run", "set", "--total-tokens", "40000", "--home", "ada", "--join-timeout-s", "1")
+    folder.repeat("ada").wait()
+    run, store = folder.run_and_store()
+    assert store.progress(run).is_final and store.progress(run).tokens >= 40_000
+
+
+def test_an_amendment_still_applies(stored):
+    progress = train_alone(stored("0.3-half"), "ada").events("progress")[-1]
+    assert progress["total_tokens"] == 3_000_000 and progress["learning_rate"] == pytest.approx(0.005, rel=0.02)
+
+
+def test_a_changed_run_file_begins_a_new_run_and_says_so(stored):
+    folder = stored("0.2-half")
+    file, old = folder.path / "run.yaml", folder.said["ada"]["run_id"]
+    document = yaml.safe_load(file.read_text())
+    document["train"]["learning_rate"] = 0.02
+    file.write_text(yaml.safe_dump(document))
+    ada = train_alone(folder, "ada")
+    assert {run.run_id for run in saved_runs(folder.path / "ada")} == {old, ada.first("ready")["run_id"]} != {old}
+    [warning] = [event["text"] for event in ada.events("warning") if old in event["text"]]
+    assert warning.endswith("Changed: train.learning_rate 0.01 -> 0.02")
+
+
+def test_a_killed_peer_keeps_the_rounds_since_its_last_checkpoint(stored):
+    folder = stored("0.9-killed")
+    said = folder.said["ada"]
+    assert all(said["rounds"][key][0] > state["version"] for key, state in said["checkpoint"].items())
+    ada = train_alone(folder, "ada")
+    replayed = [[event["version"], event["digest"]] for event in ada.events("round")]
+    assert all(last in replayed for last in said["rounds"].values())
+
+
+@pytest.mark.parametrize("name", ["0.4-loop", "0.9-loop"])
+def test_a_training_script_continues_at_its_step(stored, name):
+    folder = stored(name)
+    before = folder.record["loop"]
+    after = folder.start("train").wait().json_lines()[-1]
+    assert (after["began_at"], after["position"]) == (20, 40)
+    assert after["losses"][-1] < after["losses"][0] < before["losses"][-1]
+    assert folder.run_and_store()[0].run_id == before["run_id"]
+
+
+@pytest.mark.parametrize("name", ["0.6-stages", "0.9-stages"])
+def test_stages_continue_together(stored, name):
+    folder = stored(name)
+    ada = folder.repeat("ada")
+    ada.first("ready")
+    bo = folder.repeat("bo")
+    first_loss(ada)
+    bo.first("round")
+    bo.stop()
+    ada.stop()
+    check_continues(folder, "ada", ada)
+    assert bo.first("ready")["run_id"] == folder.said["bo"]["run_id"]
+    assert bo.first("round")["version"] == folder.said["bo"]["rounds"]["1"][0] + 1
+
+
+@pytest.mark.parametrize(
+    ("name", "early", "late"), [("0.1-half", "ada", "bo"), ("0.7-half", "bo", "ada"), ("0.9-half", "ada", "bo")]
+)
+def test_friends_who_update_on_different_days_meet_again_and_keep_their_credit(stored, name, early, late):
+    folder = stored(name)
+    if "box" in folder.said:
+        folder.repeat("box").first("ready")
+    alone = folder.repeat(early, "--join-timeout-s", "3")
+    alone.first("ready")
+    alone.stop()
+
+    peers = {early: folder.repeat(early, "--join-timeout-s", "3")}
+    peers[early].first("ready")
+    peers[late] = folder.repeat(late)
+    train_together(*peers.values())
+    before = folder.said["ada"]["checkpoint"]["0"].get("credit", {})
+    for friend, peer in peers.items():
+        check_continues(folder, friend, peer)
+        credit = credit_of(folder, friend)
+        assert credit.keys() >= {folder.said[one]["peer_id"] for one in peers}
+        assert all(credit[peer_id] > tokens for peer_id, tokens in before.items())
+
+
+def test_an_unspent_invitation_admits_a_newcomer_through_the_mailbox(stored):
+    folder = stored("0.7-half")
+    said = folder.said["ada"]
+    folder.repeat("box").first("ready")
+    options = "--home", "cy", "--listen", "/ip4/127.0.0.1/tcp/0", "--device", "cpu", "--ui", "json", "--no-compile"
+    cy = folder.start("swarm", "join", *folder.record["unspent_invitation"], *options, "--join-timeout-s", "5")
+    assert first_loss(cy) < said["last_loss"] + LOSS_NOISE
+    cy.stop()
+    assert cy.first("ready")["run_id"] == said["run_id"]
+    assert credit_of(folder, "cy").items() > said["checkpoint"]["0"]["credit"].items()
+
+
+def test_a_group_keeps_its_members(stored):
+    assert re.search(r"\bcy\b", stored("0.9-half").swarm("group", "--home", "ada", "--join-timeout-s", "1"))
+
+
+@pytest.mark.parametrize(
+    ("name", "program"),
+    [("0.3-half", "python -m swarm.peer"), ("0.4-half", "swarm join"), ("0.7-half", "python -m swarm.peer")],
+)
+def test_a_piped_invitation_follows_the_command_that_began_the_run(stored, name, program):
+    lines = stored(name).swarm("invite", "--home", "ada").splitlines()
+    [line] = [line for line in lines if "--ticket" in line]
+    assert line.startswith(program) and "--initial-peers" in shlex.split(line)
+
+
+def test_events_keep_their_keys(stored):
+    folder = stored("0.9-unicode")
+    journal = folder.run_and_store()[1].events.path.read_text().splitlines()
+    before = {event["event"]: event.keys() for event in map(json.loads, journal)}
+    after = {event["event"]: event.keys() for event in train_alone(folder, "ada").json_lines()}
+    for kind in ("check", "ready", "activity", "progress", "round", "left"):
+        assert before[kind] <= after[kind]

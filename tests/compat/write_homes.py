@@ -1,0 +1,478 @@
+"""Writes the stored homes with the releases themselves. No test runs this.
+
+    python -m tests.compat.write_homes RELEASES [NAME ...]
+
+RELEASES has a folder for each release, such as `0.9`, from `git archive`. Without names, the missing homes are written.
+For a new release, add a half-finished home and a finished one, and one for each new kind of stored file.
+"""
+
+import contextlib
+import getpass
+import json
+import os
+import random
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from pathlib import Path
+
+import torch
+import transformers
+import yaml
+from safetensors import safe_open
+
+from swarm.data.text.tokenizer import byte_tokenizer
+from tests.compat import watched
+from tests.compat.program import PATIENCE_S, Program
+from tests.compat.stored_homes import HOMES, NAMES, empty_place, pack, weights_digest
+from tests.warm_python import serving, warm_starts
+
+FIRST_PORT = 19_000
+TOKENS = {"vocab_size": 257, "bos_token_id": 256, "eos_token_id": 256}
+LLAMA = {
+    "model_type": "llama",
+    "num_hidden_layers": 2,
+    "hidden_size": 8,
+    "intermediate_size": 16,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 256,
+    "tie_word_embeddings": True,
+    **TOKENS,
+}
+WIDE = {**LLAMA, "hidden_size": 16}
+"""Its embedding has enough values for optimizer states of 8 bits"""
+PRIVATE = {"join": "invite"}
+LONG_RUN = {"long_run": True, "adaptive": True, "max_round_s": 3.0}
+SYNC = {"mode": "sync", "bits": 32, "tokens_per_round": 256}
+FOR_A_MINUTE, FOR_A_CENTURY = ("--expires", "1min"), ("--expires", "36500d")
+"""An invitation has either expired before the first test, or outlasts the last one"""
+RECENT_CHARACTERS = "\u2ffc\U0002ebf0 \U0001fae9\U00010d50\u1c89 \U0001faea\u20c1\U00010940\ua7ce"
+"""Of Unicode 15.1, 16 and 17"""
+CHAT_TEMPLATE = (
+    "{% for message in messages %}{{ message.role }}: {{ message.content }}{{ eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}assistant: {% endif %}"
+)
+LEFT_OUT = re.compile(r"/(peer\.log.*|my-swarm\.tar\.gz|control\.sock|\.cache/.*|cache/(numba|kernels|compiled).*)$")
+"""Logs and compiled code name the folders of the machine"""
+IN_FILES = """
+from swarm.host.hardware.retention import FILE_RETENTION
+from swarm.train.holding.plan import memory_modes
+from swarm.train.storage import autosave
+memory_modes.LEAST_RETENTIONS, memory_modes.FEWEST_FILE_ROUND_BYTES = (FILE_RETENTION,), 0
+autosave.AUTOSAVE_S, autosave.MAX_APPENDED_ROUNDS = 3600, 10**6
+"""
+"""Makes a peer of 0.9 keep even a tiny state in files"""
+LOOP = """import json, sys, torch, swarm
+
+torch.manual_seed(7)
+model = torch.nn.Linear(8, 8)
+inner = torch.optim.AdamW(model.parameters(), 0.02)
+inputs = torch.randn(16, 8)
+with swarm.Optimizer(model, inner, steps=40, home="ada", name="ada", listen="/ip4/127.0.0.1/tcp/0") as optimizer:
+    began_at, losses = optimizer.position, []
+    for _ in range(20):
+        optimizer.zero_grad()
+        loss = (model(inputs) - inputs).square().mean()
+        loss.backward()
+        optimizer.step()
+        losses.append(loss.item())
+print(json.dumps({"began_at": began_at, "position": optimizer.position, "losses": losses}))
+"""
+
+
+class Writer:
+    """Types the commands of one release in one folder."""
+
+    def __init__(self, name, folder, releases, scratch):
+        self.folder, self.scratch, self.peers, self.record = folder, scratch, {}, {}
+        release = name.partition("-")[0]
+        self.number = int(release.partition(".")[2])
+        self.first_port = FIRST_PORT + 5 * list(WRITERS).index(name)
+        self.environment = os.environ | {"PYTHONPATH": str(releases / release), "HOME": str(folder / "user")}
+
+    def documents(self, *, first=0, count=200, sentences=5, extra=""):
+        draw = random.Random(first)
+        animals, verbs = ("fox", "dog", "hen", "owl"), ("sees", "follows", "greets")
+        return [
+            " ".join(
+                f"<{number:03}> The {draw.choice(animals)} {draw.choice(verbs)} the {draw.choice(animals)}{extra}."
+                for _ in range(sentences)
+            )
+            for number in range(first, first + count)
+        ]
+
+    def letters(self, **options):
+        (self.folder / "letters").mkdir()
+        for number, text in enumerate(self.documents(**options)):
+            (self.folder / "letters" / f"{number:03}.txt").write_text(text + "\n")
+        return "letters"
+
+    def rows(self, name="rows.jsonl", *, row=lambda text: {"text": text}, **options):
+        lines = [json.dumps(row(text), ensure_ascii=False) + "\n" for text in self.documents(**options)]
+        (self.folder / name).write_text("".join(lines))
+        return name
+
+    def chats(self, name="chats.jsonl", **options):
+        def chat(text):
+            return {"messages": [{"role": "user", "content": text[:5]}, {"role": "assistant", "content": text}]}
+
+        return self.rows(name, row=chat, sentences=2, **options)
+
+    def model(self, config=WIDE):
+        torch.manual_seed(0)
+        config = transformers.AutoConfig.for_model(**config, initializer_range=0.2)
+        transformers.AutoModelForCausalLM.from_config(config).save_pretrained(self.folder / "model")
+        tokenizer = byte_tokenizer()
+        tokenizer.chat_template = CHAT_TEMPLATE
+        tokenizer.save_pretrained(self.folder / "model")
+        return "./model"
+
+    def run_file(self, text, *, total_tokens=3_000_000, model=None, train=(), averaging=(), **more):
+        """Returns the command that starts it."""
+        files = self.folder / text
+        document = {
+            "name": "tiny",
+            "model": model or {"config": LLAMA},
+            "fragments": 2,
+            "data": {"files": [f"{files}/*.txt" if files.is_dir() else str(files)], "held_out_percent": 10.0},
+            "train": {
+                "sequence_length": 64,
+                "batch_sequences": 4,
+                "total_tokens": total_tokens,
+                "warmup_tokens": 1000,
+                "learning_rate": 0.01,
+                **dict(train),
+            },
+            "averaging": {"tokens_per_round": 4000, **dict(averaging)},
+            **more,
+        }
+        (self.folder / "run.yaml").write_text(yaml.safe_dump(document))
+        return "swarm.peer", "--new-swarm", "--run", "run.yaml"
+
+    def python(self, *arguments):
+        done = subprocess.run(
+            [sys.executable, *map(str, arguments)],
+            cwd=self.folder,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+        )
+        if done.returncode:
+            raise RuntimeError(f"{arguments}\n{done.stdout[-1500:]}{done.stderr[-1500:]}")
+        return done.stdout
+
+    def swarm(self, *words, home="ada"):
+        return self.python("-m", "swarm", *words, "--home", home)
+
+    def start(self, name, *command, until_tokens=None, patch=""):
+        """`command`: the words after `python -m`."""
+        port = self.first_port + list({**self.peers, name: None}).index(name)
+        command = [*command, "--home", name, "--name", name, "--listen", f"/ip4/127.0.0.1/tcp/{port}"]
+        command += ["--device", "cpu", "--threads", "1", "--ui", "json", *["--no-compile"] * (self.number >= 7)]
+        output, log = self.scratch / f"{name}.out", self.scratch / f"{name}.log"
+        until = ["--until-tokens", str(until_tokens)] if until_tokens else []
+        program = f"{patch}\nimport runpy; runpy.run_path({watched.__file__!r}, run_name='__main__')"
+        with output.open("w") as file:
+            process = subprocess.Popen(
+                [sys.executable, "-c", program, str(log), *command, *until],
+                cwd=self.folder,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+            )
+        self.peers[name] = Program(process, command, output, log)
+        return self.peers[name]
+
+    def train(self, *command, until_tokens=None):
+        self.start("ada", *command, until_tokens=until_tokens).wait()
+
+    def invitation(self, *words):
+        """The words of a join command for Ada's run."""
+        return shlex.split(re.search("--initial-peers .*", self.swarm("invite", *words))[0])
+
+    def train_together(self, ada, bo, *, contributors=2):
+        def have_shared_rounds():
+            rounds = [event for event in bo.events("round") if event["contributors"] == contributors]
+            return len(rounds) >= 8
+
+        bo.wait_for(have_shared_rounds)
+        bo.stop()
+        ada.stop()
+
+    def describe(self, name):
+        peer = self.peers[name]
+        ready = peer.events("ready")[0]
+        said = {"command": peer.command, "run_id": ready["run_id"], "peer_id": ready["peer_id"]}
+        if not peer.events("round"):
+            return said
+        losses = [event["loss"] for event in peer.events("progress") if event["loss"]]
+        said |= {
+            "rounds": {event["fragment"]: [event["version"], event["digest"]] for event in peer.events("round")},
+            "first_loss": losses[0] if losses else None,
+            "last_loss": losses[-1] if losses else None,
+            "curve": [[event["swarm_tokens"], event["loss"]] for event in peer.events("validation")],
+            "trained": peer.documents("trained"),
+            "validated": peer.documents("measured"),
+            "warnings": [event["text"] for event in peer.events("warning")],
+            "checkpoint": {},
+        }
+        newest = max((self.folder / name / "runs" / ready["run_id"]).glob("checkpoints/0*"), default=None)
+        for file in sorted(newest.glob("fragment-*.safetensors")) if newest else ():
+            with safe_open(file, "pt") as tensors:
+                metadata = tensors.metadata()
+            kept = {key: json.loads(metadata[key]) for key in ("version", "tokens", "credit") if key in metadata}
+            said["checkpoint"][metadata["fragment"]] = kept
+        return said
+
+    def export(self, name, folder, *options):
+        program = ["-m", "swarm.export"] if self.number > 1 else [f"{self.environment['PYTHONPATH']}/scripts/export.py"]
+        return json.loads(self.python(*program, folder, "--home", name, "--json", *options))
+
+    def measure(self, name):
+        """Call it after the homes are packed, since these commands may write to them."""
+        export, log = self.scratch / f"{name}-export", self.scratch / f"{name}-evaluation.log"
+        facts = self.export(name, export)
+        said = {"tokens": facts["tokens"], "is_best": facts.get("is_best", False), "export": weights_digest(export)}
+        if json.loads((export / "run.json").read_text())["model"].get("lora"):
+            self.export(name, f"{export}-adapter", "--adapter")
+            said["adapter"] = weights_digest(Path(f"{export}-adapter"))
+        scores = json.loads(self.python(watched.__file__, log, "swarm.evaluate", name, "--json"))
+        return said | {"held_out": watched.documents(log, "measured"), "held_out_loss": scores["nats_per_token"]}
+
+
+WRITERS = {}
+
+
+def home(name, *, exports=("ada",)):
+    def register(write):
+        WRITERS[name] = write, exports
+        return write
+
+    return register
+
+
+@home("0.1-half", exports=("ada", "bo"))
+def open_run_without_an_owner(writer):
+    ada = writer.start("ada", *writer.run_file(writer.letters(), total_tokens=50_000_000))
+    writer.train_together(ada, writer.start("bo", "swarm.peer", "--initial-peers", ada.address))
+
+
+@home("0.1-finished")
+def sync_run(writer):
+    writer.train(*writer.run_file(writer.letters(), total_tokens=12_000, averaging=SYNC))
+
+
+@home("0.2-half")
+def adapters_that_are_cut_by_memory(writer):
+    model = {
+        "source": writer.model({**WIDE, "num_hidden_layers": 6, "tie_word_embeddings": False}),
+        "lora": {"rank": 2},
+    }
+    writer.train(*writer.run_file(writer.letters(), model=model, fragments=3, access=PRIVATE), until_tokens=20_000)
+
+
+@home("0.2-finished")
+def run_from_a_model_and_a_text(writer):
+    writer.train("swarm.peer", "--new-swarm", "--model", writer.model(LLAMA), "--data", writer.letters())
+
+
+@home("0.3-half")
+def amended_run_with_shared_text(writer):
+    command = writer.run_file(writer.letters(), total_tokens=2_000_000, access=PRIVATE, share_text=True)
+    writer.train(*command, until_tokens=10_000)
+    writer.swarm("run", "set", "--total-tokens", "3M", "--learning-rate", "0.005", "--join-timeout-s", "1")
+    writer.train(*command, until_tokens=40_000)
+
+
+@home("0.3-finished")
+def rows_that_are_held_out_by_position(writer):
+    writer.train(*writer.run_file(writer.rows(), total_tokens=30_000))
+
+
+@home("0.4-half")
+def start_command_with_chats(writer):
+    options = "--rank", "2", "--epochs", "30", "--lr", "0.01", "--set", "averaging.tokens_per_round=4000"
+    writer.train("swarm", "start", writer.model(), writer.chats(), *options, until_tokens=20_000)
+
+
+@home("0.4-finished")
+def private_run(writer):
+    writer.train(*writer.run_file(writer.letters(), total_tokens=30_000, access=PRIVATE))
+
+
+@home("0.4-loop", exports=())
+@home("0.9-loop", exports=())
+def own_loop(writer):
+    (writer.folder / "train.py").write_text(LOOP)
+    said = json.loads(writer.python("train.py").splitlines()[-1])
+    [run] = (writer.folder / "ada" / "runs").iterdir()
+    writer.record["loop"] = {"run_id": run.name, **said}
+
+
+@home("0.5-half")
+def half_of_a_sync_run(writer):
+    writer.train(*writer.run_file(writer.rows(), averaging=SYNC), until_tokens=12_000)
+
+
+@home("0.5-finished")
+def start_command_for_all_weights(writer):
+    writer.train("swarm", "start", writer.model(LLAMA), writer.letters(), "--full", "--epochs", "1", "--lr", "0.01")
+
+
+@home("0.5-long-documents")
+def long_documents(writer):
+    writer.train(*writer.run_file(writer.letters(count=20, sentences=600)), until_tokens=30_000)
+
+
+@home("0.6-half")
+def optimizer_states_of_8_bits(writer):
+    command = writer.run_file(writer.letters(), model={"config": WIDE}, averaging=LONG_RUN)
+    writer.train(*command, "--optimizer-bits", "8", until_tokens=40_000)
+
+
+@home("0.6-finished")
+def run_that_its_owner_has_stopped(writer):
+    ada = writer.start("ada", *writer.run_file(writer.rows(), total_tokens=50_000_000, access=PRIVATE))
+    ada.wait_for(lambda: len(ada.events("round")) >= 10)
+    writer.swarm("run", "stop")
+    ada.wait()
+
+
+def stages(writer, command):
+    ada = writer.start("ada", *command, "--fragments", "0:1")
+    bo = writer.start("bo", "swarm.peer", "--initial-peers", ada.address, "--fragments", "1:2", "--data", ".")
+    writer.train_together(ada, bo, contributors=1)
+
+
+@home("0.6-stages", exports=())
+def stages_from_scratch(writer):
+    model = {"config": {**LLAMA, "tie_word_embeddings": False}}
+    stages(writer, writer.run_file(writer.letters(), model=model, averaging=LONG_RUN))
+
+
+@home("0.7-half", exports=("ada", "bo"))
+def friends_with_a_mailbox(writer):
+    box = writer.start("box", "swarm", "peer", "--role", "rendezvous", "--mailbox", "100MB")
+    options = {"total_tokens": 50_000_000, "averaging": LONG_RUN, "access": PRIVATE, "share_text": True}
+    ada = writer.start("ada", *writer.run_file(writer.letters(), **options), "--rendezvous", box.address)
+    ada.wait_for(lambda: ada.events("ready"))
+    writer.record["unspent_invitation"] = writer.invitation("cy", *FOR_A_CENTURY)
+    writer.train_together(ada, writer.start("bo", "swarm", "join", *writer.invitation("bo", *FOR_A_MINUTE)))
+    box.stop()
+
+
+@home("0.7-finished")
+def start_command_from_scratch(writer):
+    options = "--from-scratch", "--epochs", "1"
+    writer.train("swarm", "start", writer.model(LLAMA), writer.rows(), *options)
+
+
+@home("0.8-half")
+def trained_towers(writer):
+    text = {key: value for key, value in LLAMA.items() if key != "model_type"} | {"head_dim": 4}
+    vision = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 1, "num_attention_heads": 1}
+    vision |= {"image_size": 4, "patch_size": 2}
+    config = {"model_type": "gemma3", "text_config": text, "vision_config": vision, "mm_tokens_per_image": 4}
+    model = {"source": writer.model(config)}
+    writer.train(*writer.run_file(writer.letters(), model=model), until_tokens=20_000)
+
+
+@home("0.8-finished")
+def start_command_with_adapters(writer):
+    writer.train("swarm", "start", writer.model(), writer.chats(), "--rank", "2", "--epochs", "1", "--lr", "0.01")
+
+
+@home("0.9-half", exports=("ada", "bo"))
+def group_with_own_texts(writer):
+    options = "--rank", "2", "--epochs", "200", "--lr", "0.01", "--set", "averaging.tokens_per_round=4000"
+    ada = writer.start("ada", "swarm", "start", writer.model(), writer.chats(), "--no-share-text", *options)
+    ada.wait_for(lambda: ada.events("ready"))
+    writer.swarm("invite", "cy", "--group", *FOR_A_CENTURY)
+    text = writer.chats("more-chats.jsonl", first=200)
+    writer.train_together(
+        ada, writer.start("bo", "swarm", "join", *writer.invitation("bo", *FOR_A_MINUTE), "--data", text)
+    )
+
+
+@home("0.9-finished")
+def long_run(writer):
+    writer.train(*writer.run_file(writer.letters(), total_tokens=30_000, averaging=LONG_RUN, access=PRIVATE))
+
+
+@home("0.9-unicode")
+def recent_characters(writer):
+    text = writer.rows(extra=f" {RECENT_CHARACTERS}", sentences=3)
+    options = "--full", "--epochs", "30", "--lr", "0.01", "--set", "averaging.tokens_per_round=4000"
+    writer.train("swarm", "start", writer.model(), text, *options, "--optimizer-bits", "8", until_tokens=30_000)
+
+
+@home("0.9-stages", exports=())
+def stages_with_adapters(writer):
+    model = {"source": writer.model(), "lora": {"rank": 2}}
+    stages(writer, writer.run_file(writer.letters(), model=model))
+
+
+@home("0.9-killed")
+def killed_peer_with_its_state_in_files(writer):
+    ada = writer.start("ada", *writer.run_file(writer.letters(), averaging=LONG_RUN), patch=IN_FILES)
+    ada.wait_for(lambda: len(ada.events("round")) >= 4)
+    writer.python("-c", "from swarm.host.control_socket import *; ask_peer(Path('ada'), 'checkpoint')")
+    saved = len(ada.events("round"))
+    ada.wait_for(lambda: len(ada.events("round")) >= saved + 8)
+    ada.process.kill()
+    ada.process.wait()
+    time.sleep(1)  # the fork that does its work is killed a moment later
+
+
+def check_is_neutral(files, releases):
+    private = [str(releases), sys.prefix, str(Path(__file__).parents[2]), f"{Path.home()}/"]
+    names = [f'"{getpass.getuser()}"', f'"{socket.gethostname()}"']
+    for file in files:
+        if found := [word for word in private + names if word.encode() in file.read_bytes()]:
+            raise RuntimeError(f"{file} names this machine: {found}")
+
+
+def write_home(name, releases):
+    write, exports = WRITERS[name]
+    with empty_place(name) as folder, tempfile.TemporaryDirectory() as scratch, contextlib.ExitStack() as stack:
+        writer = Writer(name, folder, releases, Path(scratch))
+        stack.callback(lambda: [peer.process.kill() for peer in writer.peers.values()])
+        write(writer)
+        if name.endswith("finished"):
+            writer.export("ada", "my-model")
+        shutil.rmtree(folder / "user", ignore_errors=True)
+        files = sorted(path for path in folder.rglob("*") if path.is_file() and not LEFT_OUT.search(str(path)))
+        check_is_neutral(files, releases)
+        peers = {peer: writer.describe(peer) for peer in writer.peers}
+        pack(name, folder, files)
+        for peer in exports:
+            peers[peer] |= writer.measure(peer)
+    record = json.dumps({"about": write.__name__.replace("_", " "), "peers": peers, **writer.record}, indent=1)
+    one_line_per_list = re.sub(r"\[[^\[\]{}]*\]", lambda found: re.sub(r"\n *", " ", found[0]), record)
+    (HOMES / f"{name}.json").write_text(one_line_per_list + "\n")
+
+
+def main(releases, *names):
+    os.environ |= {"SWARM_MDNS": "off", "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
+    transformers.logging.disable_progress_bar()
+    with tempfile.TemporaryDirectory() as folder, serving(Path(folder)) as python, warm_starts(python):
+        for name in names or [name for name in WRITERS if name not in NAMES]:
+            try:
+                write_home(name, Path(releases).resolve())
+                print(time.strftime("%X"), "wrote", name, flush=True)
+            except Exception:
+                print(time.strftime("%X"), "FAILED", name, traceback.format_exc(limit=-1), flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
