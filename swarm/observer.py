@@ -28,8 +28,10 @@ from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
+from swarm.host.address_key import key_in, without_key
 from swarm.host.program import default_home
 from swarm.host.spool import Spool
+from swarm.network.access.membership import NO_KEY
 from swarm.network.chunk_transfer import Patience
 from swarm.network.discovery import join
 from swarm.network.discovery.peer_count import PeerCount
@@ -42,7 +44,7 @@ from swarm.network.wire.maddr import peer_id_of
 from swarm.network.wire.records import Status, Tip
 from swarm.network.wire.relay_address import relay_in
 from swarm.network.wire.timeouts import wait_for
-from swarm.participant.contacts.access_file import guest_ticket
+from swarm.participant.contacts.access_file import prepare_guest
 from swarm.participant.reports.layer_exchange import ask_blocks
 from swarm.participant.reports.stage_map import Blocks
 
@@ -88,9 +90,10 @@ class Observer:
         join_timeout_s: float = 20.0,
         home: Path | None = None,
     ) -> None:
-        """`home`: folder of a peer whose ticket lets the observer into a run for invited people.
+        """`home`: folder of a peer whose ticket or key lets the observer in, if the addresses have no key.
 
         Raises ConfigError (no address), JoinError (no answer, no run, several runs, not invited) and NetworkError."""
+        key, initial_peers = key_in(initial_peers), list(map(without_key, initial_peers))
         self._initial: defaultdict[str, list[str]] = defaultdict(list)
         for maddr in initial_peers:
             self._initial[peer_id_of(maddr)].append(maddr)
@@ -104,11 +107,13 @@ class Observer:
         """notes for the user about the fetched states"""
         self._relay = chosen_relay(home or default_home(), relay_in(initial_peers))
         self._network = Network(Keypair(secrets.token_bytes(32)))
-        self._network.membership.ticket = guest_ticket(home or default_home(), run_id, self._network.peer_id)
+        prepare_guest(self._network.membership, home or default_home(), run_id, guest=self._network.peer_id, key=key)
         try:
             self.run: RunConfig = self._network.run(self._start(initial_peers, run_id, join_timeout_s))
         except NotAdmitted as error:
             self.close()
+            if NO_KEY in error.why:
+                raise
             do = "set SWARM_HOME to the home folder of your peer in that run: its ticket is used"
             raise NotAdmitted(error.what, why=error.why, do=do) from None
         except BaseException:

@@ -172,6 +172,8 @@ def maddr_problem(maddr: str, *, needs_peer_id: bool) -> str:
         return f"the host must be followed by /tcp or /udp and a port, {lowest} to 65535"
     if needs_peer_id and (parts[-2] != "p2p" or not re.fullmatch(_PEER_ID, parts[-1])):
         return "it must end with /p2p/ and the peer's id: otherwise anybody at that address could pose as the peer"
+    if "key" in parts[5:] and not re.search(r"/key/[0-9a-f]{32}/p2p/\w+$", maddr):
+        return "the key in it is damaged: copy the whole line"
     if needs_peer_id and parts[-1].startswith("12D3KooW") and len(parts[-1]) != 52:
         return f"the peer's id at its end has {len(parts[-1])} characters instead of 52: copy the whole line"
     return ""

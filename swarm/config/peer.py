@@ -268,6 +268,9 @@ class PeerConfig:
     that one out"""
     recipe_form: str | None = option(None, MODEL, choice("FORM", "short", "long"))
     """with --recipe: short stays causal and trains mostly on tasks; long begins with UL2 (default: by the length)"""
+    no_key: bool = option(False, RUN)
+    """print an open run's addresses without their secret key, so that anyone who finds the port can join; it is
+    remembered for the run"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -26,6 +26,7 @@ from swarm.host.processes import interruptible_result
 from swarm.network.access.membership import NOT_ADMITTED, AccessMemory, Membership
 from swarm.network.discovery import join
 from swarm.network.discovery.dht import Dht
+from swarm.network.discovery.key_exchange import KeyExchange
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.discovery.removal_notices import RemovalNotices
 from swarm.network.group.board import GROUP_PROTOCOL, Board
@@ -261,6 +262,10 @@ class Network:
             link.close(NOT_ADMITTED)
         if self.membership.owner is not None:
             self.notices, self.has_notices = self._own(RemovalNotices(self.endpoint, forget=self._forget)), True
+
+    async def share_keys(self) -> None:
+        """Exchange the keys of an open run with its peers from now on. Call it after `enter`."""
+        await self._own(KeyExchange(self.endpoint)).start()
 
     def _forget(self, peer_id: str) -> None:
         if self.has_directory:

@@ -384,6 +384,7 @@ class BaseParticipant(ABC):
         while True:
             await asyncio.sleep(REACHABILITY_CHECK_S)
             with contextlib.suppress(Exception):  # the next check comes soon
+                self._admit_contributors()
                 if await connection.refresh_reachability():
                     self.bus.emit(Check("reachable", connection.reachability.text, 0.0))
                 if self._join_command.is_announced and self.phase is PeerPhase.ACTIVE:
@@ -392,6 +393,12 @@ class BaseParticipant(ABC):
                 published_at = time.monotonic()
                 with contextlib.suppress(Exception):  # other peers keep copies, and this one soon tries again
                     await join.publish_run(network.dht, self.run, list(network.directory.alive()), network.peer_id)
+
+    def _admit_contributors(self) -> None:
+        """Catching up can bring contributors that the stored run did not know, and who have no key yet."""
+        keys = self.network.membership.keys
+        if self.averager is not None and keys.is_required:
+            keys.contributors = keys.contributors.union(*(state.credit for state in self.averager.states()))
 
     def _emit_progress(self) -> None:
         own, others = self.status(), self.network.directory.alive()

@@ -1,7 +1,7 @@
 """An invitation as one word of letters and digits, which chat programs and shells leave unchanged.
 
-The word is "1", its version, followed by base58 of tagged records and a checksum. It holds all that a join command
-does, so it needs no lookup and works while its sender is offline. Each public key is written once, and the key of the
+The word is a digit, its version, followed by base58 of tagged records and a checksum. It holds all that a join command
+does, so it needs no lookup and works while its sender is offline. Each key is written once, and the public key of the
 invitation is derived from its secret.
 """
 
@@ -20,10 +20,12 @@ from dataclasses import dataclass
 from base58 import b58decode, b58encode
 
 from swarm.errors import BadMessage, ConfigError
+from swarm.host.address_key import KEY_BYTES, key_in, with_key, without_key
 from swarm.network.access.tickets import GRANT_KINDS, Grant, Ticket, decode, encode
 from swarm.network.wire.keys import Keypair, key_of_peer_id, peer_id_of_key
 
-WORD_VERSION = "1"
+WORD_VERSION, KEYED_VERSION = "1", "2"
+"""the second one has the record `ADDRESS_KEY`"""
 MIN_WORD_LENGTH, MAX_WORD_LENGTH = 20, 4000
 _CHECKSUM_BYTES, _KEY_BYTES, _HASH_BYTES = 3, 32, 6
 _GRANT = struct.Struct("!BIH64s")
@@ -31,6 +33,7 @@ _ADDRESS_PART = re.compile(r"/ip[46]/([^/%]+)/tcp/(\d+)|/p2p/(12D3KooW\w{44})|/p
 
 
 class _Tag(enum.IntEnum):
+    ADDRESS_KEY = 0
     IP4 = 1
     IP6 = 2
     CIRCUIT = 3
@@ -92,19 +95,21 @@ def sender_in(line: str) -> str:
 def encode_invitation(invitation: Invitation) -> str:
     writer = _Writer()
     for maddr in invitation.maddrs:
-        writer.address(maddr)
+        writer.address(without_key(maddr))
+    if key := key_in(invitation.maddrs):
+        writer.data += bytes([_Tag.ADDRESS_KEY]) + bytes.fromhex(key)
     if invitation.ticket:
         writer.ticket(*decode(invitation.ticket))
     if invitation.sender:  # of two names, the first is the sender's
         writer.text(_Tag.NAME, invitation.sender)
     if invitation.sender or invitation.name:
         writer.text(_Tag.NAME, invitation.name)
-    return WORD_VERSION + b58encode(writer.data + _checksum(writer.data)).decode()
+    return (KEYED_VERSION if key else WORD_VERSION) + b58encode(writer.data + _checksum(writer.data)).decode()
 
 
 def decode_invitation(word: str) -> Invitation:
     """Raises ConfigError."""
-    if not word.startswith(WORD_VERSION):
+    if not word.startswith((WORD_VERSION, KEYED_VERSION)):
         raise ConfigError(
             "this invitation cannot be read",
             why="its beginning is missing, or it is from a newer version of swarm",
@@ -113,7 +118,7 @@ def decode_invitation(word: str) -> Invitation:
     try:
         if len(word) > MAX_WORD_LENGTH:  # base58 takes quadratic time
             raise ValueError("too long")
-        data = b58decode(word.removeprefix(WORD_VERSION))
+        data = b58decode(word[1:])
         if data[-_CHECKSUM_BYTES:] != _checksum(data[:-_CHECKSUM_BYTES]):
             raise ValueError("wrong checksum")
         return _Reader(data[:-_CHECKSUM_BYTES]).invitation()
@@ -174,10 +179,12 @@ class _Reader:
         self._keys: list[str] = []
 
     def invitation(self) -> Invitation:
-        addresses = ticket = name = sender = ""
+        addresses = ticket = name = sender = key = ""
         while tag := self._stream.read(1):
             if tag[0] == _Tag.TICKET:
                 ticket = self._ticket()
+            elif tag[0] == _Tag.ADDRESS_KEY:
+                key = self._take(KEY_BYTES).hex()
             elif tag[0] == _Tag.NAME:
                 sender, name = name, self._text()
             else:
@@ -185,7 +192,7 @@ class _Reader:
         maddrs = re.findall(r"/.+?/p2p/\w+\b(?!/p2p-circuit)", addresses)
         if not maddrs or "".join(maddrs) != addresses:
             raise ValueError("an incomplete address")
-        return Invitation(maddrs, ticket, name, sender)
+        return Invitation([with_key(maddr, key) for maddr in maddrs], ticket, name, sender)
 
     def _address_part(self, tag: int) -> str:
         if tag in (_Tag.IP4, _Tag.IP6):

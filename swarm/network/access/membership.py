@@ -1,8 +1,9 @@
 """Decides who may take part in a run. Every request from another peer is checked here.
 
-    run without `access`    anyone
-    join: open              anyone whom the run's owner has not removed
-    join: invite            every peer that shows a ticket (tickets.py), on links that this peer dialled, too
+    join: open      every peer that has the key in the run's address (address_keys.py), unless the owner has removed it
+    join: invite    every peer that shows a ticket (tickets.py)
+
+Both rules also apply on links that this peer has dialled. A run without `access` is open, and has no owner.
 
 The owner removes people with a signed notice, and the notice with the highest number applies. Peers keep it and pass it
 on (removal_notices.py), so it also holds while the owner is away.
@@ -27,6 +28,7 @@ from pydantic import Field
 
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, ConfigError
+from swarm.network.access.address_keys import AddressKeys, split_credential
 from swarm.network.access.tickets import Ticket, decode
 from swarm.network.wire import frames
 from swarm.network.wire.keys import Keypair, verify
@@ -44,6 +46,7 @@ NOT_ADMITTED = "not admitted"
 """prefix of the error that a peer gets if its hello is refused"""
 REMOVED = "removed from this run by its owner"
 NOT_INVITED = "this run is only for people who were invited"
+NO_KEY = "the address has no key, or that of another run"
 
 People = Annotated[list[PeerIdText], Field(max_length=MAX_PEOPLE)]
 
@@ -81,6 +84,7 @@ class Membership:
         self._run_id = ""
         self.is_open = True
         """whether peers are admitted without a ticket"""
+        self.keys = AddressKeys()
         self.owner: str | None = None
         """None if the run has none, or is not known yet"""
         self.notice: Notice | None = None
@@ -133,8 +137,32 @@ class Membership:
             return ""
         return "say hello first" if not greeted else self._removal(peer_id)
 
+    def credential(self, me: str) -> str:
+        """What this peer presents in its hellos and its calls to the DHT. A ticket names its run, so it is left out
+        where a key makes it unnecessary."""
+        has_ticket = not self.keys.is_required or self.is_guest(self.ticket)
+        return ".".join(filter(None, [*self.keys.proofs(me), self.ticket if has_ticket else ""]))
+
+    def admit_caller(self, peer_id: str, credential: object) -> str:
+        """The reason to refuse the peer at the other end of a connection; empty if it is admitted."""
+        proofs, ticket = split_credential(credential)
+        if not (self.keys.is_proven(peer_id, proofs) or self._is_guest_of_contributor(peer_id, ticket)):
+            return NO_KEY
+        return self.admit(peer_id, ticket)
+
+    def _is_guest_of_contributor(self, peer_id: str, word: str) -> bool:
+        """A command has an identity of its own, so a contributor without a key signs a ticket for it."""
+        try:
+            ticket = decode(word)[0]
+            ticket.check_dates(self._clock())
+        except BadMessage:
+            return False
+        is_valid = (ticket.run_id, ticket.chain, ticket.holder) == (self.keys.run_id, ("guest",), peer_id)
+        return is_valid and ticket.owner in self.keys.contributors and not self.is_removed(ticket.owner)
+
     def admit(self, peer_id: str, word: object) -> str:
-        """The reason to refuse a peer that presents this ticket; empty if it is admitted."""
+        """The reason to refuse a peer that has this ticket; empty if it is admitted. Keys are not checked: this also
+        judges the signers of records, which only an admitted caller can deliver."""
         if self.is_open:
             return self._removal(peer_id)
         if not isinstance(word, str) or not word:

@@ -11,16 +11,15 @@ In a large swarm only one neighbourhood reads and writes the first two keys (joi
 
 Only dictionary entries under the writer's own peer id are valid, so nobody can replace another peer's record.
 
-In a run for invited people the DHT answers and stores only for them.
-
-hivemind's calls do not go through the links of endpoint.py. So each of them carries the caller's ticket, signed for
-this moment, and each record that of its signer. In an open run calls and records have no tickets.
+The DHT answers and stores only for admitted peers. hivemind's calls do not go through the links of endpoint.py, so each
+of them carries what a hello does. In a private run, each record also has its signer's ticket.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import random
 import threading
@@ -35,17 +34,16 @@ from hivemind.dht.routing import DHTID
 from hivemind.dht.storage import DHTLocalStorage, DictionaryDHTValue
 from hivemind.dht.validation import DHTRecord, RecordValidatorBase
 from hivemind.p2p import PeerID
-from hivemind.utils.auth import AuthorizerBase
+from hivemind.utils.auth import AuthRole
 from hivemind.utils.serializer import MSGPackSerializer
 
-from swarm.errors import BadMessage, NetworkError
-from swarm.network.access.membership import Membership
-from swarm.network.access.tickets import decode
+from swarm.errors import BadMessage, NetworkError, PeerRefused
+from swarm.network.access.membership import NOT_ADMITTED, Membership
 from swarm.network.discovery.peer_count import PeerCount, count_records
 from swarm.network.discovery.record_tree import RecordTree
 from swarm.network.transport.daemon import Daemon
 from swarm.network.wire import frames, records
-from swarm.network.wire.keys import Keypair, verify
+from swarm.network.wire.keys import Keypair
 from swarm.network.wire.timeouts import wait_for
 
 MAX_KEYS_STORED = 500
@@ -59,47 +57,31 @@ CALL_S = 20.0
 """limit for one look-up or one store, with all its hops"""
 
 log = logging.getLogger(__name__)
-MAX_CALL_AGE_S = 60.0
 
 _validate_dictionary = DHTProtocol._validate_dictionary
 
 
-class CallTickets(AuthorizerBase):  # type: ignore[misc] # hivemind is not typed
-    """Signs this peer's calls, and refuses those of non-members."""
+class CheckedCalls:
+    """Replaces hivemind's `AuthRPCWrapper`, which hides the authenticated id of the caller. Without that id, whoever
+    receives a call could repeat it elsewhere. `authorizer`: this peer's membership and id."""
 
-    def __init__(self, keypair: Keypair, membership: Membership, clock: Callable[[], float]) -> None:
-        self._keypair, self._membership, self._clock = keypair, membership, clock
+    def __init__(self, stub: Any, role: AuthRole, authorizer: tuple[Membership, str], **_: object) -> None:
+        self._stub, self._role = stub, role
+        self._membership, self._me = authorizer
 
-    async def sign_request(self, request: Any, service_public_key: Any) -> None:
-        if self._membership.ticket:
-            request.auth.client_access_token.username = self._membership.ticket
-            request.auth.time = self._clock()
-            request.auth.signature = self._keypair.sign(_signed_bytes(request.auth.time))
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._stub, name)
 
-    async def validate_request(self, request: Any) -> bool:
-        if self._membership.is_open:
-            return True
-        word, time = request.auth.client_access_token.username, request.auth.time
-        try:
-            caller = decode(word)[0].holder
-        except BadMessage:
-            return False
-        is_recent = abs(time - self._clock()) < MAX_CALL_AGE_S
-        return (
-            is_recent
-            and verify(caller, _signed_bytes(time), request.auth.signature)
-            and not self._membership.admit(caller, word)
-        )
+        @functools.wraps(method)
+        async def checked(request: Any, *context: Any, **options: Any) -> Any:
+            token = request.auth.client_access_token
+            if self._role == AuthRole.CLIENT:
+                token.username = self._membership.credential(self._me)
+            elif reason := self._membership.admit_caller(context[0].remote_id.to_base58(), token.username):
+                raise PeerRefused(f"{NOT_ADMITTED}: {reason}")
+            return await method(request, *context, **options)
 
-    async def sign_response(self, response: Any, request: Any) -> None:
-        pass  # libp2p has connected to that peer id and to no other
-
-    async def validate_response(self, response: Any, request: Any) -> bool:
-        return True
-
-
-def _signed_bytes(time: float) -> bytes:
-    return b"swarm dht call\0" + time.hex().encode()
+        return checked
 
 
 def leave_out_lapsed_records() -> None:
@@ -219,6 +201,7 @@ class Dht:
         """
         _bound_hivemind()
         leave_out_lapsed_records()
+        hivemind.dht.protocol.AuthRPCWrapper = CheckedCalls
         try:
             node = await wait_for(
                 DHTNode.create(
@@ -226,7 +209,7 @@ class Dht:
                     initial_peers=initial_peers,
                     client_mode=observe,
                     record_validator=SignedRecords(clock, membership),
-                    authorizer=CallTickets(keypair, membership, clock),
+                    authorizer=(membership, keypair.peer_id),
                     ensure_bootstrap_success=False,
                     strict=False,
                     cache_locally=False,

@@ -1,8 +1,8 @@
 """Joins a swarm: connect to the initial peers, ask them for the run, and check its config.
 
-The DHT is asked only if no initial peer names a run: anybody may write there, and a peer in the join command was chosen
-by a person. Joining never starts a run. If none is found by the deadline, the error lists each address with its own
-reason, because the reasons usually differ.
+The DHT is asked only if no initial peer names a run: any member may write there, and a peer in the join command was
+chosen by a person. Joining never starts a run. If none is found by the deadline, the error lists each address with its
+own reason, because the reasons usually differ.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pydantic import Field
 
 from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.errors import ConfigError, JoinError, NetworkError, NobodyAnswers, NotAdmitted
-from swarm.network.access.membership import NOT_ADMITTED, REMOVED
+from swarm.network.access.membership import NO_KEY, NOT_ADMITTED, REMOVED
 from swarm.network.nat.forwarded_links import FORWARDING_FAILED
 from swarm.network.transport.direct_streams import WRONG_PROTOCOL
 from swarm.network.transport.endpoint import BACKOFF, SAME_IDENTITY, Endpoint
@@ -131,11 +131,10 @@ async def try_once(endpoint: Endpoint, maddrs: list[str], *, named: Sequence[str
 
 
 def not_admitted(reason: str) -> NotAdmitted:
-    return NotAdmitted(
-        "you may not take part in this run",
-        why=reason,
-        do="ask its owner" if REMOVED in reason else "ask its owner for an invitation, and use the whole line",
-    )
+    do = "ask its owner" if REMOVED in reason else "ask its owner for an invitation, and use the whole line"
+    if NO_KEY in reason:
+        do = "ask for the join command that a peer of the run prints now, and use the whole address"
+    return NotAdmitted("you may not take part in this run", why=reason, do=do)
 
 
 async def _try_each(endpoint: Endpoint, targets: dict[str, list[str]], *, limit_s: float) -> dict[str, Link | str]:
@@ -268,6 +267,11 @@ async def trusted_by(endpoint: Endpoint, peers: Collection[str]) -> list[str]:
 
     answers = await asyncio.gather(*map(ask, peers), return_exceptions=True)
     return list(dict.fromkeys(one for answer in answers if not isinstance(answer, BaseException) for one in answer))
+
+
+async def is_in_run(endpoint: Endpoint, peers: Collection[str], run_id: str) -> bool:
+    """Whether one of these peers is in that run."""
+    return bool(await _runs_of_peers(endpoint, peers, run_id, []))
 
 
 async def _runs_of_peers(

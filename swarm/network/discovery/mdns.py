@@ -12,7 +12,7 @@ import contextlib
 import hashlib
 import logging
 import secrets
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from cryptography.exceptions import InvalidTag
@@ -59,16 +59,17 @@ def write_properties(peer_id: str, keys: Sequence[bytes], hosts: Iterable[str], 
 
 
 def read_properties(
-    properties: Mapping[bytes, bytes | None], keys: Collection[bytes], hosts: Iterable[str], port: int
+    properties: Mapping[bytes, bytes | None], sought: Mapping[bytes, str | None], hosts: Iterable[str], port: int
 ) -> str | None:
-    """The announced peer's id; None if none of the keys fits."""
+    """The announced peer's id; None if no secret fits. `sought`: secret -> the only peer that it may announce, or None
+    for the secret of a run. Anybody can learn a peer's id, and must not get dialled by announcing under its secret."""
     place = _place(hosts, port)
     for field in _FIELDS:
-        for key in keys:
+        for key, expected in sought.items():
             with contextlib.suppress(ValueError, InvalidTag):
                 data = bytes.fromhex((properties.get(field) or b"").decode())
                 public = ChaCha20Poly1305(key).decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], place)
-                if len(public) == 32:
+                if len(public) == 32 and expected in (None, peer_id_of_key(public)):
                     return peer_id_of_key(public)
     return None
 
@@ -84,12 +85,12 @@ class Mdns:
         self,
         on_found: Callable[[str, list[str]], None],
         *,
-        sought: Iterable[bytes],
+        sought: Mapping[bytes, str | None],
         listen: Sequence[str] = ("/ip4/0.0.0.0/tcp/0",),
     ) -> None:
         """`on_found(peer_id, maddrs)` is called for announcements under one of the `sought` secrets."""
         self._on_found, self._listen = on_found, listen
-        self.sought = frozenset(sought)
+        self.sought = dict(sought)
         self.announced: tuple[str, int, tuple[bytes, ...]] | None = None
         """this peer's id, its port, and up to two secrets; None: it only listens"""
 
@@ -106,7 +107,7 @@ class Mdns:
                     await asyncio.sleep(CHECK_ADDRESSES_S)
 
     def _state(self) -> tuple[list[str], object, object]:
-        return local_hosts(self._listen), self.sought, self.announced
+        return local_hosts(self._listen), set(self.sought), self.announced
 
     async def _start(self, hosts: list[str], stack: contextlib.AsyncExitStack) -> None:
         from zeroconf import IPVersion, ServiceInfo

@@ -85,7 +85,7 @@ class RemovalNotices:
     async def _end(self, link: Link) -> None:
         with contextlib.suppress(NetworkError):
             await link.call("notice", {}, self._members.signed_notice, deadline_s=TELL_REMOVED_S)
-        link.close(self._members.admit(link.peer_id, link.ticket))
+        link.close(self._members.admit_caller(link.peer_id, link.ticket))
 
     async def stop(self) -> None:
         await self._background.stop()

@@ -1,9 +1,9 @@
 """Connections to rendezvous peers that belong to no run.
 
 Such a peer tells others whether they can be dialled, introduces them for hole punching, and forwards links. It is
-outside every run: peers speak to it on an endpoint of its own, which sends no ticket and has none of a run's methods,
-and it takes no part in the DHT. So it learns peer ids, addresses and amounts of traffic, and nothing about a run,
-unless it offers a mailbox (mailbox/server.py).
+outside every run: peers speak to it on an endpoint of its own, which sends no ticket or proof and has none of a run's
+methods, and it takes no part in the DHT. So it learns peer ids, addresses and amounts of traffic, and nothing about a
+run, unless it offers a mailbox (mailbox/server.py).
 
 A peer connects only to rendezvous peers that its user has named, with `--rendezvous` or in a join command.
 """
@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from swarm.errors import NetworkError, NobodyAnswers
+from swarm.host.address_key import without_key
 from swarm.network.transport.direct_streams import WRONG_PROTOCOL
 from swarm.network.transport.endpoint import BACKOFF, Endpoint
 from swarm.network.transport.greeting import MUST_UPDATE, must_update
@@ -47,7 +48,7 @@ class RendezvousLinks:
         """`endpoint`: speaks `RENDEZVOUS_PROTOCOL`. `maddrs`: full addresses. Raises ConfigError for a bad one."""
         self.endpoint = endpoint
         self._maddrs: dict[str, list[str]] = {}
-        for maddr in dict.fromkeys(maddrs):
+        for maddr in dict.fromkeys(map(without_key, maddrs)):
             if peer_id_of(maddr) in self._maddrs or len(self._maddrs) < MAX_RENDEZVOUS_PEERS:
                 self._maddrs.setdefault(peer_id_of(maddr), []).append(maddr)
         self._problems: dict[str, str] = {}

@@ -219,7 +219,7 @@ class Endpoint:
         return [
             link
             for link in self._all_links()
-            if link.greeted and not link.closed.is_set() and self.membership.admit(link.peer_id, link.ticket)
+            if link.greeted and not link.closed.is_set() and self.membership.admit_caller(link.peer_id, link.ticket)
         ]
 
     def linked_peers(self) -> list[str]:
@@ -373,7 +373,9 @@ class Endpoint:
         return self._hello(self._clock()), b""
 
     def _hello(self, now: float) -> dict[str, Any]:
-        return write_greeting(session=self.session, now=now, ticket=self.membership.ticket, hints=self.hints)
+        ticket = self.membership.credential(self.peer_id)
+        hints = self.hints | {"keyless": int(self.membership.keys.is_keyless)}
+        return write_greeting(session=self.session, now=now, ticket=ticket, hints=hints)
 
     def _greeted(self, link: Link, header: dict[str, Any], now: float, *, unsure_s: float = 0.0) -> None:
         """`now`: the local time, give or take `unsure_s`, at which the other side read its own. On a busy
@@ -381,7 +383,7 @@ class Endpoint:
         greeting = read_greeting(header)  # after a refusal the dialler closes the link, or this side after `HELLO_S`
         self.mismatches.forget(link.peer_id)
         link.ticket, link.hints = greeting.ticket, greeting.hints
-        if reason := self.membership.admit(link.peer_id, link.ticket):
+        if reason := self.membership.admit_caller(link.peer_id, link.ticket):
             raise PeerRefused(f"{NOT_ADMITTED}: {reason}")
         link.session = greeting.session
         link.greeted = True

@@ -125,9 +125,8 @@ class IncomingRequests:
         known, rate = (name, method.rate) if method is not None else ("methods that do not exist", NO_METHOD)
         if not self._rates.allow(self._link.peer_id, known, rate, now=self._link.last_heard):
             return f"too many calls of {known}"
-        if method is None:
-            return "no such method"
-        return self._membership.reason_to_refuse(self._link.peer_id, name, greeted=self._link.greeted)
+        reason = self._membership.reason_to_refuse(self._link.peer_id, name, greeted=self._link.greeted)
+        return reason or ("no such method" if method is None else "")  # a peer's methods tell what it trains
 
     def on_body(self, call: int, payload: bytes) -> None:
         request = self._requests.get(call)

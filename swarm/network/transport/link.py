@@ -84,8 +84,7 @@ class Link:
         self.greeted = False
         """whether both sides have sent hello; until then no other request is accepted"""
         self.ticket: object = ""
-        """the ticket that the other side has presented"""
-        self.format = 9
+        """the ticket or the proofs of keys that the other side has presented"""
         self.session = ""
         self.last_heard = self.last_body_at = asyncio.get_running_loop().time()
         self.is_silent = False

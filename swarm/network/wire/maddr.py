@@ -18,6 +18,7 @@ from hivemind.p2p import PeerID
 from hivemind.utils.multiaddr import Multiaddr
 
 from swarm.errors import ConfigError
+from swarm.host.address_key import with_key, without_key
 from swarm.host.hardware.sensors import is_behind_wsl_nat
 from swarm.network.wire.interfaces import interface_addresses
 from swarm.network.wire.keys import MAX_PEER_ID_CHARACTERS
@@ -46,7 +47,7 @@ def is_forwarded(maddr: str) -> bool:
 
 def forwarders_in(maddrs: Iterable[str]) -> list[ForwarderAddress]:
     """The forwarders that these addresses lead through."""
-    matches = filter(None, map(_FORWARDED.fullmatch, maddrs))
+    matches = filter(None, (_FORWARDED.fullmatch(without_key(maddr)) for maddr in maddrs))
     return [ForwarderAddress(one["id"], None if one["via"].startswith("/p2p/") else one["via"]) for one in matches]
 
 
@@ -61,7 +62,7 @@ def peer_id_of(maddr: str) -> str:
     try:
         if len(maddr) > MAX_MADDR_CHARACTERS:
             raise ValueError(f"it is longer than {MAX_MADDR_CHARACTERS} characters")
-        address, found, peer_id = maddr.rpartition("/p2p/")  # the last one: through a relay there are two
+        address, found, peer_id = without_key(maddr).rpartition("/p2p/")  # through a relay there are two
         if not found:
             raise ValueError("it does not end with /p2p/ and a peer id")
         _check_peer_id(peer_id)
@@ -151,11 +152,12 @@ def best_maddrs(maddrs: list[str]) -> list[str]:
     return chosen[:4]
 
 
-def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str = "") -> str:
+def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str = "", key: str = "") -> str:
     """The command with which another person joins. It has this peer's best addresses, and those through its
     rendezvous peers and its relay.
 
-    `others`: addresses of more peers, the best first. One that reaches as far is added, in case this peer is away."""
+    `others`: addresses of more peers, the best first. One that reaches as far is added, in case this peer is away.
+    `key`: of an open run."""
     direct, forwarded = [one for one in maddrs if not is_forwarded(one)], [one for one in maddrs if is_forwarded(one)]
     rendezvous = located_forwarders(forwarded)
     farthest = max(map(maddr_scope, [*direct, *rendezvous]), default=0)
@@ -170,7 +172,8 @@ def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str =
     if relay := relay_in(maddrs):
         more = [through_relay(one.rpartition("/")[2], relay) for one in others if is_relayed(one)] + more
     more = [one for one in more if one not in maddrs]
-    words = ["python", "-m", "swarm.peer", "--initial-peers", *chosen, *forwarded, *more[:1]]
+    addresses = [with_key(maddr, key) for maddr in (*chosen, *forwarded, *more[:1])]
+    words = ["python", "-m", "swarm.peer", "--initial-peers", *addresses]
     return shlex.join([*words, "--ticket", ticket] if ticket else words)
 
 

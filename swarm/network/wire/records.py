@@ -12,7 +12,7 @@ import json
 import math
 import operator
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, ClassVar, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import (
     BaseModel,
@@ -63,10 +63,6 @@ class Hashed(Strict):
     """A message that is identified by the hash of its content and relayed between peers. It is kept as received, since
     every key is part of its hash."""
 
-    ADDED: ClassVar[Mapping[str, Any]] = {}
-    """keys that format 1 does not have -> their values there. With this value a key is left out, so that the hash is
-    the same for peers that do not know it"""
-
     @functools.cached_property
     def document(self) -> dict[str, Any]:
         """The message as plain data, to be sent or hashed."""
@@ -84,8 +80,7 @@ class Hashed(Strict):
     def _write(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
         if "document" in self.__dict__:
             return dict(self.__dict__["document"])
-        written: dict[str, Any] = write(self)
-        return {key: value for key, value in written.items() if key not in self.ADDED or value != self.ADDED[key]}
+        return dict(write(self))
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Any:
         """A copy with other values has another document and another hash."""
@@ -125,10 +120,6 @@ class Spare(Strict):
     @property
     def tip(self) -> Tip:
         return self.head
-
-
-Formats = Annotated[list[Annotated[int, Field(ge=1, le=10_000)]], Field(min_length=2, max_length=2)]
-"""the lowest and the highest format that a peer speaks"""
 
 
 MAX_TEXT_READINGS, MAX_READ_RANGES = 16, 32
@@ -314,7 +305,6 @@ class Status(Strict):
     """its uncommitted work has reached its limit (averaging/lead.py)"""
     upload_rate: Annotated[int, Field(ge=0, le=MAX_UPLOAD_RATE)] = 0
     """bytes per second that it sends in rounds (averaging/commits/upload_meter.py); 0 if not yet known"""
-    formats: Formats = [1, 9]
     abstains: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
     """fragments of which it may have missed versions, so that it opposes no new one (averaging/commits/voters.py)"""
     caught: Annotated[list[PeerIdText], Field(max_length=MAX_CAUGHT)] = []

@@ -10,6 +10,8 @@ import re
 from collections.abc import Iterable
 from urllib.parse import urlsplit
 
+from swarm.host.address_key import without_key
+
 PUBLIC_RELAYS, PUBLIC_DOMAIN = "public", "relay.n0.iroh.link"
 _RELAYED = re.compile(r"(?:/dns/([\w.-]+)/tcp/(\d+)/(https?))?/p2p-circuit/p2p/\w+", re.ASCII)
 
@@ -22,12 +24,12 @@ def through_relay(peer_id: str, relay: str = "") -> str:
 
 
 def is_relayed(maddr: str) -> bool:
-    return _RELAYED.fullmatch(maddr) is not None
+    return _RELAYED.fullmatch(without_key(maddr)) is not None
 
 
 def relay_in(maddrs: Iterable[str]) -> str:
     """The first relay that these addresses name; empty if there is none."""
-    for match in filter(None, map(_RELAYED.fullmatch, maddrs)):
+    for match in filter(None, map(_RELAYED.fullmatch, map(without_key, maddrs))):
         host, port, scheme = match.groups()
         if host:
             return PUBLIC_RELAYS if host == PUBLIC_DOMAIN else f"{scheme}://{host}:{port}"

@@ -11,10 +11,12 @@ from swarm.errors import BadMessage, ConfigError, HomeError, SwarmError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
+from swarm.network.access.address_keys import AddressKeys
 from swarm.network.access.membership import AccessMemory, Membership, run_of_ticket
 from swarm.network.access.tickets import AHEAD_S, GUEST_S, Ticket, decode, encode
 from swarm.network.discovery.join import not_admitted
 from swarm.network.wire.keys import Keypair
+from swarm.participant.contacts.key_file import load_keys, save_keys
 from swarm.participant.mailbox.run_key import save_run_key
 
 
@@ -29,7 +31,13 @@ def save_access(store: RunStore, memory: AccessMemory) -> None:
 
 
 def save_changes(store: RunStore, members: Membership) -> None:
-    """Save changes, if the run has an owner. If the disk is full, the next call tries again."""
+    """If the disk is full, the next call tries again."""
+    if members.keys.has_news:
+        members.keys.has_news = False
+        try:
+            save_keys(store, members.keys)
+        except HomeError:
+            members.keys.has_news = True
     if members.has_news and members.owner is not None:
         members.has_news = False
         try:
@@ -56,16 +64,24 @@ def own_ticket(run: RunConfig, home: Home, peer_id: str) -> Ticket:
     return decode(members.ticket)[0]
 
 
-def guest_ticket(home_folder: Path, run_id: str | None, key: str) -> str:
-    """A ticket for a command of this peer that looks at a run with another `key`: the run `run_id`, or the last one.
-    Empty if it needs none, or if the home folder has none to offer."""
+def prepare_guest(members: Membership, home_folder: Path, run_id: str | None, *, guest: str, key: str) -> None:
+    """Set up admission for a command that looks at a run under the temporary identity `guest`. It uses the `key` in its
+    addresses, or else what the home folder has for the run `run_id`, or for the last one."""
+    if key:
+        members.keys = AddressKeys(known=[key], is_required=True)
+        return
     with contextlib.suppress(SwarmError):
         home = Home.open(home_folder, exclusive=False)
         run, keypair = saved_run(home, run_id), Keypair(home.key_bytes())
         if run.is_private:
             own = own_ticket(run, home, keypair.peer_id)
-            return encode(own.grant(keypair, "guest", key, date=time.time() + GUEST_S))
-    return ""
+        else:
+            keys = load_keys(home.run_store(run.run_id), run)
+            if run_id is None:  # the addresses may be those of another run, which must not learn this one's name
+                members.keys = AddressKeys(known=keys.known)
+                return
+            members.keys, own = keys, Ticket(run_id=run.run_id, owner=keypair.peer_id)
+        members.ticket = encode(own.grant(keypair, "guest", guest, date=time.time() + GUEST_S))
 
 
 def prepare_membership(

@@ -17,6 +17,7 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import join_command
 from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.participant.contacts.access_file import own_ticket
+from swarm.participant.contacts.key_file import key_for_invitation
 from swarm.participant.mailbox.run_key import invitation_secret
 from swarm.participant.reports.model_size import describe_model
 from swarm.participant.text.expected_texts import expect_text
@@ -39,7 +40,8 @@ def invite_line(
         raise ConfigError("no one can join through this peer yet", why="it has no address", do="start it once")
     maddrs = invitation_maddrs(home, stored_relay(home.run_folder(run.run_id, make=False)))
     if run.access is None or run.access.join == "open":
-        return FriendLine(as_invitation(join_command(maddrs, others=home.address_book)))
+        address_key = key_for_invitation(home.run_store(run.run_id), run)
+        return FriendLine(as_invitation(join_command(maddrs, others=home.address_book, key=address_key)))
     keypair = Keypair(home.key_bytes())
     key = invitation_secret(run, home.run_store(run.run_id, make=False), keypair)
     invited = Keypair(key).peer_id

@@ -13,6 +13,7 @@ from swarm.averaging.traffic import MOST_DAILY_BYTES, USUAL_UPLOAD_BYTES_PER_S, 
 from swarm.config import RunConfig
 from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError, SwarmError
+from swarm.host.address_key import key_in
 from swarm.host.control_socket import status_in_run
 from swarm.host.home import Home
 from swarm.host.hub.gated_models import access_note
@@ -36,6 +37,8 @@ from swarm.participant.reports.model_size import stored_parameters
 from swarm.units import DURATIONS, format_bytes, format_time_left, is_peer_name
 from swarm.version import VERSION
 
+KEYLESS_NOTE = "This run has no key (--no-key): anyone who finds the port of one of its peers can join."
+
 
 def may_invite(run: RunConfig, home: Home, peer_id: str) -> bool:
     """Whether the run is open, or this peer is its owner or a delegate."""
@@ -52,8 +55,8 @@ def invitation_notes(command: str, run: RunConfig) -> list[str]:
     """What the person who sends this command should know."""
     maddrs = [word for word in shlex.split(command) if word.startswith("/")]
     notes = [who_can_join(maddrs), access_note(run)]
-    if relay_in(maddrs) and not run.is_private:
-        notes.append("The relay's operator sees enough to join an open run such as this one.")
+    if not run.is_private and not key_in(maddrs):
+        notes.append(KEYLESS_NOTE)
     if run.share_text:
         notes.append("Everyone who joins receives a copy of the run's text.")
     elif run.has_common_text:

@@ -27,8 +27,9 @@ class NearbyPeers:
         the run is not known yet."""
         self._network = network
         self._maddrs = maddrs
-        sought = [peer_secret(peer_id_of(maddr)) for maddr in maddrs]
-        sought += [run_secret(run_id, network.membership.owner)] if run_id else []
+        sought: dict[bytes, str | None] = {peer_secret(peer_id): peer_id for peer_id in map(peer_id_of, maddrs)}
+        if run_id:
+            sought[run_secret(run_id, network.membership.owner)] = None
         self._mdns = Mdns(self._on_found, sought=sought, listen=listen)
         self._dialling: dict[str, tuple[list[str], asyncio.Task[None]]] = {}
 
@@ -37,7 +38,7 @@ class NearbyPeers:
 
     def announce(self, run_id: str, port: int) -> None:
         me, secret = self._network.peer_id, run_secret(run_id, self._network.membership.owner)
-        self._mdns.sought |= {secret}
+        self._mdns.sought[secret] = None
         self._mdns.announced = me, port, (peer_secret(me), secret)
 
     def _on_found(self, peer_id: str, maddrs: list[str]) -> None:

@@ -22,6 +22,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import JoinError, NetworkError, NobodyAnswers
 from swarm.events import Activity, Event, Warning
+from swarm.host.address_key import key_in, without_key
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run, with_local_paths
 from swarm.host.store.run_store import RunStore
@@ -32,11 +33,14 @@ from swarm.network.nat.reachability import Reachability
 from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.interfaces import listen_choices
+from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.maddr import host_and_port, located_forwarders, peer_id_of, ranked
 from swarm.network.wire.records import Status
 from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.participant.contacts.access_file import load_access, prepare_membership, save_changes
 from swarm.participant.contacts.address_book import AddressBook
+from swarm.participant.contacts.key_file import has_key
+from swarm.participant.contacts.key_setup import keys_while_joining, settle_keys
 from swarm.participant.contacts.nearby import NearbyPeers
 from swarm.participant.contacts.own_forwarders import (
     OwnForwarders,
@@ -57,6 +61,7 @@ from swarm.participant.entry.upgrade import upgrade_folder
 from swarm.participant.mailbox.base_files import has_model_files
 from swarm.participant.mailbox.run_key import can_use_mailbox
 from swarm.participant.mailbox.run_mailbox import RunMailbox
+from swarm.participant.reports.contributor_book import read_names
 from swarm.train.storage.spare_disk import text_budget_bytes
 
 MEET_S = 5.0
@@ -124,16 +129,24 @@ def enter_swarm(
     if run_id and is_private and keeps_weights and (rendezvous or located_forwarders(config.initial_peers)):
         mailbox = RunMailbox(network, home.run_store(run_id), emit)
     connection = SwarmConnection(config, home, network, waits=waits, emit=emit, mailbox=mailbox)
-    expected = choice.run or run_joined_before(config, home)
+    expected = choice.run or _run_of_line(config, home)
+    if network.membership.is_open:
+        network.membership.keys = keys_while_joining(config, home, expected, is_chosen=choice.run is not None)
+    network.mismatches.names = _known_names(config, home, network, expected, rendezvous)
     connection.connect(rendezvous, run=expected, run_id=run_id, keeps_weights=keeps_weights)
     run = choice.run or (mailbox and mailbox.run) or (None if connection.named_that_answered() else expected)
+    is_found = run is None
     run = run or network.run(connection.find_run(run_id))
     upgrade_folder(run, home.run_store(run.run_id), emit)
     store = RunStore(save_run(run, home))
     run = with_local_paths(run, store)
     save_rendezvous(store, network.rendezvous.maddrs)
     connection.own_relay.save(store.folder)
+    named = connection.named_that_answered()
+    network.run(settle_keys(network, config, run, store, named=named, is_found=is_found))
     network.run(network.enter(run, load_access(store)))
+    if not run.is_private:
+        network.run(network.share_keys())
     save_changes(store, network.membership)
     base_folder = resolve_base_folder(run, store, choice.base_folder)
     base_folder = kept_base(run, store) or base_folder  # the user's folder can be replaced at any time
@@ -143,6 +156,26 @@ def enter_swarm(
     if mailbox is not None:
         network.run(connection.use_mailbox(run, store.folder))
     return SwarmEntry(run, store.folder, base_folder, files, trusted, connection, mailbox)
+
+
+def _run_of_line(config: PeerConfig, home: Home) -> RunConfig | None:
+    """The stored run that this join command has joined before. A line with an unknown key may be for another."""
+    run, key = run_joined_before(config, home), key_in(config.initial_peers)
+    return run if run is not None and (not key or has_key(home.run_store(run.run_id), key)) else None
+
+
+def _known_names(
+    config: PeerConfig, home: Home, network: Network, run: RunConfig | None, rendezvous: Sequence[str]
+) -> dict[str, str]:
+    """Peer id -> how a warning calls that peer, for those that the user knows."""
+    members = network.membership
+    known = [*members.keys.contributors, *members.memory.met, *map(peer_id_of, config.initial_peers)]
+    names = {peer_id: friendly_name(peer_id) for peer_id in known}
+    if members.owner is not None:
+        names[members.owner] = "the run's owner"
+    for maddr in [*rendezvous, *located_forwarders(config.initial_peers)]:
+        names[peer_id_of(maddr)] = "the rendezvous peer"
+    return names | (read_names(home.run_store(run.run_id, make=False)) if run is not None else {})
 
 
 class SwarmConnection:
@@ -204,7 +237,7 @@ class SwarmConnection:
         config, home = self._config, self._home
         for leftover in home.path.glob("p2p-*"):  # left by a peer whose watchdog was killed, too
             shutil.rmtree(leftover, ignore_errors=True)
-        wanted = [maddr for maddr in config.initial_peers if peer_id_of(maddr) != self._network.peer_id]
+        wanted = [without_key(maddr) for maddr in config.initial_peers if peer_id_of(maddr) != self._network.peer_id]
         if config.initial_peers and not wanted:
             raise JoinError(
                 "the initial peers are all this peer itself",

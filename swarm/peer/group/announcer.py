@@ -182,7 +182,8 @@ class Announcer:
                 self._emit(Check("group", f"{printable(card.name)} has joined your group", 0.0))
             roster = roster.model_copy(update={"cards": roster.cards | {member: card}})
         members = [member for member in cards if member not in refused]
-        addresses, tickets = invitation_in(join_command(maddrs)).maddrs, self._run_tickets(members)
+        command = join_command(maddrs, key=self._network.membership.keys.printed)
+        addresses, tickets = invitation_in(command).maddrs, self._run_tickets(members)
         for member in members:
             word = encode_invitation(Invitation(addresses, tickets[member])) if has_run else ""
             drafts[member] = Letter(

@@ -21,6 +21,7 @@ from typing import Any
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NotAdmitted
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, Warning
+from swarm.host.address_key import key_in, with_key
 from swarm.host.home import Home
 from swarm.host.processes import OWN_GROUP, ask_to_finish
 from swarm.host.program import LAUNCHD_VARIABLE
@@ -216,7 +217,11 @@ class Follower:
         invitation, config = decode_invitation(letter.invitation), self._config
         # the member has agreed to at most one relay, whichever one the letter names
         direct = [maddr for maddr in invitation.maddrs if not is_relayed(maddr)]
-        relayed = [through_relay(one.rpartition("/")[2], self._relay) for one in invitation.maddrs if is_relayed(one)]
+        relayed = [
+            with_key(through_relay(one.rpartition("/")[2], self._relay), key_in([one]))
+            for one in invitation.maddrs
+            if is_relayed(one)
+        ]
         config = dataclasses.replace(
             config,
             initial_peers=direct + relayed if self._relay else direct,

@@ -48,7 +48,7 @@ class LetterPoller:
     async def run_forever(self, folder: Path, mismatches: Mismatches, *, use_mdns: bool, relay: str = "") -> None:
         """`folder`: for the daemon's sockets. Raises NetworkError if the daemon cannot start."""
         mismatches.names = dict.fromkeys(by_peer(self._boards), "the rendezvous peer") | {self._owner: "the owner"}
-        mdns = Mdns(self._on_nearby, sought=[peer_secret(self._owner)])
+        mdns = Mdns(self._on_nearby, sought={peer_secret(self._owner): self._owner})
         browsing = [asyncio.create_task(mdns.run_forever())] if use_mdns else []
         try:
             while True:
@@ -85,5 +85,4 @@ class LetterPoller:
             self._on_letter(letter)
 
     def _on_nearby(self, peer_id: str, maddrs: list[str]) -> None:
-        if peer_id == self._owner:
-            self._nearby = maddrs
+        self._nearby = maddrs

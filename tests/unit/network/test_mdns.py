@@ -18,11 +18,19 @@ PLACE = ["192.168.1.7"], 4001
 def test_an_announcement_is_readable_only_with_the_peer_or_its_run():
     keys = [peer_secret(ME), run_secret("diary-0123456789ab", OTHER)]
     first, second = (write_properties(ME, keys, *PLACE) for _ in range(2))
-    assert [read_properties(first, [key], *PLACE) for key in keys] == [ME, ME]
-    assert read_properties(first, [peer_secret(OTHER), run_secret("diary-0123456789ab", ME)], *PLACE) is None
-    assert read_properties(first, keys, ["192.168.1.8"], 4001) is None
-    assert read_properties({b"a": b"\xff", b"b": None}, keys, *PLACE) is None
+    assert [read_properties(first, {key: None}, *PLACE) for key in keys] == [ME, ME]
+    assert (
+        read_properties(first, {peer_secret(OTHER): OTHER, run_secret("diary-0123456789ab", ME): None}, *PLACE) is None
+    )
+    assert read_properties(first, dict.fromkeys(keys), ["192.168.1.8"], 4001) is None
+    assert read_properties({b"a": b"\xff", b"b": None}, dict.fromkeys(keys), *PLACE) is None
     assert not {*first.values()} & {*second.values()} and key_of_peer_id(ME).hex().encode() not in first[b"a"]
+
+
+def test_secret_of_a_known_peer_announces_no_other_peer():
+    sought = {peer_secret(ME): ME}
+    assert read_properties(write_properties(ME, [peer_secret(ME)], *PLACE), sought, *PLACE) == ME
+    assert read_properties(write_properties(OTHER, [peer_secret(ME)] * 2, *PLACE), sought, *PLACE) is None
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,66 @@
+"""The stored keys of an open run (network/access/address_keys.py), and the stored contributors, who need none."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+
+from swarm.config import RunConfig
+from swarm.host.store.entries import UNREADABLE
+from swarm.host.store.run_store import RunStore
+from swarm.host.store.states import StoredState
+from swarm.network.access.address_keys import AddressKeys, KeyList
+from swarm.network.wire.records import Strict
+
+
+class _StoredKeys(Strict):
+    keys: KeyList = []
+    is_keyless: bool = False
+
+
+def load_keys(store: RunStore, run: RunConfig, *, no_key: bool = False) -> AddressKeys:
+    """Without a readable file, a key is required and none is known. `no_key`: drop that requirement from now on."""
+    if run.is_private:
+        return AddressKeys()
+    stored = _read(store)
+    is_keyless = no_key or stored.is_keyless
+    owner = [run.access.owner] if run.access is not None and run.access.owner is not None else []
+    return AddressKeys(
+        run_id=run.run_id,
+        known=stored.keys,
+        is_required=not is_keyless,
+        is_keyless=is_keyless,
+        contributors=frozenset([*owner, *_stored_contributors(store)]),
+        has_news=is_keyless != stored.is_keyless,
+    )
+
+
+def save_keys(store: RunStore, keys: AddressKeys) -> None:
+    """Raises HomeError."""
+    store.address_keys.write(_StoredKeys(keys=keys.known, is_keyless=keys.is_keyless).model_dump_json())
+
+
+def has_key(store: RunStore, key: str) -> bool:
+    return key in _read(store).keys
+
+
+def key_for_invitation(store: RunStore, run: RunConfig) -> str:
+    """The key that this home's peer prints, which is made now if it has none yet. Raises HomeError."""
+    keys = load_keys(store, run)
+    if keys.ensure_key():
+        save_keys(store, keys)
+    return keys.printed
+
+
+def _read(store: RunStore) -> _StoredKeys:
+    return store.address_keys.read(_StoredKeys.model_validate_json) or _StoredKeys()
+
+
+def _stored_contributors(store: RunStore) -> set[str]:
+    """Only headers are read, since this precedes networking and a checkpoint can have many gigabytes."""
+    found = set(store.colleagues.read_words())
+    for path in store.checkpoints.glob("*/fragment-*.safetensors"):
+        with contextlib.suppress(*UNREADABLE):
+            state = StoredState.read(path)
+            found.update(state.credit, (entry["peer_id"] for entry in json.loads(state.metadata.get("roll", "[]"))))
+    return found
