@@ -14,6 +14,7 @@ import yaml
 from simulators.forked import Forked
 from swarm.config import SPOKEN_FORMATS, PeerConfig
 from swarm.events import Bus, Event
+from swarm.host.address_key import with_key
 from swarm.host.home import Home
 from swarm.participant.participant import Participant
 from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
@@ -143,7 +144,8 @@ class InProcessPeer:
 
     @property
     def maddrs(self) -> list[str]:
-        return self.participant.network.maddrs
+        network = self.participant.network
+        return [with_key(maddr, network.membership.keys.printed) for maddr in network.maddrs]
 
     def tips(self) -> list[tuple[int, str]]:
         assert self.participant.averager is not None

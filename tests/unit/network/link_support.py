@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import selectors
 import socket
 
 from swarm.errors import PeerRefused
@@ -89,5 +90,22 @@ async def read_frame(reader):
     return await asyncio.wait_for(frames.read(reader), PATIENCE_S)
 
 
+class SkippingSelector(selectors.DefaultSelector):
+    """Time passes only while nothing is to be done, and then at once. So a busy machine changes no rate or deadline.
+    That is exact for socket pairs in one thread, whose bytes can be read as soon as they are written."""
+
+    now = 1000.0
+
+    def select(self, timeout=None):
+        ready = super().select(0)
+        if not ready:
+            self.now += timeout or 0
+        return ready
+
+
 def run(test):
-    asyncio.run(asyncio.wait_for(test(), 60))
+    selector = SkippingSelector()
+    loop = asyncio.SelectorEventLoop(selector)
+    loop.time = lambda: selector.now
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(asyncio.wait_for(test(), 60))
