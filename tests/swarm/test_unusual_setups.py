@@ -61,7 +61,7 @@ def test_old_join_command_to_a_changed_identity_is_explained(tmp_path):
         swarm.finish()
         shutil.rmtree(old.home)
         [maddr] = old.last("ready", "maddrs")
-        new = swarm.start_peer(*start, "--listen", maddr.partition("/p2p")[0], number=0)
+        new = swarm.start_peer(*start, "--listen", maddr.partition("/key")[0], number=0)
         wait_for(swarm, lambda: "ready" in new.newest)
         friend = swarm.start_peer("--initial-peers", maddr, "--join-timeout-s", "2")
         assert friend.process.wait(STEP_S) == 1
