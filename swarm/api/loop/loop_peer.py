@@ -54,7 +54,7 @@ T = TypeVar("T")
 
 JOIN_VARIABLE = "SWARM_JOIN"
 PEER_OPTIONS = (
-    "home name run_id listen announce open_port rendezvous relay mdns no_introductions max_upload join_timeout_s"
+    "home name run_id listen announce open_port rendezvous relay mdns no_introductions max_upload join_timeout_s no_key"
 ).split()
 """The options of `swarm peer` that apply to a script"""
 VALUES_CHECK_S = 5.0
