@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from simulators.forked import Forked
-from swarm.config import SPOKEN_FORMATS, PeerConfig
+from swarm.config import PeerConfig
 from swarm.events import Bus, Event
 from swarm.host.address_key import with_key
 from swarm.host.home import Home
@@ -54,7 +54,7 @@ def write_run(folder: Path, **changes: object) -> Path:
         text.write_text("".join(f"{number}. {TEXT}\n" for number in range(3000)))
     document: dict[str, object] = {
         "name": "tiny",
-        "format": SPOKEN_FORMATS[1],
+        "format": 10,
         "model": {"config": GPTJ},
         "fragments": 2,
         "data": {"files": [str(text)]},

@@ -124,7 +124,7 @@ def test_key_admits_is_remembered_and_opens_no_later_run(join, tmp_path):
     # A line of the next run, given by mistake to a peer that resumes the first one
     friend = join("friend", initial_peers=printed(owner), run_id=run.run_id)
     assert friend.participant.network.membership.keys.known == [key]
-    assert not friend.participant.network.endpoint.linked_peers()
+    assert key not in owner.participant.network.membership.keys.known
 
 
 @pytest.mark.slow

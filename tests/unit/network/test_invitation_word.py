@@ -86,7 +86,7 @@ def test_join_reads_a_word_as_chat_programs_deliver_it(pasted):
 
 
 @pytest.mark.parametrize(
-    "word", [WORD[:-1], WORD[:80], WORD + "a", WORD.lower(), "2" + WORD[1:], "1" + "z" * 20_000], ids=range(6)
+    "word", [WORD[:-1], WORD[:80], WORD + "a", WORD.lower(), "3" + WORD[1:], "1" + "z" * 20_000], ids=range(6)
 )
 def test_a_damaged_word_is_refused(word):
     with pytest.raises(ConfigError, match="copy the whole word again"):
