@@ -174,8 +174,6 @@ class PeerConfig:
     """when the run is complete, stay until Ctrl+C, so that others can fetch your part of the model"""
     compile: bool = option(False, MACHINE)
     """use torch.compile for the layers of any run or stage, without timing it; needs a C++ compiler"""
-    expected_peers: int | None = option(None, MODEL, count(1, 10_000))
-    """has no effect on new runs: training adapts to the number of peers"""
     expected_upload: int | None = option(None, MODEL, _UPLOAD)
     """upload speed of the slowest peer (default: 10mbit)"""
     private: bool = option(False, SHARING)
