@@ -74,12 +74,12 @@ def ours(bits: int, normal: torch.Tensor, heavy: torch.Tensor, *, repeats: int) 
     if not torch.equal(decode(data, num_blocks).cpu(), quantise.dequantise_values(data, num_blocks, 0, bits)):
         raise AssertionError("values are read differently on this device (I1)")
     own = normal.cpu()  # rounds have their values in main memory
-    squeezed, _ = compress.compress_and_dequantise(own, 0, bits)
+    squeezed = compress.compress_values(own, 0, bits)
     return {
         "codec": {1: "1 bit", 32: "fp32"}.get(bits, f"{bits} bits"),
         "encode": speed(lambda: quantise.quantise_values(normal, 0, bits), normal, repeats),
         "decode": speed(lambda: decode(data, num_blocks), normal, repeats),
-        "round_encode": speed(lambda: compress.compress_and_dequantise(own, 0, bits), own, repeats),
+        "round_encode": speed(lambda: compress.compress_values(own, 0, bits), own, repeats),
         "round_decode": speed(lambda: compress.decompress_values(squeezed, num_blocks, 0, bits), own, repeats),
         **errors(round_trip, normal, heavy),
         "bytes_a_value": round(len(data) / len(normal), 4),

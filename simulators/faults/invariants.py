@@ -360,14 +360,8 @@ class InvariantChecker:
         for part, result in zip(commit.proposal.parts, commit.results, strict=True):
             span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
             values = {peer_id: offer.contribution.absorbed_values()[:][span] for peer_id, offer in offers.items()}
-            data, _, _ = reduce_part(
-                values,
-                tokens,
-                None,
-                num_fine=0,
-                bits=32,
-                weighting=robust.plain(policy.contribution_shares(tokens, {}, trusted)),
-            )
+            weighting = robust.plain(policy.contribution_shares(tokens, {}, trusted))
+            data, _, _ = reduce_part(values, weighting, None, num_fine=0, bits=32)
             if hashlib.sha256(data).hexdigest() != result.hash:
                 raise Broken(f"I2: version {commit.proposal.version} is not the average of what its members offered")
 

@@ -136,7 +136,7 @@ class Liar(Endpoint):
         """Send a commit in which no other peer took part."""
         layout, run = self._around.layouts[index], self._around.run
         proposal = self._proposal(index, tip, [self.id], 10.0)
-        data, _ = compress.compress_and_dequantise(
+        data = compress.compress_values(
             torch.ones(layout.num_blocks * BLOCK_VALUES), layout.num_fine_blocks, proposal.bits
         )
         digest, tokens = hashlib.sha256(data).hexdigest(), CLAIM_LIMIT * run.averaging.tokens_per_round

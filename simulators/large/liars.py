@@ -41,7 +41,7 @@ def return_huge_results(peer: SeatPeer, liars: Container[str]) -> None:
     def show_and_scale(proposal: RoundProposal, index: int, *arguments: Any) -> Any:
         part = proposal.parts[index]
         huge = peer.learns[0][part.start * BLOCK_VALUES : part.end * BLOCK_VALUES] * 1e6
-        data, _ = compress.compress_and_dequantise(huge, layout.fine_in(part.start, part.end), proposal.bits)
+        data = compress.compress_values(huge, layout.fine_in(part.start, part.end), proposal.bits)
 
         def put_instead(honest: bytes) -> str:
             del results.put

@@ -193,14 +193,14 @@ class Averager:
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """Record an inner step of all fragments. Called on the training thread; only `sync` runs give `gradients`."""
         for fragment in self._ready():
-            fragment.trained(tokens, gradients)
+            fragment.ledger.trained(tokens, gradients)
 
     def trained_fragment(self, index: int, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """Record an inner step of one fragment, since the fragments of a stage step at different times. A step that
         comes after the fragment was removed does not count."""
         fragment = self._fragments.get(index)
         if fragment is not None and fragment.lifecycle.takes_part:
-            fragment.trained(tokens, gradients)
+            fragment.ledger.trained(tokens, gradients)
 
     def weights_lock(self, index: int) -> AbstractContextManager[object]:
         """Hold this lock while a fragment takes an inner step, until `trained_fragment` has returned

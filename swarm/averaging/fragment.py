@@ -73,14 +73,14 @@ class FragmentAverager:
         that `state` is the run's initial state or a committed version."""
         averaging = context.run.averaging
         before_write = partial(context.before_write, index)
-        self.work: Drift | GradientAccumulator
+        work: Drift | GradientAccumulator
         if averaging.method.has_inner_steps:
-            self.work = Drift(layout, parameters, before_write)
+            work = Drift(layout, parameters, before_write)
         else:
             keeps_error = averaging.bits < 32 and averaging.error_feedback > 0
-            self.work = GradientAccumulator(layout, parameters, before_write, keeps_error=keeps_error)
+            work = GradientAccumulator(layout, parameters, before_write, keeps_error=keeps_error)
         self.index, self._amendments = index, context.amendments
-        self.ledger = Ledger(state, self.work, context.retention, partial(outer_step.merge_base, context.run, layout))
+        self.ledger = Ledger(state, work, context.retention, partial(outer_step.merge_base, context.run, layout))
         self.applier = Applier(
             context,
             fragment=index,
@@ -110,10 +110,6 @@ class FragmentAverager:
         if lifecycle not in TRANSITIONS[self._lifecycle]:
             raise RuntimeError(f"fragment {self.index} cannot go from {self._lifecycle.value} to {lifecycle.value}")
         self._lifecycle = lifecycle
-
-    def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None) -> None:
-        """The training thread calls it after an inner step. Only `sync` runs give `gradients`."""
-        self.ledger.trained(tokens, gradients)
 
     def served_states(self) -> list[GlobalState]:
         previous = self.ledger.previous

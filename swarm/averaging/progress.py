@@ -64,11 +64,10 @@ class HolderProgress:
     def on_commit(self, commit: Commit, digest: str, *, now: float) -> None:
         """The members of the round are at its version now, and have fewer tokens pending."""
         proposal = commit.proposal
-        absorbed = commit.contributions
-        for peer_id in {*proposal.members, *absorbed}:
+        for peer_id in proposal.members:
             entry = self._entries.get(peer_id)
             if entry is not None and entry.version == proposal.version - 1:
-                gave = absorbed.get(peer_id, 0)
+                gave = commit.contributions.get(peer_id, 0)
                 left = max(0.0, _estimate(entry, now) - gave)
                 doubtful = gave and left > MOST_LEFT * gave and left >= self._tokens_per_round
                 unused = 0 if peer_id in commit.used else entry.unused + bool(gave)

@@ -32,24 +32,15 @@ def compress_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     return to_wire(data, values.numel() // BLOCK_VALUES, num_fine, bits)
 
 
-def compress_and_dequantise(values: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
-    """(bytes to send, values fp32 [num_blocks * 256] that the receiver will decode)"""
-    data, decoded = quantise.quantise_and_dequantise(values, num_fine, bits)
-    return to_wire(data, values.numel() // BLOCK_VALUES, num_fine, bits), decoded
-
-
 def compress_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """The bytes to send. `values` become their quantisation error."""
     data = quantise.quantise_and_subtract(values, num_fine, bits)
     return to_wire(data, values.numel() // BLOCK_VALUES, num_fine, bits)
 
 
-def decompress_values(
-    data: bytes, num_blocks: int, num_fine: int, bits: int, *, out: torch.Tensor | None = None
-) -> torch.Tensor:
-    """fp32 [num_blocks * 256], in `out` if it is given. Raises BadMessage if `data` does not hold that many blocks or
-    has impossible values."""
-    return quantise.dequantise_values(from_wire(data, num_blocks, num_fine, bits), num_blocks, num_fine, bits, out=out)
+def decompress_values(data: bytes, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
+    """fp32 [num_blocks * 256]. Raises BadMessage if `data` does not hold that many blocks or has impossible values."""
+    return quantise.dequantise_values(from_wire(data, num_blocks, num_fine, bits), num_blocks, num_fine, bits)
 
 
 def max_size(num_fine: int, num_coarse: int, bits: int) -> int:

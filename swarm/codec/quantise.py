@@ -110,12 +110,6 @@ def quantise_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     return _encode(values.contiguous(), num_fine, bits, subtracts=False)
 
 
-def quantise_and_dequantise(values: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
-    """(encoded bytes, values fp32 [num_blocks * 256] that the receiver will decode), for error feedback."""
-    data = quantise_values(values, num_fine, bits)
-    return data, dequantise_values(data, values.numel() // BLOCK_VALUES, num_fine, bits, device=values.device)
-
-
 def quantise_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """Encode contiguous `values`, and replace them by what the receiver will miss: their quantisation error."""
     data = _encode(values, num_fine, bits, subtracts=True)
@@ -135,24 +129,16 @@ def check_encoded(data: bytes, num_blocks: int, num_fine: int, bits: int) -> Non
 
 
 def dequantise_values(
-    data: bytes,
-    num_blocks: int,
-    num_fine: int,
-    bits: int,
-    *,
-    device: torch.device = CPU_DEVICE,
-    out: torch.Tensor | None = None,
+    data: bytes, num_blocks: int, num_fine: int, bits: int, *, device: torch.device = CPU_DEVICE
 ) -> torch.Tensor:
-    """The fp32 values [num_blocks * 256] of an encoded part, decoded on `device`, and into `out` if it is given. Raises
-    as `check_encoded` does."""
+    """The fp32 values [num_blocks * 256] of an encoded part, decoded on `device`. Raises as `check_encoded` does."""
     _check_size(data, num_blocks, num_fine, bits)
     if num_blocks == 0:
         return torch.zeros(0, device=device)
     if bits == 32:
         check_encoded(data, num_blocks, num_fine, bits)
-        values = torch.frombuffer(bytearray(data), dtype=torch.float32)
-        return to_device(values, device) if out is None else out.copy_(values)
-    values = torch.empty(num_blocks, BLOCK_VALUES, device=device) if out is None else out.view(-1, BLOCK_VALUES)
+        return to_device(torch.frombuffer(bytearray(data), dtype=torch.float32), device)
+    values = torch.empty(num_blocks, BLOCK_VALUES, device=device)
     scales = to_device(decode_scales(data, num_blocks), device)
     body = memoryview(data)[UNIT_BYTES + num_blocks * SCALE_BYTES :]
     for span, place, rounding in _strides(num_blocks, num_fine, bits, device):

@@ -339,7 +339,7 @@ class Applier:
             self.ledger.apply(state, commit.proposal.id, included=bool(kept), kept=taken, shift=shift)
             if abandoned:
                 self.ledger.discard_parts(abandoned)
-            return self._drift_age.on_commit(run, took_part=bool(kept) or me in commit.signers, replaces=replaces)
+            return self._drift_age.on_commit(run, took_part=me in commit.signers, replaces=replaces)
 
         await self._change(move)
         return kept

@@ -57,7 +57,7 @@ def trained_with(run: RunConfig, state: GlobalState, commits: Sequence[Commit], 
     least = 0 if run.averaging.method.is_exact else max(state.credit.values(), default=0) / standing.NEGLIGIBLE_RATIO
     found |= {peer_id for peer_id, tokens in state.credit.items() if tokens >= least}
     for commit in commits:
-        if me in commit.signers and me in commit.contributions:
+        if me in commit.contributions:
             found |= standing.substantial(run, _used_tokens([commit]))
     return found
 

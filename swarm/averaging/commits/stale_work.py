@@ -73,8 +73,7 @@ class DriftAge:
 
 def _progress(run: RunConfig, commits: Iterable[Commit]) -> int:
     """What these commits add to the run's token count, if all of their contributions count."""
-    claims = (commit.contributions for commit in commits)
-    return sum(sum(outer_step.progress_of_commit(run, claimed).values()) for claimed in claims)
+    return sum(sum(outer_step.progress_of_commit(run, commit.contributions).values()) for commit in commits)
 
 
 class DiscardReport:

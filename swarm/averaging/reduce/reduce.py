@@ -16,7 +16,7 @@ import torch
 
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.robust import RobustWeighting
-from swarm.averaging.state import policy, result_size
+from swarm.averaging.state import result_size
 from swarm.averaging.state.vectors import Vector, windows
 from swarm.codec import compress
 
@@ -24,12 +24,9 @@ MIN_LIMITED_SHARE = 0.01
 """an average that would have to be scaled down further is left out: its contributors have diverged"""
 
 
-def combine(
-    contributions: Mapping[str, Vector], tokens: Mapping[str, int], weighting: RobustWeighting | None = None
-) -> torch.Tensor:
-    """Weighted mean of pseudo-gradients, fp32 [numel] each, by peer id. `weighting` is `robust.robust_weighting` by
-    default. It cannot be used again: the memory of its centre, which is as large as the part, becomes the mean."""
-    weighting = weighting or robust.robust_weighting(contributions, tokens, policy.contribution_shares(tokens))
+def combine(contributions: Mapping[str, Vector], weighting: RobustWeighting) -> torch.Tensor:
+    """Weighted mean of pseudo-gradients, fp32 [numel] each, by peer id. `weighting` cannot be used again: the memory of
+    its centre, which is as large as the part, becomes the mean."""
     first = next(iter(contributions.values()))
     total = torch.empty(first.numel()) if weighting.centre is None else weighting.centre
     included = [peer_id for peer_id in sorted(contributions) if weighting.factors[peer_id] > 0]
@@ -42,19 +39,17 @@ def combine(
 
 def reduce_part(
     contributions: Mapping[str, Vector],
-    tokens: Mapping[str, int],
+    weighting: RobustWeighting,
     feedback: Vector | None,
     *,
     num_fine: int,
     bits: int,
-    weighting: RobustWeighting | None = None,
     limit: float = math.inf,
 ) -> tuple[bytes, torch.Tensor, RobustWeighting]:
     """(result bytes, new feedback, `weighting` with the shares that are kept). The result is the average, scaled down
     to the size `limit`, plus `feedback`, fp32 [numel]: the quantisation error of this reducer's earlier results. The
     new feedback replaces the old one only if the result gets into a commit. `weighting`: see `combine`."""
-    weighting = weighting or robust.robust_weighting(contributions, tokens, policy.contribution_shares(tokens))
-    average = combine(contributions, tokens, weighting)
+    average = combine(contributions, weighting)
     if limit < math.inf and (size := result_size.size_of(average)) > limit:
         share = limit / size if limit / size >= MIN_LIMITED_SHARE else 0.0
         average.mul_(share)

@@ -157,7 +157,7 @@ class PartChecker:
             weighting = self._trust.judge(values, work.believed, warm, claimed, *bounds, proposal.has_roster)
             feedback = None if work.feedback is None else vectors.dequantised(work.feedback)
             made, left, weighting = reduce_part(
-                values, work.believed, feedback, num_fine=fine, bits=bits, weighting=weighting, limit=before.size_limit
+                values, weighting, feedback, num_fine=fine, bits=bits, limit=before.size_limit
             )
             if not _is_same_kept(result.kept, weighting.kept_percent(claimed)):
                 return False

@@ -41,7 +41,7 @@ class FragmentRounds:
         self.member = Member(
             context,
             applier,
-            on_joined=self._on_joined,
+            on_joined=lambda proposal_id: self.opener.yield_to(proposal_id),
             on_result=self._on_result,
             usual_push_s=lambda: self.opener.deadlines.push_s(),
         )
@@ -75,9 +75,6 @@ class FragmentRounds:
         round_s = self.member.stragglers.usual_round_s()
         return max(round_s, self._min_round_s - round_s)
 
-    def _on_joined(self, proposal_id: str) -> None:
-        self.opener.yield_to(proposal_id)
-
     def _on_result(
         self, proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult
     ) -> None:
@@ -91,9 +88,8 @@ class FragmentRounds:
     def _measure_absent(self, commit: Commit) -> None:
         """Find out whether members have missed this commit because of their lines, or this peer because of its own."""
         members = commit.proposal.members
-        present = {*commit.signers, *commit.contributions}
-        if self._me in present:
-            members = [peer_id for peer_id in members if peer_id not in present]
+        if self._me in commit.signers:
+            members = [peer_id for peer_id in members if peer_id not in commit.signers]
         self._context.delays.measure(peer_id for peer_id in members if peer_id in self._known)
 
     def on_commit(self, commit: Commit) -> None:

@@ -224,29 +224,18 @@ class PartReducer:
             def compute() -> tuple[Blob, QuantisedVector | None, RobustWeighting, list[str]]:
                 nonlocal before
                 sent = {peer_id: one.data for peer_id, one in heard.items()}
-                shape = self._layout.part_shape(*span, proposal.bits)
-                values = in_parts.open_contributions(sent, shape, self._context.states.transient.keep)
+                shape, keep = self._layout.part_shape(*span, proposal.bits), self._context.states.transient.keep
+                values = in_parts.open_contributions(sent, shape, keep)
                 feedback = None if before is None else vectors.dequantised(before.values)
                 if feedback is not None and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before = feedback = None
                 bounds = result_size.empty_below(state), result_size.plausible_below(run, limit)
                 verdict = self.trust.judge(values, tokens, warm, claimed, *bounds, proposal.has_roster, recent)
                 data, left, verdict = reduce_part(
-                    values,
-                    tokens,
-                    feedback,
-                    num_fine=shape.num_fine,
-                    bits=proposal.bits,
-                    weighting=verdict,
-                    limit=limit,
+                    values, verdict, feedback, num_fine=shape.num_fine, bits=proposal.bits, limit=limit
                 )
                 plausible = [p for p in verdict.too_large if result_size.size_of(values[p]) <= limit < math.inf]
-                return (
-                    self._context.states.transient.keep(data),
-                    self._next_feedback(proposal, left),
-                    verdict,
-                    plausible,
-                )
+                return keep(data), self._next_feedback(proposal, left), verdict, plausible
 
             data, left, verdict, plausible = await self._context.compute(compute, num_values=num_values * len(heard))
             self.trust.say(verdict, version=proposal.version, plausible=plausible)

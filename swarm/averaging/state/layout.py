@@ -214,9 +214,9 @@ class FragmentLayout:
             for tensor, flat in copies:
                 tensor.detach().copy_(flat.view_as(tensor))
 
-    def flatten(self, tensors: Mapping[str, torch.Tensor], out: torch.Tensor | None = None) -> torch.Tensor:
-        """Copy named tensors of one device into a flat fp32 CPU vector [numel]: `out`, or a new one of zeros."""
-        flat = torch.zeros(self.numel, dtype=torch.float32) if out is None else out
+    def flatten(self, tensors: Mapping[str, torch.Tensor]) -> torch.Tensor:
+        """Copy named tensors of one device into a flat fp32 CPU vector [numel]."""
+        flat = torch.zeros(self.numel, dtype=torch.float32)
         sources = [tensors[slot.name] for slot in self.slots]
         if all(map(split_bf16.is_cpu_fp32, sources)):
             with torch.no_grad():
@@ -245,12 +245,6 @@ class FragmentLayout:
     def views_like(self, flat: torch.Tensor, tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
         """The same views in the shapes of `tensors`, one for each slot. A slot lays out a convolution as a matrix."""
         return [part.view_as(tensor) for part, tensor in zip(self._split(flat), tensors, strict=True)]
-
-    def gaps(self, flat: torch.Tensor) -> list[torch.Tensor]:
-        """Views of the padding in a flat vector."""
-        ends = [0, *(slot.start + slot.numel for slot in self.slots)]
-        starts = [*(slot.start for slot in self.slots), self.numel]
-        return [flat[end:start] for end, start in zip(ends, starts, strict=True) if end < start]
 
     def _split(self, flat: torch.Tensor) -> Sequence[torch.Tensor]:
         """One call for all slots, since adapters have hundreds of small ones."""

@@ -108,7 +108,7 @@ def signed_commit() -> Callable[..., Commit]:
         for index, (part, content) in enumerate(zip(parts, contents, strict=True)):
             key = KEYS[members[part.reducer] if result_keys is None else result_keys[index]]
             digest = hashlib.sha256(content).hexdigest()
-            signature = key.sign(result_message(proposal.id, index, contributors, digest, digest, digest)).hex()
+            signature = key.sign(result_message(proposal.id, index, contributors, digest, digest)).hex()
             results.append(PartResult(hash=digest, signature=signature, worksheet=digest))
         claimed = {one.member: one.tokens for one in contributors}
         signatures = [

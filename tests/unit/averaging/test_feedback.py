@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from swarm.averaging.reduce.reduce import combine, reduce_part
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from tests.unit.averaging.reduce.support import combine, reduce_part
+from tests.unit.codec.support import round_trip
 
 NUM_BLOCKS, NUM_FINE = 3, 1
 
@@ -37,9 +38,7 @@ def test_sender_feedback_transmits_the_whole_update_eventually(bits: int) -> Non
         values = contribution(seed)
         true += values.double()
         offered = values + feedback
-        said = compress.decompress_values(
-            compress.compress_and_dequantise(offered, NUM_FINE, bits)[0], NUM_BLOCKS, NUM_FINE, bits
-        )
+        said = compress.decompress_values(compress.compress_values(offered, NUM_FINE, bits), NUM_BLOCKS, NUM_FINE, bits)
         told += said.double()
         feedback = offered - said
         residuals.append(float((true - told).abs().max()))
@@ -52,14 +51,11 @@ def test_small_values_are_lost_without_feedback() -> None:
     """Why it exists: values under half a quantum round to zero in every round."""
     values = torch.full((BLOCK_VALUES,), 0.03)
     values[0] = 1.0
-    assert (
-        torch.count_nonzero(compress.decompress_values(compress.compress_and_dequantise(values, 0, 4)[0], 1, 0, 4)[1:])
-        == 0
-    )
+    assert torch.count_nonzero(compress.decompress_values(compress.compress_values(values, 0, 4), 1, 0, 4)[1:]) == 0
     feedback, told = torch.zeros(BLOCK_VALUES), torch.zeros(BLOCK_VALUES)
     for _ in range(100):
         offered = values + feedback
-        said = compress.decompress_values(compress.compress_and_dequantise(offered, 0, 4)[0], 1, 0, 4)
+        said = compress.decompress_values(compress.compress_values(offered, 0, 4), 1, 0, 4)
         feedback = offered - said
         told += said
     assert torch.allclose(told[1:] / 100, values[1:], rtol=0.05)
@@ -98,7 +94,7 @@ def test_feedback_on_both_sides_loses_nothing(bits: int) -> None:
             values = contribution(3 * seed + i)
             true += values.double() / 3
             offered = values + sender[name]
-            sent, _ = compress.compress_and_dequantise(offered, NUM_FINE, bits)
+            sent = compress.compress_values(offered, NUM_FINE, bits)
             received[name] = compress.decompress_values(sent, NUM_BLOCKS, NUM_FINE, bits)
             sender[name] = offered - received[name]
         data, reducer, _ = reduce_part(received, tokens, reducer, num_fine=NUM_FINE, bits=bits)
@@ -143,7 +139,7 @@ def test_two_bits_both_ways_with_feedback_as_it_is_kept() -> None:
         received = {}
         for name in values:
             offered = values[name] + sender[name].read()
-            data, said = compress.compress_and_dequantise(offered, NUM_FINE, 2)
+            data, said = round_trip(offered, NUM_FINE, 2)
             received[name] = compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, 2)
             sender[name] = QuantisedVector.of(offered - said)
         true += combine(values, tokens).double()

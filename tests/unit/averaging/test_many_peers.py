@@ -10,7 +10,6 @@ import torch
 
 from swarm.averaging.methods import method_of
 from swarm.averaging.methods.base import RoundResult
-from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import policy
 from swarm.averaging.state.drift import Drift
@@ -20,6 +19,7 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
+from tests.unit.averaging.reduce.support import reduce_part
 
 
 class Peer:
@@ -62,9 +62,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         fine = layout.fine_in(start, end)
         received = {}
         for name, contribution in offered.items():
-            data = compress.compress_and_dequantise(
-                contribution.values[start * BLOCK_VALUES : end * BLOCK_VALUES], fine, bits
-            )[0]
+            data = compress.compress_values(contribution.values[start * BLOCK_VALUES : end * BLOCK_VALUES], fine, bits)
             received[name] = compress.decompress_values(data, end - start, fine, bits)
             said[name].append(received[name])
         keeper = next(p for p in peers if p.name == reducer)

@@ -60,7 +60,7 @@ def test_three_newcomers_restart_the_momentum_for_all(run_scenario: RunScenario,
             assert [(e.peer_id, e.version, e.trained) for e in state.contributor_history] == [(peers[0].id, 3, 300)]
         assert agree(peers)
         for _ in range(2):
-            commit = await open_round(peers)
+            commit = await open_round(peers, reducers=peers[:1])
             assert commit is not None and len(commit.contributors) == 4
             await asyncio.sleep(1)
             assert agree(peers)

@@ -101,13 +101,13 @@ def check_commits_and_notices(swarm, dormant):
     assert "no seat" in member.averager._fragments[0].rounds.member.refuse_reason(crowded)
 
 
-def test_a_swarm_with_a_seat_for_everybody_has_no_roster_and_sends_nothing_new():
+def test_a_swarm_with_a_seat_for_everybody_has_no_roster():
     async def scenario(loop):
         swarm = LargeSwarm(loop, 3, seats=3, founders=3)
         await swarm.advance(2)
         for peer in swarm.honest():
             commit = applier_of(peer).history.commit(1)
-            assert "seating" not in commit.document["opening"] and "endorsements" not in commit.document
+            assert commit.proposal.seating is None and not commit.endorsements
             assert swarm.roster() is None and peer._needed is None and not peer.status().notices
 
     play(scenario, random.Random(0))

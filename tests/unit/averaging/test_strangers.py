@@ -147,7 +147,7 @@ def test_a_commit_that_a_stranger_signs_alone_moves_nobody(begin: Begin, keys: l
             named = [Contributor(member=0, tokens=tokens)]
             for index, part in enumerate(proposal.parts):
                 values = torch.ones((part.end - part.start) * BLOCK_VALUES)
-                data, _ = compress.compress_and_dequantise(values, layout.fine_in(part.start, part.end), proposal.bits)
+                data = compress.compress_values(values, layout.fine_in(part.start, part.end), proposal.bits)
                 digest = hashlib.sha256(data).hexdigest()
                 made[digest] = data
                 signature = stranger.key.sign(result_message(proposal.id, index, named, digest, digest)).hex()

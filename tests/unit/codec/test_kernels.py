@@ -8,6 +8,7 @@ import torch
 
 from swarm.codec import compiled, quantise, reference
 from tests.unit.averaging.methods import test_recorded_methods as recorded_methods
+from tests.unit.codec.support import round_trip
 
 pytestmark = pytest.mark.slow  # the first import compiles them
 
@@ -69,12 +70,12 @@ def test_rounds_work_without_numba(kernels, monkeypatch, caplog):
     monkeypatch.setitem(sys.modules, "swarm.codec.kernels", None)
     compiled._verified_kernels.cache_clear()
     assert not compiled.use_kernels() and "cannot be loaded" in caplog.text
-    assert quantise.quantise_and_dequantise(torch.ones(256), 0, 8)[1].equal(torch.ones(256))
+    assert round_trip(torch.ones(256), 0, 8)[1].equal(torch.ones(256))
 
 
 def test_a_small_round_does_not_import_numba():
     program = (
         "import sys, torch, swarm.participant.participant; from swarm.codec import compress;"
-        "compress.compress_and_dequantise(torch.ones(256), 0, 1); assert 'numba' not in sys.modules"
+        "compress.compress_values(torch.ones(256), 0, 1); assert 'numba' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -313,16 +313,6 @@ def test_encode_leaves_its_input_alone_and_takes_any_memory_layout() -> None:
 
 
 @rounded_bits
-def test_encoder_returns_the_values_that_the_decoder_gives(bits: int) -> None:
-    """Of whole strides, the end of one, fine and coarse blocks in one: or feedback would be of something else."""
-    num_blocks, num_fine = 2 * quantise.STRIDE_BLOCKS + 37, quantise.STRIDE_BLOCKS + 5
-    values = gaussian(num_blocks, seed=3, scale=1e-5)
-    data, said = quantise.quantise_and_dequantise(values, num_fine, bits)
-    assert torch.equal(said, quantise.dequantise_values(data, num_blocks, num_fine, bits))
-    assert data == quantise.quantise_values(values, num_fine, bits) and type(data) is bytes
-
-
-@rounded_bits
 def test_negated_input_gives_negated_output(bits: int) -> None:
     """The range reaches further on the side of the largest value, so neither sign is treated better over many."""
     values = gaussian(40, seed=11)

@@ -111,19 +111,6 @@ def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(run_s
     run_scenario(scenario)
 
 
-def test_newcomer_needs_no_reconciliation(run_scenario: RunScenario) -> None:
-    async def scenario(peers: list[Peer]) -> None:
-        few, others = peers[0], peers[1:]
-        held(few).ledger.discard_drift()
-        assert await open_round(others) is not None
-        await asyncio.sleep(1)
-        meet(peers)
-        asked = refuse(others[0], "commits", PeerGone("silent"))
-        assert await fates(few, others[0], others) == Reconciliation() and not asked
-
-    run_scenario(scenario)
-
-
 def test_a_donor_that_has_only_downloaded_cannot_tell_but_another_can(run_scenario: RunScenario) -> None:
     """Found by scripts/faults.py: what it could not tell was taken to be common, and so lost."""
 
@@ -324,12 +311,12 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(run_scenario: RunScenario
     work of half a minute was gone."""
 
     async def scenario(peers: list[Peer]) -> None:
-        few, many = await part_ways(peers, together=0, apart=2)
+        few, many = await part_ways(peers, together=1, apart=2)
         newcomer, witness = many
         only_downloaded(newcomer)
         away, now = few[0], asyncio.get_running_loop().time()
         away.heard = {newcomer.id: (newcomer.status(), now + 200), witness.id: (Status(**JOINING), now - 60)}
-        learnt = 100 + 2 * 30
+        learnt = 2 * 30
         with pytest.raises(StateError, match="cannot yet determine") as error:
             await fates(away, newcomer, [newcomer])
         assert witness.id[-6:] in str(error.value)

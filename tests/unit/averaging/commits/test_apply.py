@@ -28,7 +28,6 @@ from swarm.averaging.commits.messages import (
     member_message,
     result_message,
 )
-from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.state import policy
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
@@ -41,6 +40,7 @@ from swarm.events import Event, Round
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.train.loop.boundary import Boundary
+from tests.unit.averaging.reduce.support import reduce_part
 
 
 class Peer:
@@ -160,7 +160,7 @@ def commit_of(members: list[Peer], contributors: list[Peer], *, nonce: int = 0, 
     for peer in contributors:
         assert peer.tip == contributors[0].tip
         offer = peer.ledger.contribute(proposal.id, proposal.version)
-        data = compress.compress_and_dequantise(offer.values, layout.num_fine_blocks, bits)[0]
+        data = compress.compress_values(offer.values, layout.num_fine_blocks, bits)
         received[peer.id], tokens[peer.id] = compress.decompress_values(data, *shape, bits), offer.tokens
         decode_sent = partial(compress.decompress_values, data, *shape, bits)
         peer.ledger.mark_sent(proposal.id, decode_sent)
@@ -228,7 +228,7 @@ def test_commits_that_do_not_continue_the_history_are_ignored(peers: list[Peer])
         forged = second.model_copy(update={"signature": first.signature})
         with pytest.raises(BadMessage):
             await b.applier.try_apply(forged)
-        claimed = make_commit(a.key, second.proposal, [Contributor(member=0, tokens=10**6)], second.results)
+        claimed = make_commit(a.key, second.proposal, [Contributor(member=0, tokens=10**6)], second.results, [])
         with pytest.raises(BadMessage, match="too many tokens"):
             await b.applier.try_apply(claimed)
         assert b.tip[0] == 1
@@ -364,8 +364,8 @@ def test_commits_are_served_to_those_who_ask_properly(peers: list[Peer]) -> None
 
 @pytest.mark.parametrize("was_in_the_other", [True, False])
 def test_the_loser_of_a_fork_moves_over_and_loses_nothing(peers: list[Peer], was_in_the_other: bool) -> None:
-    """The lone peer has applied a commit of its own, better than the one of the others; but they went on from theirs
-    before they heard of it, and have more tokens by now. What its commit absorbed is drift again."""
+    """The lone peer has applied two commits of its own, while the others have made more. What its commits have
+    absorbed is drift again."""
 
     async def scene() -> None:
         a, b, _, lone = peers
@@ -376,6 +376,8 @@ def test_the_loser_of_a_fork_moves_over_and_loses_nothing(peers: list[Peer], was
         its_own = commit_of([lone], [lone], nonce=2)
         await consider(theirs, a, b, peers[2])
         await consider(its_own, lone)
+        lone.train(10)
+        await consider(commit_of([lone], [lone], nonce=3), lone)
         assert lone.ledger.pending_tokens == 0
         lone.train(5)
         for _ in range(3):

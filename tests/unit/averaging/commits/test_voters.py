@@ -67,10 +67,11 @@ def voters(alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = Tr
     return made
 
 
-def test_vote_weight_is_capped_at_the_median() -> None:
-    assert vote_weights(RUN, {ANN: 100, BOB: 300, STRANGER: 10**9}) == {ANN: 100.0, BOB: 300.0, STRANGER: 300.0}
-    assert vote_weights(RUN, {ANN: 100, STRANGER: 10**9}) == {ANN: 100.0, STRANGER: 100.0}
-    assert vote_weights(RUN, {}) == {}
+def test_vote_weight_is_capped_at_the_median(make_run) -> None:
+    run = make_run(tokens_per_round=400)
+    assert vote_weights(run, {ANN: 100, BOB: 300, STRANGER: 10**9}) == {ANN: 100.0, BOB: 300.0, STRANGER: 300.0}
+    assert vote_weights(run, {ANN: 100, STRANGER: 10**9}) == {ANN: 100.0, STRANGER: 100.0}
+    assert vote_weights(run, {}) == {}
 
 
 @pytest.mark.parametrize(
@@ -177,7 +178,7 @@ def commit_of(peers: list[str], *, version: int) -> Any:
         proposal=SimpleNamespace(version=version),
         signers=frozenset(peers),
         used=frozenset(peers),
-        contributions=dict.fromkeys(peers, SimpleNamespace(tokens=100)),
+        contributions=dict.fromkeys(peers, 100),
     )
 
 

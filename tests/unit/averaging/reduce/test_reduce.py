@@ -8,11 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.averaging.reduce import robust
-from swarm.averaging.reduce.reduce import combine, reduce_part
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.state import policy
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
+from tests.unit.averaging.reduce.support import combine, reduce_part
 
 N = 2 * BLOCK_VALUES
 

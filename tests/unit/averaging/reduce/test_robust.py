@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.averaging.reduce import robust
-from swarm.averaging.reduce.reduce import combine
 from swarm.averaging.reduce.robust import (
     GROWTH_LIMIT,
     NORM_LIMIT,
@@ -20,6 +19,7 @@ from swarm.averaging.reduce.robust import (
 )
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import policy
+from tests.unit.averaging.reduce.support import combine
 
 N = 4096
 some = settings(max_examples=25, derandomize=True, deadline=None)

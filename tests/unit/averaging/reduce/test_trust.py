@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 import torch
 
-from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state.policy import MAX_MEMBERS
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
@@ -17,7 +15,6 @@ from swarm.events import Event, Warning
 from swarm.network.wire.keys import Keypair
 
 N = 2048
-SIGNED = Callable[..., Commit]
 
 
 def contributions(*names: str) -> dict[str, torch.Tensor]:
@@ -42,22 +39,11 @@ def judged(reducer: Trust, values: dict[str, torch.Tensor], *, version: int = 2)
     return verdict.kept
 
 
-def test_means_of_many_are_not_held_to_the_length_of_one() -> None:
-    """Noise cancels out in a party, so that whoever comes alone is longer than what six bring."""
-    rng = torch.Generator().manual_seed(0)
-    common = torch.randn(N, generator=rng)
-    peers = {"a": 1, "b": 6, "c": 6, "d": 6, "e": 5}
-    values = {p: 0.3 * common + torch.randn(N, generator=rng) / count**0.5 for p, count in peers.items()}
-    tokens = {p: 100 * count for p, count in peers.items()}
-    assert trust().judge(values, tokens, {}, peers).kept["a"] > 0.6
-    assert trust().judge(values, tokens, {}).kept["a"] < 0.3
-
-
-def test_commits_are_the_past_that_supports_a_claim(signed_commit: SIGNED) -> None:
+def test_commits_are_the_past_that_supports_a_claim() -> None:
     reducer = trust()
-    members = signed_commit().proposal.members
+    members = ["a", "b", "c"]
     for version in range(1, 5):
-        reducer.on_commit(signed_commit(tokens={0: 100, 1: 100, 2: 100}, version=version))
+        reducer.record(dict.fromkeys(members, 100), version=version)
     claims = {members[0]: 100, members[1]: 100, members[2]: 5000}
     assert reducer.believed(claims, version=5)[members[2]] == 200
     assert reducer.believed({**claims, "stranger": 5000}, version=5)["stranger"] <= 2550, "the median, though too high"
@@ -65,12 +51,12 @@ def test_commits_are_the_past_that_supports_a_claim(signed_commit: SIGNED) -> No
 
 @pytest.mark.parametrize("averaging", [{"robust": False}, {"mode": "sync", "bits": 32}])
 def test_runs_that_want_an_exact_mean_believe_every_claim(
-    signed_commit: SIGNED, averaging: dict[str, object], caplog: pytest.LogCaptureFixture
+    averaging: dict[str, object], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
     heard: list[Event] = []
     reducer = trust(heard, **averaging)
-    reducer.on_commit(signed_commit(tokens={0: 100, 1: 100, 2: 100}))
+    reducer.record(dict.fromkeys("abc", 100), version=4)
     claims = {"a": 1, "b": 1, "c": 5000, "d": 1}
     assert reducer.believed(claims, version=5) == claims
     values = contributions("a", "b", "c", "d")

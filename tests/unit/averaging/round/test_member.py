@@ -129,9 +129,7 @@ class World:
         """(header, body) as that reducer would send them."""
         part = proposal.parts[index]
         fine = self.layout.fine_in(part.start, part.end)
-        data = compress.compress_and_dequantise(
-            torch.full(((part.end - part.start) * BLOCK_VALUES,), value), fine, BITS
-        )[0]
+        data = compress.compress_values(torch.full(((part.end - part.start) * BLOCK_VALUES,), value), fine, BITS)
         named = [Contributor(member=proposal.members.index(self.ids[0]), tokens=tokens)]
         digest = hashlib.sha256(data).hexdigest()
         signature = self.keys[reducer].sign(result_message(proposal.id, index, named, digest, digest)).hex()

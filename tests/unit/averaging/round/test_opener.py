@@ -219,13 +219,15 @@ def test_a_reducer_that_signs_nothing_valid_is_given_nothing(run_scenario: RunSc
             return (await made(*arguments)).model_copy(update={"signature": "0" * 128})
 
         bad._reduce = forged  # type: ignore[method-assign]
-        sent = bad._send
+        sent = bad._context.notify
 
         async def send(peer_id: str, method: str, header: dict[str, Any], body: bytes, deadline_s: float) -> None:
-            if not asked:
+            if method != "reduced":
+                await sent(peer_id, method, header, body, deadline_s)
+            elif not asked:
                 await sent(peer_id, method, {**header, "signature": "0" * 128}, body, deadline_s)
 
-        bad._send = send
+        bad._context.notify = send
         beats = asyncio.ensure_future(keep_meeting(peers))
         commit = await open_round(peers)
         beats.cancel()

@@ -76,7 +76,7 @@ class World:
 
     def encoded(self, number: int) -> bytes:
         values = torch.full((self.layout.numel,), float(number + 1))
-        return compress.compress_and_dequantise(values, self.layout.num_fine_blocks, self.run.averaging.bits)[0]
+        return compress.compress_values(values, self.layout.num_fine_blocks, self.run.averaging.bits)
 
     async def push(self, number: int, tokens: int = 100) -> None:
         header = {"id": self.proposal.id, "part": 0, "tokens": tokens}
@@ -318,9 +318,7 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
         async def push(number: int, index: int) -> None:
             span = parts[index]
             fine = layout.fine_in(span.start, span.end)
-            data = compress.compress_and_dequantise(
-                values[span.start * BLOCK_VALUES : span.end * BLOCK_VALUES], fine, 4
-            )[0]
+            data = compress.compress_values(values[span.start * BLOCK_VALUES : span.end * BLOCK_VALUES], fine, 4)
             header = {"id": proposal.id, "part": index, "tokens": 100}
             await world.push_bytes(number, header, data)
 
@@ -335,7 +333,9 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
         await push(0, 1)
         assert [contributors for contributors, _ in world.results] == [((0, 100), (1, 100), (2, 100))] * 2
         named = _named(world.results[0][0])
-        world.reducer.on_commit(make_commit(world.keys[0], proposal, named, [result for _, result in world.results]))
+        world.reducer.on_commit(
+            make_commit(world.keys[0], proposal, named, [result for _, result in world.results], [])
+        )
         assert sorted(world.reducer._feedback) == [(0, cut), (cut, layout.num_blocks)]
         assert any(bool(left.values.read().any()) for left in world.reducer._feedback.values())
 
@@ -363,9 +363,7 @@ def test_a_poisoner_among_three_is_left_out_and_named_once(play: Callable[[Scena
         await world.reducer.expect(world.proposal)
         await world.push(0)
         await world.push(1)
-        poison = compress.compress_and_dequantise(
-            torch.full((world.layout.numel,), -1e6), world.layout.num_fine_blocks, 8
-        )[0]
+        poison = compress.compress_values(torch.full((world.layout.numel,), -1e6), world.layout.num_fine_blocks, 8)
         header = {"id": world.proposal.id, "part": 0, "tokens": 100}
         await world.push_bytes(2, header, poison)
         [(contributors, result)] = world.results
@@ -380,10 +378,10 @@ def test_a_poisoner_among_three_is_left_out_and_named_once(play: Callable[[Scena
 def test_tokens_count_as_far_as_earlier_commits_support_them(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         named = [Contributor(member=member, tokens=100) for member in range(3)]
-        unsigned = PartResult(hash="0" * 64, signature="0" * 128)
+        unsigned = PartResult(hash="0" * 64, signature="0" * 128, worksheet="0" * 64)
         for version in (1, 2, 3):
             proposal = RoundProposal(**{**world.proposal.model_dump(), "version": version})
-            world.reducer.on_commit(make_commit(world.keys[0], proposal, named, [unsigned]))
+            world.reducer.on_commit(make_commit(world.keys[0], proposal, named, [unsigned], []))
         world.proposal = RoundProposal(**{**world.proposal.model_dump(), "version": 4})
         await world.reducer.expect(world.proposal)
         await world.push(0, tokens=20)
@@ -404,7 +402,7 @@ def test_a_run_that_trusts_its_peers_takes_the_plain_mean(
         await world.reducer.expect(world.proposal)
         await world.push(0)
         await world.push(1)
-        far = compress.compress_and_dequantise(torch.full((layout.numel,), -30.0), layout.num_fine_blocks, 8)[0]
+        far = compress.compress_values(torch.full((layout.numel,), -30.0), layout.num_fine_blocks, 8)
         header = {"id": world.proposal.id, "part": 0, "tokens": 100}
         await world.push_bytes(2, header, far)
         [(_, result)] = world.results

@@ -42,7 +42,8 @@ def commit(run, state, peers):
 
 
 def steady(run, peers):
-    state = initial_state(0, torch.zeros(LAYOUT.numel), outer_step.num_buffers(run))
+    weights = torch.arange(float(LAYOUT.numel))  # the rounding of the momentum draws its noise from them
+    state = initial_state(0, weights, outer_step.num_buffers(run))
     for _ in range(50):
         state, moved = commit(run, state, peers)
     return state, moved
@@ -51,13 +52,17 @@ def steady(run, peers):
 @pytest.mark.parametrize("adaptive", [True, False])
 def test_matrices_move_by_the_speed_up_and_vectors_by_the_plain_average(adaptive):
     run = run_of(adaptive=adaptive)
-    state, moved = steady(run, 8)
+    state, _ = steady(run, 8)
     inner = outer_step.inner_rate(run, state.tokens, state.contributor_history) / run.train.learning_rate
-    assert inner * moved["matrix"] == pytest.approx(5.71, abs=0.01)
+    start = state
+    for _ in range(200):  # the rounding of the momentum is right only on average
+        state, _ = commit(run, state, 8)
+    moved = {name: float(values.mean()) / 200 for name, values in LAYOUT.views(start.weights - state.weights)}
+    assert inner * moved["matrix"] == pytest.approx(5.71, rel=0.02)
     assert inner == pytest.approx(5.71**0.25, abs=0.01)
     assert moved["norm"] == 1
-    assert moved["embedding"] == moved["matrix"]
-    assert moved["head"] == pytest.approx(1 + (moved["matrix"] - 1) / 4, rel=1e-4)
+    assert moved["embedding"] == pytest.approx(moved["matrix"], rel=0.03)
+    assert moved["head"] == pytest.approx(1 + (moved["matrix"] - 1) / 4, rel=0.02)
 
 
 def test_a_peer_that_is_left_alone_has_no_momentum():

@@ -8,7 +8,8 @@ import torch
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout, Slot
-from swarm.codec import compress, quantise
+from swarm.codec import quantise
+from tests.unit.codec.support import round_trip
 
 BLOCKS, FINE_BLOCKS = 1300, 30
 LAYOUT = FragmentLayout((Slot("matrix", (BLOCKS, 256), 0, BLOCKS * 256),), 0, BLOCKS)
@@ -42,9 +43,7 @@ def digest(*parts):
 def encoded_digest(bits):
     values = values_of(0)
     data = quantise.quantise_values(values, FINE_BLOCKS, bits)
-    compressed, said = compress.compress_and_dequantise(values, FINE_BLOCKS, bits)
-    decoded = compress.decompress_values(compressed, BLOCKS, FINE_BLOCKS, bits)
-    assert said.equal(decoded)
+    _, decoded = round_trip(values, FINE_BLOCKS, bits)
     return digest(data, decoded.numpy().tobytes())
 
 

@@ -52,6 +52,7 @@ def test_a_lone_peer_trains_like_a_plain_loop(run):
 
 
 def test_each_friend_shortens_the_run_by_less_than_the_one_before(run):
+    run = with_steps(run, 10**8)
     progress = [sum(method_of(run).pace.progress(equal(peers, 10**6)).values()) for peers in range(1, 65)]
     gains = [later - earlier for earlier, later in zip([0, *progress], progress, strict=False)]
     assert gains == sorted(gains, reverse=True) and gains[-1] > 0
@@ -140,7 +141,7 @@ def test_a_commit_switches_a_state_to_blake3(run):
         ([1000, 1], 0, True),
         ([9999, 0], 0, False),
         ([10_000, 0], 0, True),
-        ([300, 300], 199_500, True),
+        ([400, 400], 199_500, True),
         ([200, 200], 199_500, False),
         ([300, 300], 200_000, False),
     ],

@@ -15,6 +15,7 @@ from swarm.codec import compress
 from swarm.config import canonical_json
 from swarm.errors import ConfigError
 from swarm.model.fragments import FragmentSpec, TensorSpec
+from tests.unit.codec.support import round_trip
 
 
 def layout_of(tensor):
@@ -128,7 +129,7 @@ def test_the_share_of_feedback_stays_in_the_drift_and_the_last_round_is_plain(ma
     encoder = ContributionEncoder(run, layout, OfferedContribution("id", 1, 25, "", tokens, drift.flatten()), 2, bytes)
     offered = (whitened(drift) if changes else drift).flatten()
     sent = compress.decompress_values(encoder.encode(0, 1), 1, 0, 2)
-    torch.testing.assert_close(sent, compress.compress_and_dequantise(offered, 0, 2)[1])
+    torch.testing.assert_close(sent, round_trip(offered, 0, 2)[1])
     left = drift.flatten() - encoder.sent().decode()[:]
     if changes:
         left = whitening.fit(layout, drift.flatten(), whitening.Whitening())[0].apply(left)[:]
