@@ -23,7 +23,6 @@ from swarm.model.export.exported_run import run_id_of_export
 from swarm.model.export.hf_folder import RUN_FILE
 from swarm.new_run.chosen_text import UNNAMED, choose_data, with_tilde
 from swarm.new_run.from_model import find_run_file
-from swarm.new_run.run_files import is_private
 from swarm.units import format_count
 
 MAX_CHANGES_SHOWN = 3
@@ -52,7 +51,7 @@ def start_notes(
 
 
 def describe_access(run: RunConfig) -> str:
-    if is_private(run):
+    if run.is_private:
         return "private: only people that you invite can join"
     return "open: anyone who has the address can join (see --private)"
 

@@ -26,6 +26,7 @@ from swarm.host.libraries.installation import (
 )
 from swarm.host.store.last_plan import needed_memory
 from swarm.host.store.run_store import RunStore
+from swarm.host.system import shell_word
 from swarm.network.access.invitation_word import invitation_in, shortened
 from swarm.network.nat.relay_choice import relay_notice
 from swarm.network.wire.keys import Keypair, friendly_name
@@ -99,7 +100,7 @@ def friend_message(
 
 def preparation_message(model: str, attachment_folder: Path) -> FriendMessage:
     """Asks a friend to install swarm and download a model of the hub, before its run starts."""
-    line = f"swarm join --prepare {model}"
+    line = f"swarm join --prepare {shell_word(model)}"
     opening = _wrapped(f"I will soon invite you to train {model}. To be ready, run this in a terminal:")
     steps, attachment = _install_steps(line, attachment_folder)
     return FriendMessage(opening, line, steps, _attachment_notes(attachment), attachment)
