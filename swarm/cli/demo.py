@@ -165,6 +165,7 @@ class _Scenario:
             joining += public
         run = ["--run", str(self._options.run)] if self._options.run else []
         self._say("starting")
+        swarm.declare_own_peers(self._options.peers)
         first = swarm.start_peer("--new-swarm", *run, *common, *public, "--name", "peer-1")
         import_quickly(["swarm.inference.global_weights"])  # takes seconds, as the peer's start does
         swarm.wait_for(lambda: "ready" in first.newest, timeout_s=PEER_START_S, what="the first peer to start")

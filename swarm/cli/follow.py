@@ -34,8 +34,8 @@ from swarm.units import parse_bytes
 if TYPE_CHECKING:
     from swarm.peer.group.following import Following
 
-_SHOWN = ("name", "hours", "data", "device", "max_memory", "max_upload", "home")
-_NOT_REMEMBERED = ("home", "name", "ui", "verbose", "relay")
+_SHOWN = ("name", "hours", "data", "device", "max_memory", "max_upload", "use_hub_login", "home")
+_NOT_REMEMBERED = ("home", "name", "ui", "verbose", "relay", "use_hub_login")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -94,12 +94,13 @@ def prepare(invitation: list[str], options: list[str], *, once: bool = False) ->
         flags = {word.partition("=")[0][2:].replace("-", "_") for word in words if word.startswith("--")}
         given = {key: getattr(config, key) for key in flags.intersection(OPTIONS).difference(_NOT_REMEMBERED)}
         changes = {key: value for key in Consent.model_fields if (value := getattr(own, key, None)) is not None}
+        changes["use_hub_login"] = consent.use_hub_login or config.use_hub_login
         consent = consent.model_copy(update=changes | {"options": consent.options | given})
         following = following.model_copy(update={"consent": consent})
         if not once:
             save_following(home.path, following)
     remembered = {key: value for key, value in consent.options.items() if key in OPTIONS}
-    return dataclasses.replace(config, **remembered), following
+    return dataclasses.replace(config, **remembered, use_hub_login=consent.use_hub_login), following
 
 
 def _accept(invited: PeerConfig, home: Home, stored: Following | None) -> Following:
@@ -158,9 +159,6 @@ def add_follow_options(parser: argparse.ArgumentParser, *, is_shown: bool = True
         ("--max-disk", "leave a run if the home folder exceeds this (default: 50GB)"),
     ):
         parser.add_argument(flag, type=_size, metavar="SIZE", help=shown(text))
-    parser.add_argument(
-        "--use-hub-login", action="store_true", default=None, help=shown("let runs use your Hugging Face login")
-    )
     parser.add_argument("--reset", action="store_true", help=shown("forget the remembered options"))
 
 

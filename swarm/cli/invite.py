@@ -26,8 +26,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.config import RunConfig
+from swarm.config.consent import CHOICES, ROWS_DELETED
 from swarm.config.relay import RELAY
 from swarm.errors import ConfigError
+from swarm.host.control_socket import status_in_run
 from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
 from swarm.host.program import (
@@ -78,6 +80,8 @@ def run(options: argparse.Namespace) -> int:
         return _invite_to_group(until, options)
     home, config = current_run(options.home, options.run_id)
     _choose_relay(home, options.relay)
+    if config.text_digest:
+        _withhold_deleted_rows(home, config)
     line = invite_line(home, config, until=until, role=options.role, uses=options.uses, name=options.name or "")
     if options.wormhole is not None:
         _send_code(shortened(with_name(line.command, options.name)), options, home, config)
@@ -93,6 +97,18 @@ def run(options: argparse.Namespace) -> int:
     _print_notes([takeover_note(home.run_store(config.run_id), options.name)])
     _print_terms(options, until, f"The owner of {config.run_id} withdraws it with:\nswarm remove {line.ticket_id}")
     return 0
+
+
+def _withhold_deleted_rows(home: Home, run: RunConfig) -> None:
+    """Before the friend can ask anybody for them. A running peer does that itself, which saves importing torch."""
+    if status := status_in_run(home.path, run.run_id):
+        is_withheld = status.get("withholds_text")
+    else:
+        from swarm.peer.management.withheld_text import withhold_deleted_rows
+
+        is_withheld = withhold_deleted_rows(home, run)
+    if is_withheld:
+        _print_notes([f"warning: {ROWS_DELETED}, so your friend cannot get the text and join yet. {CHOICES}."])
 
 
 def _ask_to_prepare(options: argparse.Namespace) -> int:

@@ -19,7 +19,6 @@ return. The model card of an export lists all changes.
 from __future__ import annotations
 
 import argparse
-import asyncio
 import functools
 import shlex
 import sys
@@ -27,7 +26,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from swarm.errors import ConfigError, NetworkError, did_you_mean
+from swarm.errors import ConfigError, did_you_mean
 from swarm.host.control_socket import text_states
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, can_ask, confirm, guarded, print_wrapped, runnable
@@ -35,16 +34,14 @@ from swarm.host.store.run_store import RunStore
 from swarm.units import format_count, format_time_left, parse_count, parse_number
 
 if TYPE_CHECKING:
-    from swarm.averaging.state.control import AddedText, Amendment, Changes
+    from swarm.averaging.state.control import AddedText, Changes
     from swarm.averaging.texts.plan import TextPlan
     from swarm.config import RunConfig
     from swarm.data.sources.added_text import NewText
-    from swarm.observer import Observer
     from swarm.peer.management.run_survey import RunSurvey
     from swarm.train.storage.amendment_file import KeptVersion
 
 MAX_AMENDED_TOKENS = 10**15
-TELL_PEERS_S = 10.0
 TEXT_ACTIONS = ("texts", "without")
 ACTIONS = ("set", "add-text", *TEXT_ACTIONS, "stop", "rollback")
 OTHER_ACTIONS = {
@@ -113,6 +110,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     from swarm.averaging.texts.plan import TextPlan
     from swarm.network.wire.keys import Keypair
     from swarm.participant.text.text_limits import limit_text
+    from swarm.peer.management.run_survey import tell_peers
     from swarm.train.storage.amendment_file import (
         amendment_lock,
         kept_versions,
@@ -184,7 +182,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
         print("Your peer notifies the others; it takes effect with the next round")
     elif added_text is not None:
         print(f"It takes effect when you start your peer: {resume}. If the run has ended, friends start theirs again")
-    elif rollback is None and survey.observer and (told := _tell_peers(survey.observer, amendment)):
+    elif rollback is None and survey.observer and (told := tell_peers(survey.observer, amendment)):
         print(f"Notified {told} peer{'s' * (told != 1)}; the change takes effect with the next round")
         if amendment.changes.is_stopped:
             store.save_stopped_tokens(max(stopped_tokens, survey.live_tokens))
@@ -337,23 +335,6 @@ def _table(kept: Sequence[KeptVersion]) -> str:
         for one in {one.version: one for one in kept}.values()
     ]
     return "\n".join([f"version  {'tokens':>15}  written", *rows])
-
-
-def _tell_peers(observer: Observer, amendment: Amendment) -> int:
-    """Send the amendment to all live peers, and return how many have received it."""
-    network, header = observer.network, {"amendment": amendment.model_dump()}
-
-    async def tell(peer_id: str) -> bool:
-        try:
-            answer, _ = await network.endpoint.call(peer_id, "amendment", header, deadline_s=TELL_PEERS_S)
-        except NetworkError:
-            return False
-        return answer.get("amendment") == header["amendment"]
-
-    async def tell_all() -> int:
-        return sum(await asyncio.gather(*map(tell, network.directory.alive())))
-
-    return network.run(tell_all())
 
 
 def _in_range(parse: Callable[[str], Any], most: float) -> Callable[[str], Any]:

@@ -151,7 +151,8 @@ def _agrees_to_share(config: PeerConfig) -> bool:
     if config.check:
         return False
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        print_stderr("note: your text stays on this machine, so friends need their own; --share-text sends them a copy")
+        where = "is not shared" if config.text_through_stages else "stays on this machine"
+        print_stderr(f"note: your text {where}, so friends need their own; --share-text sends them a copy")
         return False
     who = "the friends you invite" if config.private else "ANYONE who joins"
     files = text.summary + (", and the files of --eval-data" if config.eval_data else "")

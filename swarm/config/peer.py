@@ -133,8 +133,8 @@ class PeerConfig:
     base: str | None = option(None, MACHINE, Value("DIR"))
     """local copy of a LoRA run's base model, or swarm to download it from peers"""
     data: str | None = option(None, MACHINE, _FOLDER)
-    """the only folder where a run that you join may read text files; peers with later parts of the model can read them,
-    too. With --model: the file, folder, pattern or hub data set to train on"""
+    """the only folder where a run that you join may read text files. With --model: the file, folder, pattern or hub
+    data set to train on"""
     spare_disk: int | None = option(None, MACHINE, Value("SIZE", parse_bytes))
     """disk limit for spare copies of fragments and for shared text (20MB of text are always allowed); 0: no copies
     (default: a tenth of what is free, 20GB at most)"""
@@ -269,6 +269,13 @@ class PeerConfig:
     no_key: bool = option(False, RUN)
     """print an open run's addresses without their secret key, so that anyone who finds the port can join; it is
     remembered for the run"""
+    text_through_stages: bool = option(False, MACHINE)
+    """if this peer holds only the first part of the model, let the peers with the later parts read your unshared text;
+    it is remembered for the run and its --data"""
+    use_hub_login: bool = option(False, MACHINE)
+    """let a run that you join read data sets with your Hugging Face login; it is remembered"""
+    keep_text: bool = option(False, RUN)
+    """go on sharing and training on the run's original text, although you have deleted or changed rows of it"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

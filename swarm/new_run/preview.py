@@ -16,6 +16,7 @@ import torch
 
 from swarm.averaging.traffic import DAY_S, daily_round_bytes
 from swarm.config import PeerConfig, RunConfig, load_run
+from swarm.config.consent import NeedsConsent
 from swarm.config.optimizers import INNER_OPTIMIZERS
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import FilesBelow, LocalFiles
@@ -47,6 +48,7 @@ from swarm.new_run.settings import USUAL_SWARM
 from swarm.new_run.source_samples import first_rows, sample_rows, source_sizes
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
+from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.training_text import vocabulary_of
 from swarm.train.holding.checks.device_check import check_for_forecast
 from swarm.train.holding.checks.precision_check import PrecisionCheck
@@ -249,13 +251,14 @@ def _needs(run: RunConfig, config: PeerConfig, sample: Batch, text_passes: float
     plans: list[HoldingPlan] = []
     plan: HoldingPlan | None = None
     try:
-        plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
+        plan, warnings = _plan_with_text(run, config, device)
     except DoesNotFit:
         if not run.has_common_text:
             raise
         yield from _item("memory", "too little to train: this peer would serve the text and collect the result")
     else:
         yield from _memory(plan)
+        yield from warnings
         for event in preview_precision(plan, config, device):
             yield from _item("warning" if isinstance(event, Warning) else "compute", runnable(event.text))
         plans = plan_chain(plan, config, device) or []
@@ -333,6 +336,18 @@ def _larger_friends(run: RunConfig) -> Iterator[str]:
             yield from _item("friends", f"{len(fewest.holding_plans)} needed with {gigabytes} GB of free memory")
             return
     yield from _item("friends", runnable(f"need more than {FRIEND_GIGABYTES[-1]} GB of free memory; see swarm plan"))
+
+
+def _plan_with_text(run: RunConfig, config: PeerConfig, device: torch.device) -> tuple[HoldingPlan, list[str]]:
+    """The plan of the start, and a warning if that would ask first. Raises DoesNotFit."""
+    text, warnings = starter_text_needs(run, config, None), []
+    plan = plan_holding(run, config, device=device, statuses={}, peer_id="", text=replace(text, has_consent=True))
+    try:
+        if plan.fragment_span != (0, run.fragments):
+            plan = plan_holding(run, config, device=device, statuses={}, peer_id="", text=text)
+    except NeedsConsent as refusal:
+        warnings = _item("warning", f"{refusal.summary}; {refusal.do}")
+    return plan, warnings
 
 
 def _memory(plan: HoldingPlan) -> Iterator[str]:

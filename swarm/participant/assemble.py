@@ -32,6 +32,7 @@ from swarm.participant.reports.layer_exchange import serve_blocks
 from swarm.participant.reports.report import no_work_warning
 from swarm.participant.text.long_rows import allows_long_rows, describe_cut, longest_example, plan_long_rows
 from swarm.participant.text.own_text import NOT_READ, has_own_text
+from swarm.participant.text.text_consent import check_login_allowed, text_needs
 from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.base_cache import BaseCache
@@ -39,6 +40,7 @@ from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel, slow_base_note
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.holding.plan.memory_planner import HoldingPlan
+from swarm.train.holding.plan.planner import check_keeps_text_home
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.checkpoint import Checkpoint, load_newest
 from swarm.version import VERSION
@@ -69,6 +71,7 @@ class PartBuilder:
                 home=home.path,
                 stored=entry.mailbox.collect_base if entry.mailbox else None,
             )
+        self.text_needs = text_needs(entry.run, entry.store, entry.files, network.peer_id)
         self.is_idle = False
         """the user was warned that no peer sends work to this part"""
         self.cut_tokens = 0
@@ -80,7 +83,8 @@ class PartBuilder:
         self, choice: RunChoice, device: torch.device, publish: Callable[[HoldingPlan | None], None]
     ) -> HoldingPlan:
         """Decide which part of the model this peer will hold. `publish` puts a tentative plan into its status."""
-        if choice.plan is not None:
+        if choice.plan is not None:  # it may rest on the consent for other --data
+            check_keeps_text_home(choice.plan, self._config, device, self.text_needs)
             return choice.plan
         entry, network, statuses = self._entry, self._network, self._network.directory.alive()
         config = dataclasses.replace(self._config, base=entry.base_folder)
@@ -93,8 +97,7 @@ class PartBuilder:
                 statuses=others,
                 peer_id=network.peer_id,
                 store=entry.store,
-                may_read_text=entry.files.problem() is None,
-                has_own_text=entry.run.trusts(network.peer_id) and has_own_text(entry.run, entry.files),
+                text=self.text_needs,
             )
 
         def announce(plan: HoldingPlan | None) -> Mapping[str, Status]:
@@ -104,6 +107,7 @@ class PartBuilder:
 
         plan = make_plan(statuses) if config.fragment_span else uncontested_plan(make_plan, announce, statuses)
         if plan.fragment_span[0] == 0:
+            check_login_allowed(entry.run, entry.store)
             check_text_found(entry.run, entry.files)
             if allows_long_rows(entry.run, entry.files, network.peer_id):
                 plan = self._with_long_rows(plan, lambda run: make_plan(statuses, run))
@@ -185,6 +189,8 @@ class PartBuilder:
         free fragments."""
         run = self._entry.run
         network = self._network
+        if self.text_needs.stays_home:
+            trainer.serving.chain.own_route = sorted({network.peer_id, *self.text_needs.own_peers})
         span = held.fragments[0].index, held.fragments[-1].index + 1
         context = MoverContext(
             run,
@@ -205,6 +211,5 @@ class PartBuilder:
             serving=span,
             target=plan.fragment_span,
             may_move=self._config.fragment_span is None and not run.averaging.method.is_lockstep,
-            may_read_text=self._entry.files.problem() is None,
-            has_own_text=run.trusts(network.peer_id) and has_own_text(run, self._entry.files),
+            text=self.text_needs,
         )

@@ -36,6 +36,7 @@ from swarm.train.holding.base_placement import stream_layers
 from swarm.train.holding.fragment_tensors import FragmentTensors, build_fragment, join_fragments
 from swarm.train.holding.plan import peer_snapshot
 from swarm.train.holding.plan.memory_planner import MemoryPlanner
+from swarm.train.holding.plan.text_needs import PUBLIC_TEXT, TextNeeds
 from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.trainer import Trainer
 
@@ -84,12 +85,10 @@ class Mover:
         serving: StageSpan,
         target: StageSpan,
         may_move: bool,
-        may_read_text: bool = True,
-        has_own_text: bool = False,
+        text: TextNeeds = PUBLIC_TEXT,
     ) -> None:
         """`me`: the peer's id; `fragments`: those held now; `serving`: the stage of them that is served; `target`: the
-        stage to load. `may_move`: to other targets later; False where the owner chose the fragments. `may_read_text`:
-        False: it never moves to the first fragment, whose holders read text of their own."""
+        stage to load. `may_move`: to other targets later; False where the owner chose the fragments."""
         self._me, self._context, self._may_move = me, context, may_move
         self._fragments = {fragment.spec.index: fragment for fragment in fragments}
         self.serving, self.target = serving, target
@@ -97,7 +96,7 @@ class Mover:
         self._placement, self._snapshot = PlacementState(), PlacementSnapshot([], context.planner.fragments())
         self._load_s = FIRST_LOAD_S
         self._last_warning = ""
-        self._first_allowed, self._has_own_text = 0 if may_read_text else 1, has_own_text
+        self._text = text
         self.text_share: Callable[[], float] = lambda: 0.0
         """See `PlacedPeer.text_share`"""
         self._has_declined = False
@@ -171,8 +170,8 @@ class Mover:
         statuses = context.directory.alive()
         tips = ((index, tip.version) for status in statuses.values() for index, tip in status.held().items())
         self._holder_versions.update(sorted(tips))
-        fragments = self._snapshot.fragments
-        self._snapshot = peer_snapshot.snapshot_of_peers(context.run, statuses, fragments, like=self._snapshot)
+        fragments, partners = self._snapshot.fragments, self._text.partners(statuses)
+        self._snapshot = peer_snapshot.snapshot_of_peers(context.run, partners, fragments, like=self._snapshot)
         speed = context.serving.chain.stage_runner.speed or peer_snapshot.median_speed(context.run, statuses)
         return self._snapshot, PlacedPeer(
             self._me,
@@ -180,19 +179,19 @@ class Mover:
             self.target,
             context.planner.stage_speeds,
             speed,
-            first_allowed=self._first_allowed,
-            has_own_text=self._has_own_text,
+            first_allowed=1 if self._text.option_for_first_stage else 0,
+            has_own_text=self._text.is_own,
             text_share=self.text_share(),
         )
 
     def _decide(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
         """Decide whether to move to other fragments."""
-        declines = self._first_allowed > 0 and bool(snapshot.gaps(me)[0])
+        declines = me.first_allowed > 0 and bool(snapshot.gaps(me)[0])
         if declines and not self._has_declined:
             self._context.emit(
                 Warning(
                     "no peer holds layer 1, where text is read. This peer does not move there, since you have not "
-                    "said which files it may read: to let it, start it again with --data FOLDER"
+                    f"allowed it. To let it, start it again with {self._text.option_for_first_stage}"
                 )
             )
         self._has_declined = declines

@@ -22,7 +22,8 @@ from typing import Any
 import torch
 
 from swarm.averaging.averager import Averager
-from swarm.config import PeerConfig
+from swarm.config import PeerConfig, RunConfig
+from swarm.config.consent import TextWithheld
 from swarm.config.loop import own_loop_error
 from swarm.config.peer import TEXT_TIMEOUT_S
 from swarm.data.rewards.reward import RewardError, RewardSource
@@ -43,7 +44,7 @@ from swarm.participant.control.device_watch import DeviceWatch
 from swarm.participant.control.recovery import Recovery
 from swarm.participant.entry.restore import LocalWeights
 from swarm.participant.entry.run_choice import choose_run
-from swarm.participant.entry.run_folder import RunChoice
+from swarm.participant.entry.run_folder import RunChoice, noted_files
 from swarm.participant.peer_text import PeerText
 from swarm.participant.phase import PeerPhase
 from swarm.participant.roles import (
@@ -59,8 +60,10 @@ from swarm.participant.roles import (
     ServingResult,
     Training,
 )
+from swarm.participant.text.deleted_rows import DeletedRows
 from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_balance import TextBalance
+from swarm.participant.text.text_consent import allows_stages, apply_consent
 from swarm.participant.text.text_origin import sharing_checks
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.checks.device_check import choose_checked_device
@@ -138,6 +141,7 @@ class Participant(BaseParticipant):
         device = self._device if self.config.new_swarm or not may_be_complete else CPU  # a GPU stays untouched
         choice = choose_run(self.config, self.home, device, peer_id=self.network.peer_id, emit=self.bus.emit)
         if choice.run is not None:  # before any other peer can connect
+            self._check_deleted_rows(choice.run)
             for check in sharing_checks(choice.run, self.home.run_store(choice.run.run_id)):
                 self.bus.emit(check)
             if self.config.role == "rendezvous" and is_needed_owner(choice.run, self.network.peer_id):
@@ -147,7 +151,17 @@ class Participant(BaseParticipant):
         self.role = Joining(choice.plan)
         return choice
 
+    def _check_deleted_rows(self, run: RunConfig) -> None:
+        """Raises TextWithheld. A complete run trains on nothing, and withholds its text only if this peer stays."""
+        store = self.home.run_store(run.run_id)
+        rows = DeletedRows.of(run, store, noted_files(run, store), self.keypair) if run.text_digest else None
+        if rows is None or (store.progress(run, is_quick=True).is_complete and not self.config.keep_text):
+            return
+        if rows.withhold_if_any(keeps=self.config.keep_text):
+            raise TextWithheld(run.run_id)
+
     def _load(self, choice: RunChoice) -> None:
+        apply_consent(self.config, self.entry.store, self.entry.files)
         if self.config.role == "rendezvous" and not self.collects:
             self.role = Connecting()
         elif self.run.loop is not None:
@@ -390,7 +404,10 @@ class Participant(BaseParticipant):
         return fields
 
     def diagnostics(self) -> dict[str, Any]:
-        return super().diagnostics() | (self.text_balance.diagnostics() if self.text_balance else {})
+        store = self.entry.store
+        consent = {"text_through_stages": allows_stages(store), "use_hub_login": store.hub_login.exists()}
+        consent["withholds_text"] = self.shared_text is not None and self.shared_text.is_withheld
+        return super().diagnostics() | consent | (self.text_balance.diagnostics() if self.text_balance else {})
 
     async def _tick(self) -> None:
         if self._recovery is not None and self.phase is PeerPhase.ACTIVE:

@@ -30,6 +30,7 @@ from swarm.participant.text.own_rows import OwnRows, RowHashes
 from swarm.participant.text.own_text import has_own_text
 from swarm.participant.text.reading_status import reports_of_others, text_status
 from swarm.participant.text.shared_text import SharedText
+from swarm.participant.text.text_consent import allows_stages
 from swarm.participant.text.text_origin import is_text_origin
 from swarm.participant.text.text_watch import PassCounter, TextWatch
 from swarm.participant.text.training_text import open_text, vocabulary_of
@@ -139,7 +140,8 @@ class PeerText:
         if files is None or not file_sources(entry.run):
             return stream
         is_origin = is_text_origin(entry.store)
-        readers = "" if is_whole_model else "; peers that hold later parts of the model can read them"
+        is_sent = not is_whole_model and allows_stages(entry.store)
+        readers = "; peers that hold later parts of the model can read them" if is_sent else ""
         if (summary := files.summary()) and (self.shared is None or (readers and not is_origin)):
             self._emit(Check("text", f"{summary}{readers}", round(time.monotonic() - began, 1)))
         watch = TextWatch(entry.run, entry.store, files, self._emit, is_shared=is_origin)

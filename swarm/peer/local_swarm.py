@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.host.program import HelpFormatter
+from swarm.network.access.own_peers import own_peers_environment
 from swarm.peer.supervision.peer_signals import finish_with_parent
 from swarm.ui.peer_summary import mean_reported_loss
 
@@ -77,6 +78,7 @@ class LocalSwarm:
         """`folder`: where the peers are started, from which the paths in a run file count (default: here)."""
         self.home, self.threads, self.folder, self.on_event = home, threads, folder, on_event
         self.peers: list[LocalPeer] = []
+        self._variables: dict[str, str] = {}
         self._events: queue.Queue[tuple[LocalPeer, dict[str, Any]]] = queue.Queue()
 
     def __enter__(self) -> LocalSwarm:
@@ -88,6 +90,10 @@ class LocalSwarm:
                 peer.process.kill()
         for peer in self.peers:
             peer.process.wait()
+
+    def declare_own_peers(self, count: int) -> None:
+        """Let the first `count` peers send unshared text through each other's stages, and through no others."""
+        self._variables = own_peers_environment(self.home / f"peer-{number}" for number in range(count))
 
     def start_peer(self, *arguments: str, number: int | None = None) -> LocalPeer:
         """Start a peer; `number` of an earlier one gives it that one's home folder."""
@@ -121,7 +127,7 @@ class LocalSwarm:
             start_new_session=True,
             preexec_fn=finish_with_parent,
             cwd=self.folder,
-            env=environment(),
+            env=environment() | self._variables,
         )
 
     def pump(self, *, timeout_s: float = 0.2) -> bool:
@@ -276,6 +282,7 @@ def main(argv: list[str] | None = None) -> int:
 
 def run(swarm: LocalSwarm, options: argparse.Namespace) -> None:
     until = ["--until-tokens", str(options.until_tokens)] if options.until_tokens else []
+    swarm.declare_own_peers(options.peers)
     first = swarm.start_peer("--new-swarm", *(["--run", options.run] if options.run else []), *until)
     swarm.wait_for(lambda: "ready" in first.newest, timeout_s=START_S, what="the first peer")
     maddrs = first.last("ready", "maddrs")

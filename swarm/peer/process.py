@@ -19,6 +19,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from swarm.config import PeerConfig
+from swarm.config.consent import NeedsConsent, TextWithheld
 from swarm.errors import SwarmError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host import operations, system
@@ -26,7 +27,7 @@ from swarm.host.first_command import record_first_command
 from swarm.host.home import Home
 from swarm.host.hub.download_progress import redirect_download_progress
 from swarm.host.processes import STOPS
-from swarm.host.program import print_error, quiet_libraries
+from swarm.host.program import can_ask, confirm, print_error, print_wrapped, quiet_libraries
 from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
 from swarm.network.nat.first_contact import lacks_network
@@ -163,11 +164,32 @@ def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> in
     SwarmError."""
     if is_rendezvous_without_run(config):
         return serve_as_rendezvous(config, on_ready)
-    with Peer(config) as peer:
-        code = peer.take_part(on_ready)
+    peer = Peer(config)
+    try:
+        with peer:
+            code = peer.take_part(on_ready)
+    except TextWithheld as refusal:
+        from swarm.peer.management.withheld_text import withhold_deleted_rows  # imports torch
+
+        home = Home.open(config.home, exclusive=False)
+        with contextlib.suppress(SwarmError, Interrupted), peer.interruptible():
+            withhold_deleted_rows(home, saved_run(home, refusal.run_id))
+        raise
+    except NeedsConsent as refusal:
+        if not peer.ask(refusal):
+            raise
+        agreed: dict[str, Any] = {refusal.option: True}
+        return run(dataclasses.replace(config, **agreed), on_ready)
     if code == PAUSED and peer.is_asked_to_stop:  # the request has come while the peer closed its page and its log
         return _code_after_stop()
     return code
+
+
+def _is_in_foreground() -> bool:
+    """A peer under `--restart` or `--device all` is not, and would be stopped if it read from the terminal."""
+    with contextlib.suppress(OSError):
+        return sys.platform == "win32" or os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    return False
 
 
 def _code_after_stop() -> int:
@@ -272,6 +294,18 @@ class Peer:
         if self._stop.asked:
             return _code_after_stop()
         return code
+
+    def interruptible(self) -> contextlib.AbstractContextManager[None]:
+        return self._stop.at_once()
+
+    def ask(self, refusal: NeedsConsent) -> bool:
+        """Whether a person at the terminal agrees. The views must be closed, or they draw over the question."""
+        if self._config.ui == "json" or not (can_ask() and _is_in_foreground()):
+            return False
+        with contextlib.suppress(Interrupted), self.interruptible():
+            print_wrapped(f"{refusal.what}: {refusal.why}.")
+            return confirm(refusal.question)
+        return False
 
     @property
     def is_asked_to_stop(self) -> bool:

@@ -140,26 +140,27 @@ class AnswerChecks:
         self, request: MicrobatchRequest, body: bytes, opinions: Sequence[Opinion]
     ) -> Opinion | None:
         """The answer of a holder that has not been asked yet; None if none is free or it does not answer."""
-        free = self._free(request.start, {_peer_of(opinion) for opinion in opinions})
+        free = self._free(request, request.start, {_peer_of(opinion) for opinion in opinions})
         # not the fastest: a peer could pose as that one and then judge all the others
         return await self._ask(self._rng.choice(free), request, body, known=[]) if free else None
 
     async def _ask_again(self, request: MicrobatchRequest, body: bytes, opinion: Opinion) -> Opinion | None:
         """The answer of the same peer, with another one after it where there is one."""
         own, *later = opinion[0].path
-        after = self._free(own.end, {hop.peer_id for hop in opinion[0].path})
+        after = self._free(request, own.end, {hop.peer_id for hop in opinion[0].path})
         if after:
             following = self._rng.choice(after)
             later = [Hop(peer_id=following.peer_id, start=own.end, end=following.end)]
         return await self._ask(StagePeer(own.peer_id, own.start, own.end), request, body, known=[own, *later])
 
-    def _free(self, fragment: int, excluded: Collection[str]) -> list[StagePeer]:
+    def _free(self, request: MicrobatchRequest, fragment: int, excluded: Collection[str]) -> list[StagePeer]:
         """The other holders of a fragment that have time for one more microbatch."""
         return [
             holder
             for holder in self._handler.holders()
             if holder.first <= fragment < holder.end
             and holder.peer_id not in {self._me, *excluded}
+            and request.may_reach(holder.peer_id)
             and not holder.leaving
             and not self._router.is_banned(holder.peer_id)
             and self._router.estimate_of(holder.peer_id).queue <= CROWDED

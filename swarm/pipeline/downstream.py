@@ -185,7 +185,7 @@ class DownstreamClient:
         last_error, again = "", request.again
         was_full = False
         while True:
-            holders = [holder for holder in self._holders() if holder.peer_id != self._me]
+            holders = [one for one in self._holders() if one.peer_id != self._me and request.may_reach(one.peer_id)]
             peer = next((h for h in holders if known and h.peer_id == known[0].peer_id), None)
             if peer is None or peer.peer_id in failed or known[0].start != start:
                 known = [hop for hop in known if hop.start > start]
@@ -245,6 +245,8 @@ class DownstreamClient:
     ) -> tuple[MicrobatchAnswer, bytes]:
         """Ask one peer, once. Returns the answer and its body, and keeps `path` up to date. Raises NetworkError."""
         clock, peer_id = asyncio.get_running_loop().time, peer.peer_id
+        if not request.may_reach(peer_id):
+            raise PeerRefused("that peer may not see this text")
         path[:] = request.known or [Hop(peer_id=peer_id, start=request.start, end=peer.end)]
         sending_s = (self._transport.waiting_bytes(peer_id) + len(body)) / SLOWEST_BYTES_PER_S
         pending = self._pending[peer_id, request.key] = _PendingCall(clock() + sending_s)
@@ -270,7 +272,7 @@ class DownstreamClient:
                 heard_at = self._transport.last_heard(peer_id) if pending.has_answer_begun else pending.heard_at
                 longest_s = max(longest_s, clock() - heard_at)
                 left_s = heard_at + limit_s - clock()
-                if left_s <= 0 and self._is_only_holder(peer_id, request.start):
+                if left_s <= 0 and self._is_only_holder(peer_id, request):
                     left_s = heard_at + MAX_SILENT_S - clock()
                 if left_s <= 0:
                     if clock() - self._transport.last_heard(peer_id) < SILENT_S:
@@ -318,9 +320,9 @@ class DownstreamClient:
         transfer_s = max(0.0, clock() - began - answer.inside_s - self._transport.round_trip_s(peer_id))
         return answer.model_copy(update={"crowded": max(answer.crowded, queue_length), "transfer_s": transfer_s}), data
 
-    def _is_only_holder(self, peer_id: str, fragment: int) -> bool:
-        holders = [holder.peer_id for holder in self._holders() if holder.first <= fragment < holder.end]
-        return holders == [peer_id] and not self._is_held_here(fragment)
+    def _is_only_holder(self, peer_id: str, request: MicrobatchRequest) -> bool:
+        holders = [holder.peer_id for holder in self._holders() if holder.first <= request.start < holder.end]
+        return list(filter(request.may_reach, holders)) == [peer_id] and not self._is_held_here(request.start)
 
     async def stop(self) -> None:
         await self._background.stop()

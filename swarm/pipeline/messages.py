@@ -84,8 +84,13 @@ class MicrobatchRequest(Strict):
     again: bool = False
     """a peer that was asked before has died or fallen silent, so the microbatch has waited already and goes before the
     others of its origin. If that claim is false, no other origin waits longer for it (work_queue.py)"""
+    through: Annotated[list[PeerIdText], Field(max_length=MAX_HOPS)] = []
+    """the only peers that may receive it, because its text is unshared; empty: any"""
     known: Annotated[list[Hop], Field(max_length=MAX_HOPS)] = []
     """the peers that have done, or are doing, the later fragments: they answer without computing them again"""
+
+    def may_reach(self, peer_id: str) -> bool:
+        return not self.through or peer_id in self.through
 
     @model_validator(mode="after")
     def _is_possible(self) -> MicrobatchRequest:

@@ -125,6 +125,8 @@ class MicrobatchHandler:
         self._holders, self._is_caught, self._bits, self._back_bits = holders, is_caught, bits, back_bits
         self._is_alive, self.max_in_flight = is_alive, max_in_flight
         self.piece_limits: records.PieceLimits | None = None
+        self.own_route: list[str] = []
+        """`MicrobatchRequest.through` of this peer's own rows"""
         self._entries: dict[tuple[str, int, int], _Entry] = {}
         self._done = FinishedMicrobatches()
         may_rotate = adapts_bits and bits != 32 and activations.supports(shape.hidden)
@@ -289,6 +291,7 @@ class MicrobatchHandler:
             step=step,
             counted_tokens=counted_tokens,
             segments=batch.num_segments,
+            through=self.own_route,
         )
         entry = self._entries.get(request.key) or self._begin(request, lambda: (batch, None), is_own=True)
         header, _ = await shield(entry.task)
@@ -306,6 +309,7 @@ class MicrobatchHandler:
             back_bits=self._back_bits,
             train=False,
             segments=batch.num_segments,
+            through=self.own_route,
         )
         header, _ = await self._begin(request, lambda: (batch, None), is_own=True).task
         return records.parse(MicrobatchAnswer, header)
@@ -368,7 +372,7 @@ class MicrobatchHandler:
             return min(known)
         self._router.own_service_s = self.stage_runner.service_s
         return self._router.choose_end(
-            self.holders(),
+            [holder for holder in self.holders() if request.may_reach(holder.peer_id)],
             start=request.start,
             end=self.end,
             queue=self._work.num_waiting,

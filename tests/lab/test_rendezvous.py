@@ -63,7 +63,9 @@ def test_a_run_behind_routers_that_change_ports_completes(folder):
     with homes_behind("symmetric", "starter", "whole", "half") as lab, HomesWithRendezvous(lab, folder) as swarm:
         starter = swarm.start_run()
         line, began = swarm.line_of(starter), time.monotonic()
-        whole, half = (swarm.start_peer(*line, *ALL_FILES, "--fragments", part) for part in ("0:2", "0:1"))
+        whole, half = (
+            swarm.start_peer(*line, *ALL_FILES, "--text-through-stages", "--fragments", part) for part in ("0:2", "0:1")
+        )
         trainers = [starter, whole, half]
         swarm.wait_for(lambda: len(swarm.full_rounds) == 3, timeout_s=IN_ROUNDS_S, what="rounds of all three")
         print(f"in rounds after {time.monotonic() - began:.0f} s")

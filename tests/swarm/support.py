@@ -105,9 +105,10 @@ class Swarm(PatientSwarm):
         super().__init__(home, on_event=hear)
 
     def start_peer(self, *arguments: str, number: int | None = None) -> LocalPeer:
-        """Who joins may read the run's text, unless the test says otherwise."""
+        """Who joins may read the run's text, unless the test says otherwise, and a stage may send it on."""
         may_read = ALL_FILES if "--initial-peers" in arguments and "--data" not in arguments else ()
-        return super().start_peer(*arguments, *may_read, number=number)
+        is_stage = any(word.startswith(("--fragments", "--max-fragments", "--max-memory")) for word in arguments)
+        return super().start_peer(*arguments, *may_read, *["--text-through-stages"] * is_stage, number=number)
 
     def _launch(self, arguments: list[str]) -> subprocess.Popen[str]:
         if not self._forked:
@@ -132,6 +133,8 @@ class InProcessPeer:
         mine = {"home": str(home), "listen": ["/ip4/127.0.0.1/tcp/0"], "device": "cpu", "threads": 1}
         if config.get("initial_peers"):  # it may read the run's text, unless the test says otherwise
             mine["data"] = "/"
+        if config.keys() & {"fragments", "max_fragments", "max_memory"}:
+            mine["text_through_stages"] = True
         self.config = PeerConfig(**{**mine, **config})  # type: ignore[arg-type]
         self.home = Home.open(home)
         self._closing = contextlib.ExitStack()

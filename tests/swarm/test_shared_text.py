@@ -222,7 +222,7 @@ def test_resumed_run_warns_of_changed_files(make, tmp_path, monkeypatch):
     again = start(make, tmp_path, data={"files": [str(notes)]})
     assert again.participant.run == first.participant.run
     (warning,) = said(again, Warning)
-    assert "(added b.txt). This run still shares and trains on the original text" in warning and "add-text" in warning
+    assert "(added b.txt). This run still trains on the original text" in warning and "add-text" in warning
     assert said(again, Check, "shared")[0].endswith(": a.txt")
 
 

@@ -99,6 +99,8 @@ class Changes(Strict):
     rollback_version: _Count = 0
     """the version of the first fragment to which it returns"""
     added_text: AddedText | None = None
+    withholds_text: bool = False
+    """no peer sends the shared text, because the owner has deleted rows of it"""
 
     def applied_to(self, run: RunConfig) -> RunConfig:
         """The run with this schedule. It has another `run_id`, which must not be used. Raises ConfigError."""
@@ -120,6 +122,9 @@ class Changes(Strict):
             f"back to the weights of version {self.rollback_version}": self.rollback_number != before.rollback_number,
             f"learning rate {self.learning_rate or 0:g}": self.learning_rate != before.learning_rate,
             f"length {self.total_tokens or 0:,} tokens": self.total_tokens != before.total_tokens,
+            f"shared text {'withheld' if self.withholds_text else 'sent again'}": (
+                self.withholds_text != before.withholds_text
+            ),
             "stopped" if self.is_stopped else "continued": self.is_stopped != before.is_stopped,
         }
         return ", ".join(text for text, differs in changed.items() if differs) or SAME_SCHEDULE

@@ -247,8 +247,7 @@ class FilesBelow(LocalFiles):
             shown.append(f"{len(self._patterns) - len(shown)} more")
         return ConfigError(
             "this run trains on text files, and you have not said which of yours it may read",
-            why=f"it asks for {', '.join(shown)}. You decide, because {self._origin}, and peers that hold later parts "
-            "of the model can read the text",
+            why=f"it asks for {', '.join(shown)}. You decide, because {self._origin}",
             do="name a folder, and nothing outside it is read: --data FOLDER. Only peers with fragment 0 read text, so "
             "you can also hold others (--fragments A:B), or only help people to connect (--role rendezvous)",
         )

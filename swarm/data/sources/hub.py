@@ -160,7 +160,9 @@ def _check_files(hub: str, builder: DatasetBuilder) -> None:
     """Raises ConfigError if the card of a data set names files that are not on the hub."""
     for names in (builder.config.data_files or {}).values():
         for name in names:
-            if "::" in name or not name.startswith(("hf://", f"{config.HF_ENDPOINT}/")):
+            # Requests for a model's files have the user's login, even in another person's run.
+            is_data = name.startswith(("hf://datasets/", f"{config.HF_ENDPOINT}/datasets/")) and "/../" not in name
+            if "::" in name or not is_data:
                 raise ConfigError(
                     f"the data set {hub!r} names files that are not on the hub",
                     why=f"it asks for {printable(name)}",

@@ -65,7 +65,7 @@ def _read(status: int, headers: Any, default_code: str) -> HubAnswer | None:
         # Retry-After: 30, or RateLimit: "api";r=0;t=30
         seconds = re.search(r"\d+$", headers.get("Retry-After") or headers.get("RateLimit") or "")
         when = f"in {seconds[0]} seconds" if seconds and int(seconds[0]) else "in a few minutes"
-        do = f"try again {when}; for a higher limit, {LOG_IN}"
+        do = f"try again {when}; for a higher limit, {LOG_IN}. In a run that you join, also add --use-hub-login"
         why = "the hub answers 429: too many requests from this address"
         return HubAnswer(why, do, may_pass=True, wait_s=int(seconds[0]) if seconds else 0)
     if status >= 500:

@@ -34,6 +34,7 @@ CACHED_TIMEOUT_S = 4.0
 ASK_AGAIN_S = 600.0
 _FILE_PATH = re.compile(r"/(?!api/|datasets/)((?:[^/]+/)?[^/]+)/resolve/([^/]+)/(.+)")
 _API_PATH = re.compile(r"/api/models/((?:[^/]+/)??[^/]+)(?:/(?:revision|tree)/([^/]+).*)?")
+_DATA_PATH = re.compile(r"/(api/)?datasets/")
 _VOCABULARIES = ("tokenizer.json", "tokenizer.model", "vocab.json")
 _WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.bin", "pytorch_model.bin.index.json")
 
@@ -47,6 +48,7 @@ class HubState:
     has_answered: bool = False
     failure: Exception | None = None
     silent_until: float = 0.0
+    uses_login_for_data: bool = True
     refreshes_only: str | None = None
     """within `prefer_cache`, the one model about which the hub is still asked"""
     cached_commits: dict[str, set[str]] = field(default_factory=dict)
@@ -67,6 +69,12 @@ def install_hub_client() -> None:
     if _http._GLOBAL_CLIENT_FACTORY is _http.default_client_factory:
         set_client_factory(_make_client)
         logging.getLogger("huggingface_hub.hf_api").addFilter(lambda line: "Using cached commit" not in str(line.msg))
+
+
+def use_login_for_data(is_allowed: bool) -> None:
+    """Whether this process sends the user's token with requests for data sets. Those for models always have it."""
+    install_hub_client()
+    hub_state().uses_login_for_data = is_allowed
 
 
 @contextlib.contextmanager
@@ -140,6 +148,8 @@ def _remember_missing(question: _Question | None) -> None:
 class _HubClient(httpx2.Client):
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
         state = hub_state()
+        if not state.uses_login_for_data and _DATA_PATH.match(str(request.url).removeprefix(constants.ENDPOINT)):
+            request.headers.pop("Authorization", None)
         question = None if constants.is_offline_mode() else _question_of(request)
         if question is None or not question.is_optional(state):
             return self._send(request, state, options)

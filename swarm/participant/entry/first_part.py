@@ -19,6 +19,7 @@ from swarm.placement.stage_transition import next_fragment
 from swarm.train.holding.plan import peer_snapshot
 from swarm.train.holding.plan.memory_planner import HoldingPlan
 from swarm.train.holding.plan.planner import plan_holding
+from swarm.train.holding.plan.text_needs import PUBLIC_TEXT, TextNeeds
 from swarm.train.storage.checkpoint import newest_span
 
 PLAN_ATTEMPTS, MAX_BACKOFF_S = 8, 1.0
@@ -32,12 +33,11 @@ def plan_part(
     statuses: Mapping[str, Status],
     peer_id: str,
     store: RunStore | None = None,
-    may_read_text: bool = True,
-    has_own_text: bool = False,
+    text: TextNeeds = PUBLIC_TEXT,
 ) -> HoldingPlan:
     """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
     `statuses`: of the other peers that are alive. `store` is given if the peer may have taken part in the run before.
-    Raises DoesNotFit."""
+    Raises DoesNotFit and NeedsConsent."""
     previous = NO_STAGE if store is None else newest_span(store.checkpoints)
     plan = plan_holding(
         run,
@@ -47,8 +47,7 @@ def plan_part(
         peer_id=peer_id,
         previous=previous,
         previous_limits=None if store is None else limits_before_upgrade(store),
-        may_read_text=may_read_text,
-        has_own_text=has_own_text,
+        text=text,
     )
     limit_device_memory(device, config.max_gpu_memory or config.max_memory)
     if plan.planner.memory_mode.retention.is_frugal:

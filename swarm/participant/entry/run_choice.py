@@ -20,7 +20,6 @@ from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run
 from swarm.config.describe import agree, flattened
 from swarm.config.local_paths import published
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
-from swarm.data.shared.manifest import file_sources
 from swarm.data.sources.found_format import with_found_formats
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
@@ -53,6 +52,7 @@ from swarm.participant.entry.run_folder import (
     resumed_run,
 )
 from swarm.participant.entry.upgrade import is_confirmed
+from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.text_origin import prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model, open_initial_state
@@ -208,9 +208,9 @@ def _plan_start(
     """None if the starter trains nothing. `earlier` is the folder of a stored run that has no checkpoint yet."""
     if config.role != "trainer":
         return None
-    has_own_text = bool(file_sources(run)) and not run.share_text
+    text = starter_text_needs(run, config, earlier)
     try:
-        return plan_part(run, config, device, statuses={}, peer_id=peer_id, store=earlier, has_own_text=has_own_text)
+        return plan_part(run, config, device, statuses={}, peer_id=peer_id, store=earlier, text=text)
     except DoesNotFit as error:
         if run.share_text or (run.has_common_text and is_needed_owner(run, peer_id)):
             return None

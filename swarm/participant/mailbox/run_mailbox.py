@@ -204,7 +204,8 @@ class RunMailbox:
                     self._network.directory.add_contact(peer_id, [maddr])
                 if self.snapshot is not None:
                     await asyncio.to_thread(self._take_amendment, self.snapshot)
-                if is_last or time.monotonic() - self._changed_at >= self._interval_s:
+                is_due = time.monotonic() - self._changed_at >= self._interval_s
+                if is_last or is_due or await asyncio.to_thread(self._has_withheld_text):
                     await self._deposit(run, is_last=is_last)
                     own = await asyncio.to_thread(self._store.newest_checkpoint, run)
                     has_own = (
@@ -215,6 +216,10 @@ class RunMailbox:
                         self._report("")
                     return has_own
         return False
+
+    def _has_withheld_text(self) -> bool:
+        has_text = self.snapshot is not None and any(map(snapshot_files.has_rows, self.snapshot.files))
+        return has_text and _withholds_text(load_amendment(self._store))
 
     # -- collect ----------------------------------------------------------------------------------------------------
 
@@ -358,7 +363,10 @@ class RunMailbox:
         known = old.amendment if old is not None else None
         amendment = await asyncio.to_thread(load_amendment, self._store)
         amendment = amendment if amendment is not None and _is_newer(amendment, known) else known
-        if progress is None or not (paths or amendment != known):
+        if _withholds_text(amendment):
+            files = {name: file for name, file in files.items() if not snapshot_files.has_rows(name)}
+            paths = {name: path for name, path in paths.items() if not snapshot_files.has_rows(name)}
+        if progress is None or not (paths or amendment != known or self._has_withheld_text()):
             return None
         if len(files) + len(paths) > MAX_SNAPSHOT_FILES:
             raise too_large_for_mailbox()
@@ -395,6 +403,10 @@ def _state_files(files: Mapping[str, SnapshotFile]) -> dict[str, SnapshotFile]:
 
 def _reason(error: SwarmError | OSError) -> str:
     return printable(" ".join((error.summary if isinstance(error, SwarmError) else str(error)).split()))
+
+
+def _withholds_text(amendment: Amendment | None) -> bool:
+    return amendment is not None and amendment.changes.withholds_text
 
 
 def _is_newer(amendment: Amendment, other: Amendment | None) -> bool:

@@ -41,6 +41,13 @@ def text_files(store: RunStore) -> dict[str, Path]:
     return {name: path for name, path in found.items() if re.fullmatch(SNAPSHOT_FILE_NAME, name)}
 
 
+def has_rows(name: str) -> bool:
+    """Whether a file of a snapshot goes when the text is withheld. Scores quote held-out rows, and the best checkpoint
+    is of no use without its score."""
+    parcel, path = Parcel(Path()), Path(name)
+    return path.parent in (Path("text"), parcel.best, parcel.notes) and path != parcel.note(RunStore.names).path
+
+
 def stage_state(store: RunStore, run: RunConfig, newest: StoredCheckpoint, stage: Path) -> dict[str, Path]:
     """Link the files to upload into the empty folder `stage`, and return them by their names in a snapshot."""
     shares_scores = bool(run.text_digest) and not has_private_scores(run, store)

@@ -16,7 +16,7 @@ OWN_TEXT_NOTE = "made-from.json"
 """beside the chunks of the text that this peer adds"""
 NOT_READ = (
     "your text is not trained on or scored, since only peers with fragment 0 read text. To use it, start with more "
-    "memory, or with --fragments 0:N. Peers with later fragments can then read it"
+    "memory, or with --fragments 0:N --text-through-stages, which lets the peers with later fragments read it"
 )
 
 

@@ -15,6 +15,7 @@ from typing import Any
 from swarm.averaging.averager import Averager
 from swarm.averaging.texts.plan import tokens_per_epoch
 from swarm.config import PeerConfig, RunConfig
+from swarm.config.consent import CHOICES, ROWS_DELETED
 from swarm.data.base.sample import Sample
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.division import Division
@@ -28,6 +29,7 @@ from swarm.host.files import atomic_write
 from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.records import MAX_TOKENS, DeclaredText
+from swarm.participant.text.deleted_rows import DeletedRows, is_text_withheld
 from swarm.participant.text.own_text import OWN_TEXT_NOTE
 from swarm.participant.text.reading_status import reports_of_others
 from swarm.participant.text.text_exchange import FETCH_POLL_S, TextFetcher, TextSender
@@ -43,6 +45,8 @@ STALLED_TEXT_S = 60.0
 TEXT_TOPIC = "shared text"
 MISSING_S, RETRY_S = 60.0, 10.0
 ADDED_TOPIC = "added text"
+WITHHELD_TOPIC = "withheld text"
+WATCH_S = 1.0
 
 
 class SharedText:
@@ -69,6 +73,11 @@ class SharedText:
         self._fetcher = TextFetcher(network, warn=self._warn)
         self._fetching: concurrent.futures.Future[None] | None = None
         self._following: concurrent.futures.Future[None] | None = None
+        self._watching: concurrent.futures.Future[None] | None = None
+        self._deleted = DeletedRows.of(run, store, files, network.keypair)
+        self._checking = asyncio.Lock()
+        self.is_withheld = False
+        """Whether this peer has found rows of the text deleted in its files"""
         self._own: ChunkStore | None = None
         self._own_shards: dict[str, list[Shard]] = {}
         self._stream: SharedStream | None = None
@@ -80,7 +89,9 @@ class SharedText:
         local = None if self._is_origin else self._files.local
         shards = own_shards(self._run, local, warn=self._warn) if local is not None else {}
         store = self._store = self._network.run(self._get_manifest())
-        TextSender(store, self._network.endpoint).serve()
+        TextSender(store, self._network.endpoint, self._check_withheld).serve()
+        if self._deleted is not None:
+            self._watching = self._network.submit(self._watch_files())
         self._fetcher.limit_bytes = min(EARLY_TEXT_BYTES, self._max_bytes)
         self._fetching = self._network.submit(self._fetcher.run_forever(store, max_bytes=lambda: self._max_bytes))
         self._network.run(self._wait_for_first_chunks(store))
@@ -195,8 +206,25 @@ class SharedText:
             self._warn("no other peer has all of the shared text yet: they train on their parts until this one is back")
 
     def close(self) -> None:
-        for work in filter(None, (self._fetching, self._following)):
+        for work in filter(None, (self._fetching, self._following, self._watching)):
             work.cancel()
+
+    async def _check_withheld(self) -> bool:
+        async with self._checking:  # a comparison can take minutes, and must not occupy all threads of the pool
+            if self._deleted is None:
+                return await asyncio.to_thread(is_text_withheld, self._run_store)
+            is_withheld = await asyncio.to_thread(self._deleted.withhold_if_due)
+            if is_withheld != self.is_withheld:
+                text = f"{ROWS_DELETED}, so no peer sends the text any more. This run still trains on it. {CHOICES}"
+                self._emit(Warning(text if is_withheld else "the text is sent again", WITHHELD_TOPIC, not is_withheld))
+            self.is_withheld = is_withheld
+            return is_withheld
+
+    async def _watch_files(self) -> None:
+        """Also without requests, since other members send the text until they hear of a deletion."""
+        while True:
+            await self._check_withheld()
+            await asyncio.sleep(WATCH_S)
 
     async def _get_manifest(self) -> ChunkStore:
         deadline, store = time.monotonic() + self._config.join_timeout_s, self._store

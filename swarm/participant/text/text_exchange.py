@@ -7,7 +7,8 @@
 
 A peer's status says how many chunks it has. Everything is checked against a digest in the run config or in an
 amendment, so any peer can serve it, and one that sends something else is not asked again. Like all requests, these are
-refused for peers that the run does not admit, and their answers count towards the upload limit.
+refused for peers that the run does not admit, and their answers count towards the upload limit. They are refused for
+all peers while the owner withholds the text (deleted_rows.py).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import itertools
 import math
 import random
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
@@ -47,6 +48,7 @@ TEXT_CALL_S, SLOWEST_BYTES_PER_S = 30.0, 10_000
 """the deadline of a request is the first, and the time that its answer takes at the second"""
 OFFER_S, FETCH_POLL_S = 2.0, 0.2
 """Interval between asking a peer for its chunks, and between checks for chunks to fetch"""
+WITHHELD = "the owner has deleted rows of the text, and has yet to choose between a new run and the original text"
 
 
 class TextRequest(Strict):
@@ -58,8 +60,9 @@ class TextRequest(Strict):
 class TextSender:
     """Answers other peers, on the network's event loop."""
 
-    def __init__(self, store: ChunkStore, endpoint: Endpoint) -> None:
+    def __init__(self, store: ChunkStore, endpoint: Endpoint, is_withheld: Callable[[], Awaitable[bool]]) -> None:
         self._store = store
+        self._is_withheld = is_withheld
         self._endpoint = endpoint
         self._manifest = (store.folder / MANIFEST_FILE).read_bytes()
         self._additions = "", b""
@@ -71,7 +74,7 @@ class TextSender:
         endpoint.register_handler("text_chunk", self._on_chunk, rate=TEXT_CALLS)
 
     async def _on_manifest(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        request = self._admit(link, header)
+        request = await self._admit(link, header)
         is_new = request.added == self._store.additions_digest != self._additions[0]
         if is_new and (content := await asyncio.to_thread(self._store.read_additions, request.added)):
             self._additions = request.added, content
@@ -82,20 +85,22 @@ class TextSender:
 
     async def _on_held(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         store = self._store
-        is_same_list = self._admit(link, header).added == store.additions_digest
+        is_same_list = (await self._admit(link, header)).added == store.additions_digest
         chunks = store.chunks.values() if is_same_list else store.manifest.chunks
         return {}, np.packbits([store.has(chunk) for chunk in chunks]).tobytes()
 
     async def _on_chunk(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        chunk = self._store.chunks.get(self._admit(link, header).digest)
+        chunk = self._store.chunks.get((await self._admit(link, header)).digest)
         content = None if chunk is None else await asyncio.to_thread(self._store.compressed, chunk)
         if content is None:
             raise PeerRefused("that chunk is not here")
         return {}, content
 
-    def _admit(self, link: Link, header: dict[str, Any]) -> TextRequest:
+    async def _admit(self, link: Link, header: dict[str, Any]) -> TextRequest:
         if self._endpoint.waiting_bytes(link.peer_id) > MAX_UNREAD_BYTES:
             raise PeerRefused("earlier responses have not been read")
+        if await self._is_withheld():
+            raise PeerRefused(WITHHELD)
         return parse(TextRequest, header)
 
 

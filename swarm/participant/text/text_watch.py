@@ -46,7 +46,7 @@ class TextWatch:
     def begin(self, *, is_complete: bool) -> None:
         """When the peer has opened its text. `is_complete`: the run is, so nothing will be trained."""
         self._due_at = time.monotonic() + RESCAN_S
-        now, before = self._scan(), _noted_stamps(self._store)
+        now, before = self._scan(), noted_stamps(self._store)
         self._used = before if self._is_shared or is_complete else now
         if now is None:
             return
@@ -74,7 +74,7 @@ class TextWatch:
             self._warn(self._changes(self._used, now), is_complete=False)
 
     def _changes(self, used: TextStamps, now: TextStamps) -> str:
-        added = _added_stamps(self._store) if self._is_shared else set()
+        added = added_stamps(self._store) if self._is_shared else set()
         return describe_changes({**used, **{name: stamp for name, stamp in now.items() if stamp in added}}, now)
 
     def _scan(self) -> TextStamps | None:
@@ -97,7 +97,7 @@ class TextWatch:
         )
         if self._is_shared:
             advice = (
-                "This run still shares and trains on the original text. To start again on the corrected text, "
+                "This run still trains on the original text. To start again on the corrected text, "
                 "repeat the start command with --new-data. To add what is new to this run, run "
                 f"`{start_words('run')} add-text PATH --home {home}`"
             )
@@ -148,10 +148,10 @@ def note_stamps(store: RunStore, stamps: TextStamps) -> None:
 
 def note_added_stamps(store: RunStore, stamps: Iterable[str]) -> None:
     """Raises HomeError."""
-    store.added_files.write(json.dumps(sorted({*_added_stamps(store), *stamps})))
+    store.added_files.write(json.dumps(sorted({*added_stamps(store), *stamps})))
 
 
-def _added_stamps(store: RunStore) -> set[str]:
+def added_stamps(store: RunStore) -> set[str]:
     return store.added_files.read(lambda content: set(map(str, json.loads(content)))) or set()
 
 
@@ -167,5 +167,5 @@ def describe_changes(before: TextStamps, now: TextStamps) -> str:
     return "; ".join(parts)
 
 
-def _noted_stamps(store: RunStore) -> TextStamps | None:
+def noted_stamps(store: RunStore) -> TextStamps | None:
     return store.text_files.read_dict()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -49,7 +48,7 @@ def open_text(
         stream = open_data(
             run, tokenizer, reader=reader, is_resumed=is_resumed, cache=cache, files=files, warn=warn, division=division
         )
-        _restore_position(stream, saved)
+        _restore_position(stream, saved, warn)
         return stream
     mixture = open_mixture(
         run,
@@ -63,7 +62,7 @@ def open_text(
         division=division,
         longest_row=longest_row,
     )
-    _restore_position(mixture, saved)
+    _restore_position(mixture, saved, warn)
     mixture.start()
     return mixture
 
@@ -110,7 +109,7 @@ def open_shared_stream(
         unshared=unshared,
         own=own_rows,
     )
-    _restore_position(stream, saved)
+    _restore_position(stream, saved, warn)
     unshared.start()
     stream.start()
     return stream
@@ -122,10 +121,12 @@ def vocabulary_of(run: RunConfig) -> int:
     return int(architecture(run).get_text_config().vocab_size)
 
 
-def _restore_position(stream: TextStream, saved: dict[str, Any]) -> None:
-    if saved:
-        with contextlib.suppress(StateError):
+def _restore_position(stream: TextStream, saved: dict[str, Any], warn: Callable[[str], None]) -> None:
+    try:
+        if saved:
             stream.load_state(saved)
+    except StateError:
+        warn("the stored position does not fit this text, so a new pass over it begins, and some rows are repeated")
 
 
 class LazyText:

@@ -3,14 +3,16 @@ may be further. The copy in the home folder is stale whenever friends have train
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.methods import method_of
+from swarm.averaging.state.control import Amendment
 from swarm.config import RunConfig
-from swarm.errors import SwarmError
+from swarm.errors import NetworkError, SwarmError
 from swarm.host.control_socket import NotRunning, ask_peer, status_in_run
 from swarm.host.home import Home, HomeInUse
 from swarm.host.program import print_stderr
@@ -29,6 +31,7 @@ from swarm.ui.journal import last_progress
 from swarm.units import printable
 
 MAX_NAMED_MEMBERS = 5
+TELL_PEERS_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -141,3 +144,20 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
             if absent := absent_members(home, run, present):
                 print_stderr(f"note: {absent} did not answer, and may be further than your {own.tokens:,} tokens")
         yield RunSurvey(is_current, mailbox, observer, mailbox_tokens, live_tokens, trained_tokens=trained_tokens)
+
+
+def tell_peers(observer: Observer, amendment: Amendment) -> int:
+    """Send the amendment to all live peers, and return how many have received it."""
+    network, header = observer.network, {"amendment": amendment.model_dump()}
+
+    async def tell(peer_id: str) -> bool:
+        try:
+            answer, _ = await network.endpoint.call(peer_id, "amendment", header, deadline_s=TELL_PEERS_S)
+        except NetworkError:
+            return False
+        return answer.get("amendment") == header["amendment"]
+
+    async def tell_all() -> int:
+        return sum(await asyncio.gather(*map(tell, network.directory.alive())))
+
+    return network.run(tell_all())

@@ -47,6 +47,8 @@ def gpu_devices() -> list[str]:
 
 def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
     """Run one peer on each device, and return the first non-zero exit code."""
+    from swarm.network.access.own_peers import own_peers_environment  # would delay the first output of every peer
+
     config = dataclasses.replace(
         config,
         device=devices[0],
@@ -55,7 +57,8 @@ def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
         max_gpu_memory=config.max_gpu_memory or config.max_memory or UNLIMITED_BYTES,  # each GPU has its own
     )
     homes = [Path(config.home) / f"gpu-{number}" for number in range(1, len(devices))]
-    first, others = _start(config, sys.stdout), list[subprocess.Popen[bytes]]()
+    environ = without_settings(os.environ) | own_peers_environment([Path(config.home), *homes])
+    first, others = _start(config, environ, sys.stdout), list[subprocess.Popen[bytes]]()
     on_stop_signals(lambda number, frame: first.send_signal(number))
     while first.poll() is None:
         time.sleep(FOLLOW_S)
@@ -64,7 +67,7 @@ def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
             if status["maddrs"] and not others:
                 _share_local_paths(Path(config.home), homes, status["run_id"])
                 configs = [_follower(config, status, *pair) for pair in zip(homes, devices[1:], strict=True)]
-                others = [_start(one, subprocess.DEVNULL) for one in configs]
+                others = [_start(one, environ, subprocess.DEVNULL) for one in configs]
             for home in homes:
                 with contextlib.suppress(SwarmError):
                     _follow(home, status)
@@ -95,6 +98,8 @@ def _follower(config: PeerConfig, status: dict[str, Any], home: Path, device: st
         initial_peers=status["maddrs"],
         run_id=status["run_id"],
         data=status["data"],
+        text_through_stages=status["text_through_stages"],
+        use_hub_login=status["use_hub_login"],
         listen=[],
         announce=[],
         page="off",
@@ -113,9 +118,9 @@ def _follow(home: Path, first: dict[str, Any]) -> None:
         ask_peer(home, "pause" if first["pause"] else "resume")
 
 
-def _start(config: PeerConfig, output: Any) -> subprocess.Popen[bytes]:
+def _start(config: PeerConfig, environ: dict[str, str], output: Any) -> subprocess.Popen[bytes]:
     """Start a peer in a session of its own, so that Ctrl+C reaches it only once, through this process."""
-    environ = without_settings(os.environ) | {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}  # as nvidia-smi counts them
+    environ = environ | {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}  # as nvidia-smi counts them
     if config.device.startswith("cuda:"):  # a peer that sees only its own GPU takes no memory on the others
         index, visible = int(config.device.partition(":")[2]), _visible_gpus()
         environ["CUDA_VISIBLE_DEVICES"] = str(index) if visible is None else visible[index]

@@ -110,6 +110,7 @@ def next_amendment(
     is_stopped: bool | None = None,
     rollback: KeptVersion | list[Tip] | None = None,
     added_text: AddedText | None = None,
+    withholds_text: bool | None = None,
     texts: list[RunText] | None = None,
 ) -> Amendment:
     """The amendment that follows `before`; what is None stays as it is. Its number is the time, so that it is the
@@ -125,6 +126,7 @@ def next_amendment(
         rollback_number=old.rollback_number if rollback is None else number,
         rollback_version=old.rollback_version if tips is None else tips[0].version,
         added_text=added_text or old.added_text,
+        withholds_text=old.withholds_text if withholds_text is None else withholds_text,
     )
     digests = before.rollback_digests if before else []
     if tips is not None:

@@ -12,6 +12,7 @@ import pytest
 from simulators.placement import stages_within
 from swarm.participant.mover import Mover, describe_origin
 from swarm.placement.placement_snapshot import FragmentCosts, PlacedPeer, PlacementSnapshot
+from swarm.train.holding.plan.text_needs import TextNeeds
 
 THREE = FragmentCosts((1.0,) * 3)
 
@@ -49,12 +50,22 @@ def test_a_peer_claims_no_stage_that_it_would_take_from_nobody(held_by_strangers
     assert (mover.claim and mover.claim.stage) == claimed
 
 
-@pytest.mark.parametrize("may_read_text", [False, True])
-def test_a_gap_where_text_is_read_is_left_and_said_once(may_read_text: bool) -> None:
+@pytest.mark.parametrize(
+    ("text", "option"),
+    [
+        (TextNeeds(), ""),
+        (TextNeeds(is_unshared=True, has_consent=True), ""),
+        (TextNeeds(missing_option="--data FOLDER"), "--data FOLDER"),
+        (TextNeeds(is_unshared=True), "--text-through-stages"),
+    ],
+)
+def test_a_gap_where_text_is_read_is_left_and_said_once(text: TextNeeds, option: str) -> None:
     events: list[Any] = []
     context = deciding_context(events)
-    mover = Mover("me", context, [], serving=(1, 2), target=(1, 2), may_move=True, may_read_text=may_read_text)
-    me = PlacedPeer("me", (1, 2), (1, 2), stages_within(1, (1,) * 3), 1.0, first_allowed=0 if may_read_text else 1)
+    mover = Mover("me", context, [], serving=(1, 2), target=(1, 2), may_move=True, text=text)
+    me = PlacedPeer(
+        "me", (1, 2), (1, 2), stages_within(1, (1,) * 3), 1.0, first_allowed=int(bool(text.option_for_first_stage))
+    )
     other = PlacedPeer("other", (1, 3), (1, 3), {}, 1.0)
 
     async def decide(*others: PlacedPeer) -> None:
@@ -63,10 +74,10 @@ def test_a_gap_where_text_is_read_is_left_and_said_once(may_read_text: bool) -> 
     for _ in range(3):
         asyncio.run(decide(other))
     warnings = [event.text for event in events if event.kind == "warning"]
-    if may_read_text:
+    if not option:
         assert mover.claim is not None and mover.claim.stage == (0, 1) and not warnings
     else:
-        assert mover.claim is None and len(warnings) == 1 and "--data FOLDER" in warnings[0]
+        assert mover.claim is None and len(warnings) == 1 and option in warnings[0]
         asyncio.run(decide(PlacedPeer("first", (0, 2), (0, 2), {}, 1.0)))
         assert mover.claim is not None and mover.claim.stage == (2, 3), "it still moves to others"
 

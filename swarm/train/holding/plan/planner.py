@@ -4,6 +4,8 @@ Otherwise the choices are the whole model in turns, and a stage where the swarm 
 The peer keeps what it held before. Failing that, it covers the most layers that nobody holds, since no pipeline trains
 without them. Among the remaining choices, it takes the fastest one on its line (speed_forecast.py).
 
+A peer with unshared text takes any mode that holds the whole model, and a first stage only if its user agrees.
+
 A new version can plan more memory for the same layers. A peer then exceeds its limit rather than give up layers that it
 has held within that limit, since the run would wait for a friend.
 """
@@ -19,6 +21,7 @@ import torch
 
 from swarm.averaging.traffic import USUAL_UPLOAD_BYTES_PER_S
 from swarm.config import PeerConfig, RunConfig
+from swarm.config.consent import NeedsConsent
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
 from swarm.host.hardware.memory import check_fits
@@ -33,6 +36,7 @@ from swarm.train.holding.plan import peer_snapshot
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan, MemoryPlanner, planner_of
 from swarm.train.holding.plan.mode_selector import MemoryModeSelector
 from swarm.train.holding.plan.speed_forecast import MachineSpeed, added_tokens_per_s
+from swarm.train.holding.plan.text_needs import PUBLIC_TEXT, TextNeeds
 from swarm.units import format_bytes, parse_bytes
 
 
@@ -45,13 +49,49 @@ def plan_holding(
     peer_id: str,
     previous: StageSpan = NO_STAGE,
     previous_limits: MemoryLimits | None = None,
-    may_read_text: bool = True,
-    has_own_text: bool = False,
+    text: TextNeeds = PUBLIC_TEXT,
 ) -> HoldingPlan:
     """`previous`: as in `choose_stage`. `previous_limits`: within which an earlier version has held those fragments.
-    Raises ConfigError if the requested fragments do not fit, and DoesNotFit."""
+    Raises ConfigError if the requested fragments do not fit, DoesNotFit and NeedsConsent."""
     if device.type == "cpu":
         fastest_cpu_precision(run, config.weights).apply()
+    plan = _plan(run, config, device, text.partners(statuses), peer_id, previous, previous_limits, text)
+    check_keeps_text_home(plan, config, device, text)
+    return plan
+
+
+def check_keeps_text_home(plan: HoldingPlan, config: PeerConfig, device: torch.device, text: TextNeeds) -> None:
+    """Raises NeedsConsent if the plan sends unshared rows to other people's stages."""
+    first, end = plan.fragment_span
+    if not text.stays_home or first > 0 or end == plan.planner.run.fragments:
+        return
+    can_spread = len(text.own_peers) > 1 and config.fragment_span is None
+    if can_spread and 0 < len(plan_chain(plan, config, device)) <= len(text.own_peers):
+        return
+    is_limited = config.fragment_span is not None or plan.planner.max_fragments < plan.planner.run.fragments
+    cause = "with its limit on fragments" if is_limited else "in its memory"
+    instead = "leave out --fragments and --max-fragments" if is_limited else "allow more memory (--max-memory)"
+    raise NeedsConsent(
+        "your text would leave this machine",
+        why=f"{cause}, this peer holds only the first part of the model. The peers with the later parts would "
+        "receive every row that it trains on or holds out, word for word",
+        do=f"to allow that for this run, add --text-through-stages. To keep the text here, {instead}, or help without "
+        "it by holding later layers (--fragments A:B)",
+        option="text_through_stages",
+        question="Let the other peers of this run read your text?",
+    )
+
+
+def _plan(
+    run: RunConfig,
+    config: PeerConfig,
+    device: torch.device,
+    statuses: Mapping[str, Status],
+    peer_id: str,
+    previous: StageSpan,
+    previous_limits: MemoryLimits | None,
+    text: TextNeeds,
+) -> HoldingPlan:
     has_stages = any(0 < len(status.held()) < run.fragments for status in statuses.values())
     base = replace(_planner_here(run, config, device), is_needed=has_stages)
     modes = MemoryModeSelector(base, config, device=device)
@@ -63,23 +103,34 @@ def plan_holding(
         return _plan_for_sampling(modes, everything, asked=config.fragment_span)
     if config.fragment_span is not None:
         plan = modes.best(config.fragment_span, "as set with --fragments")
-        if not plan.memory_plan.fits and config.weights == "auto":
-            with contextlib.suppress(ConfigError):  # the run or the device has no bfloat16
-                halved = MemoryModeSelector(base, replace(config, weights="bf16"), device=device)
-                plan = halved.best(config.fragment_span, "--fragments needs bfloat16, which is very slow here")
+        plan = _in_bfloat16_if_needed(plan, base, config, device, "--fragments needs bfloat16, which is very slow here")
         check_fits(plan.memory_plan)
         return plan
     plan = modes.best(everything, "it fits")
+    prefers_whole = text.is_unshared and len(text.own_peers) < 2
+    if prefers_whole and text.stays_home:
+        why = "only in bfloat16, which is very slow here; --text-through-stages allows a faster stage"
+        plan = _in_bfloat16_if_needed(plan, base, config, device, why)
     fits = plan.memory_plan.fits and run.fragments <= base.max_fragments
     has_pipeline = has_stages or previous not in (NO_STAGE, everything)
-    if fits and not (plan.planner.memory_mode.takes_turns and has_pipeline):
+    if fits and (prefers_whole or not (plan.planner.memory_mode.takes_turns and has_pipeline)):
         return plan
     speed = peer_snapshot.median_speed(run, statuses)
-    me = PlacedPeer(
-        peer_id, NO_STAGE, NO_STAGE, {}, speed, first_allowed=0 if may_read_text else 1, has_own_text=has_own_text
-    )
+    first_allowed = 1 if text.missing_option else 0
+    me = PlacedPeer(peer_id, NO_STAGE, NO_STAGE, {}, speed, first_allowed=first_allowed, has_own_text=text.is_own)
     snapshot = peer_snapshot.snapshot_of_peers(run, statuses, base.fragments())
     return _choose_plan(modes, snapshot, me, _speed_here(config, device), previous, whole=plan if fits else None)
+
+
+def _in_bfloat16_if_needed(
+    plan: HoldingPlan, base: MemoryPlanner, config: PeerConfig, device: torch.device, why: str
+) -> HoldingPlan:
+    """`--weights auto` uses bfloat16 only where it is fast, unless the peer has to hold these fragments."""
+    if not plan.memory_plan.fits and config.weights == "auto":
+        with contextlib.suppress(ConfigError):  # the run or the device has no bfloat16
+            halved = MemoryModeSelector(base, replace(config, weights="bf16"), device=device)
+            return halved.best(plan.fragment_span, why)
+    return plan
 
 
 def plan_chain(first: HoldingPlan, config: PeerConfig, device: torch.device) -> list[HoldingPlan]:

@@ -1,0 +1,30 @@
+"""Tells a run's members and its mailbox that the shared text is withheld, while the owner's peer is not in the run."""
+
+from __future__ import annotations
+
+from swarm.config import RunConfig
+from swarm.host.home import Home
+from swarm.host.program import print_stderr
+from swarm.network.wire.keys import Keypair
+from swarm.participant.entry.run_folder import noted_files
+from swarm.participant.text.deleted_rows import DeletedRows
+from swarm.peer.management.run_survey import is_running, survey_run, tell_peers
+from swarm.train.storage.amendment_file import load_amendment
+
+TIMEOUT_S = 10.0
+
+
+def withhold_deleted_rows(home: Home, run: RunConfig) -> bool:
+    """Whether the text is withheld. Raises SwarmError."""
+    store = home.run_store(run.run_id)
+    rows = DeletedRows.of(run, store, noted_files(run, store), Keypair(home.key_bytes()))
+    if rows is None or not rows.withhold_if_any():
+        return False
+    if not is_running(home, run):
+        with survey_run(home, run, timeout_s=TIMEOUT_S, collects=False) as survey:
+            amendment = load_amendment(store)
+            if amendment and survey.observer and (told := tell_peers(survey.observer, amendment)):
+                print_stderr(f"Notified {told} peer{'s' * (told != 1)} that the shared text is withheld")
+            if survey.mailbox is not None:
+                survey.mailbox.deposit_changes(print_stderr)
+    return True

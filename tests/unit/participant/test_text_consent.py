@@ -1,0 +1,164 @@
+"""Unshared rows pass through stages, and the hub login is used, only if the user has agreed."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+from huggingface_hub import HfApi
+
+from swarm.config import DataConfig, PeerConfig
+from swarm.config.consent import NeedsConsent
+from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.sources.shards import find_shards
+from swarm.errors import ConfigError, NetworkError
+from swarm.host.store.run_store import RunStore
+from swarm.participant.text.text_consent import apply_consent, check_login_allowed, starter_text_needs, text_needs
+from swarm.train.holding.plan.planner import plan_holding
+from swarm.train.holding.plan.speed_forecast import MachineSpeed
+from swarm.train.holding.plan.text_needs import TextNeeds
+from tests.hub_support import small_hub
+from tests.unit.data.task_sets import write_jsonl
+from tests.unit.pipeline.chains import Peer, World, finish
+from tests.unit.pipeline.test_answer_checks import check_answers, play
+from tests.unit.pipeline.toy import microbatches
+from tests.unit.train.holding.test_planner import CPU, holding, run_with, with_room
+from tests.unit.train.holding.test_turn_plans import ROOM
+
+UNSHARED = TextNeeds(is_own=True, is_unshared=True)
+AGREED = replace(UNSHARED, has_consent=True)
+PIPELINE = {"first": holding(0, 3), "second": holding(3, 6)}
+
+
+@pytest.fixture(autouse=True)
+def timed(monkeypatch):
+    monkeypatch.setattr(MachineSpeed, "measure", lambda device, upload: MachineSpeed(1e11, upload))
+
+
+def span(text, statuses=None, previous=(0, 0), **options):
+    config = PeerConfig(**options)
+    plan = plan_holding(
+        run_with(), config, device=CPU, statuses=statuses or {}, peer_id="me", previous=previous, text=text
+    )
+    return plan.fragment_span
+
+
+@pytest.mark.parametrize("previous", [(0, 0), (0, 1)])
+@pytest.mark.parametrize("limit", [{"max_fragments": 2}, {"fragments": "0:5"}, with_room(120)], ids=str)
+def test_a_limit_is_no_consent(limit, previous):
+    with pytest.raises(NeedsConsent, match="--text-through-stages"):
+        span(UNSHARED, previous=previous, **limit)
+    for text in AGREED, TextNeeds():
+        first, end = span(text, previous=previous, **limit)
+        assert first == 0 and end < 6
+
+
+@pytest.mark.parametrize("previous", [(0, 0), (3, 6)])
+def test_unshared_text_takes_a_slower_mode_with_the_whole_model(previous):
+    assert span(TextNeeds(), PIPELINE, previous, max_upload=10**9, **ROOM) != (0, 6)
+    assert span(UNSHARED, PIPELINE, previous, max_upload=10**9, **ROOM) == (0, 6)
+
+
+def test_later_layers_need_no_consent():
+    assert span(UNSHARED, fragments="2:4") == (2, 4)
+    assert span(UNSHARED, {"first": holding(0, 3)}, max_fragments=3) == (3, 6)
+
+
+def test_own_peers_are_exempt_if_they_cover_the_model_without_others():
+    text = replace(UNSHARED, own_peers=frozenset({"me", "mine"}))
+    assert span(text, PIPELINE, max_fragments=3) == (0, 3)
+    assert span(text, {**PIPELINE, "mine": holding(0, 3)}, max_fragments=3) == (3, 6)
+    for limit in {"max_fragments": 2}, {"fragments": "0:3"}:
+        with pytest.raises(NeedsConsent):
+            span(text, PIPELINE, **limit)
+
+
+def test_rows_reach_only_the_peers_on_their_route_even_in_checks_and_after_a_failure():
+    async def scenario():
+        world = World(3, seed=2)
+        own = [Peer(world, "origin", 0, 2), Peer(world, "mine", 1, 2), Peer(world, "too", 2, 3)]
+        friends = [Peer(world, f"friend{first}", first, 3, service_s=0.001) for first in (1, 2)]
+        own[0].chain.own_route = [peer.id for peer in own]
+        for peer in (*own, *friends):
+            check_answers(peer)
+        asyncio.get_running_loop().call_later(1.0, own[1].kill)
+        await finish([own[0].origin(microbatches(30, seed=2))])
+        await asyncio.sleep(5.0)
+        receivers = {receiver for _, receiver, method, _ in world.messages if method == "microbatch"}
+        assert len(own[0].losses) == 30 and own[2].id in receivers and receivers <= set(own[0].chain.own_route)
+
+    play(scenario())
+
+
+def test_consent_is_remembered_for_the_same_data_only(tmp_path):
+    run, store = replace(run_with(), data=DataConfig(files=["a.txt"])), RunStore(tmp_path)
+
+    def start(data, **options):
+        store.data.write(data)
+        files = FilesBelow(run, tmp_path)
+        apply_consent(PeerConfig(use_hub_login=True, **options), store, files)
+        return text_needs(run, store, files, "me").stays_home
+
+    assert start("/a") and not start("/a", text_through_stages=True) and not start("/a") and start("/b")
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    """Ada is logged in, and has a private data set."""
+    with small_hub(tmp_path, monkeypatch) as hub:
+        for name in "ada/diary", "all/news":
+            write_jsonl(hub.add("datasets", name) / "train.jsonl", [{"text": f"A row of {name}"}])
+        hub.add("models", "ada/model")
+        hub.tokens |= {"ada/diary": "hf_ada", "ada/model": "hf_ada"}
+        monkeypatch.setenv("HF_TOKEN", "hf_ada")
+        yield hub
+
+
+def enter(folder, name, **options):
+    run, store = replace(run_with(), data=DataConfig(hub=name)), RunStore(folder)
+    files = LocalFiles() if options.get("new_swarm") else FilesBelow(run, None)
+    apply_consent(PeerConfig(**options), store, files)
+    return run, store, text_needs(run, store, files, "me")
+
+
+def rows_of(run):
+    return [sample.text for shard in find_shards(run.named_sources()["data"]) for sample in shard.samples()]
+
+
+def test_a_joiner_reads_a_private_data_set_only_after_allowing_it(hub, tmp_path):
+    run, store, needs = enter(tmp_path, "ada/diary")
+    assert needs.missing_option == "--use-hub-login" and HfApi().model_info("ada/model").sha
+    with pytest.raises(NeedsConsent, match="--use-hub-login"):
+        check_login_allowed(run, store)
+    with pytest.raises(ConfigError):
+        rows_of(run)
+    for options in {"use_hub_login": True}, {}:
+        run, store, needs = enter(tmp_path, "ada/diary", **options)
+        check_login_allowed(run, store)
+        assert rows_of(run) == ["A row of ada/diary"] and needs.stays_home
+
+
+def test_a_public_data_set_needs_no_consent_and_is_asked_about_once(hub, tmp_path):
+    hub.answers["all/news"] = (503, {})
+    with pytest.raises(NetworkError):
+        check_login_allowed(*enter(tmp_path, "all/news")[:2])
+    hub.answers.clear()
+    run, store, needs = enter(tmp_path, "all/news")
+    assert needs == TextNeeds() and rows_of(run) == ["A row of all/news"]
+    hub.answers["all/news"] = (503, {})
+    check_login_allowed(run, store)
+
+
+@pytest.mark.parametrize("target", ["hf://datasets/ada/diary/train.jsonl", "hf://ada/model/train.jsonl"])
+def test_the_card_of_a_public_data_set_opens_no_private_files(hub, tmp_path, target):
+    write_jsonl(hub.add("models", "ada/model") / "train.jsonl", [{"text": "private"}])
+    card = f"---\nconfigs:\n- config_name: default\n  data_files:\n  - split: train\n    path: {target}\n---\n"
+    (hub.add("datasets", "all/news") / "README.md").write_text(card)
+    with pytest.raises(ConfigError):
+        rows_of(enter(tmp_path, "all/news")[0])
+
+
+@pytest.mark.parametrize(("name", "is_unshared"), [("ada/diary", True), ("all/news", False), ("./rows", True)])
+def test_the_starter_uses_the_login_and_only_public_data_sets_are_exempt(hub, tmp_path, name, is_unshared):
+    run, store, needs = enter(tmp_path, name, new_swarm=True)
+    check_login_allowed(run, store)
+    assert needs.stays_home == starter_text_needs(run, PeerConfig(), None).stays_home == is_unshared
