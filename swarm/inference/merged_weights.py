@@ -72,6 +72,6 @@ def original_dtype(found: GlobalWeights) -> torch.dtype:
     """The type of the model that the run started from; fp32 for one that started from random weights."""
     dtype = architecture(found.run).dtype
     if dtype is None and found.base is not None and not is_received(found.base):
-        # the config of an older run from a folder does not say it
+        # the stored config of a run from a folder may not say it
         dtype = from_values(read_config(Path(found.base).expanduser())).dtype
     return dtype if dtype in (torch.bfloat16, torch.float16) else torch.float32

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TextIO, cast
 
 from swarm.events import Event
+from swarm.host.address_key import without_key
 from swarm.host.files import open_private
 from swarm.ui.console import PlainView
 
@@ -29,7 +30,7 @@ class LogFile(RotatingFileHandler):
         self._view.show(event, time.monotonic())
 
     def write(self, text: str) -> None:
-        for line in filter(None, text.splitlines()):
+        for line in filter(None, without_key(text).splitlines()):  # logs are pasted into bug reports
             self.handle(logging.makeLogRecord({"msg": line}))
 
     def handleError(self, record: logging.LogRecord) -> None:

@@ -234,7 +234,7 @@ class FilesBelow(LocalFiles):
     def problem(self) -> ConfigError | None:
         if self._reads_whole_home():
             return ConfigError(
-                f"--data {self._folder} would give this run all your files",
+                f"{self._folder} as --data would give this run all your files",
                 why="the run reads the whole folder that you name",
                 do="name the folder that has only the text: --data FOLDER",
             )

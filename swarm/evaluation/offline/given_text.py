@@ -138,7 +138,7 @@ def read_given_text(
         encoding=encoding,
     )
     model = ModelConfig(source="any/model")
-    (found,) = with_found_formats(RunConfig("given", model, sources={"given": plain}, format=6)).sources.values()
+    (found,) = with_found_formats(RunConfig("given", model, sources={"given": plain})).sources.values()
     sources = [replace(found, format="pairs") if found.format == "chat" and not named and holds_pairs(found) else found]
     for own in own_sources:
         is_alike = own.format in CHAT_FORMATS and found.format == "chat"

@@ -1,6 +1,5 @@
 """The loss on general text: when it is measured, where it is reported, and when it causes a warning."""
 
-import json
 import math
 from dataclasses import replace
 from types import SimpleNamespace
@@ -42,8 +41,6 @@ def test_first_validation_that_shows_forgetting_warns_until_the_model_recovers(t
     assert not results[0].left_out and not results[0].source_losses
     record = read_validations(RunStore(tmp_path))
     assert list(record.curve) == results
-    stored = json.loads(record.to_json())
-    assert "general_loss" not in {*stored["best"], *stored["details"]["0"]}, "release 0.7 would refuse the file"
 
 
 @pytest.mark.slow
@@ -72,7 +69,7 @@ def test_owner_of_stages_measures_it_fragment_by_fragment(tmp_path, monkeypatch)
 
 
 def test_new_model_has_nothing_to_forget(weights):
-    run = replace(weights.run, format=8, model=replace(weights.run.model, from_scratch=True))
+    run = replace(weights.run, model=replace(weights.run.model, from_scratch=True))
     assert not general_examples(run, byte_tokenizer())
 
 

@@ -150,7 +150,7 @@ def test_a_typed_line_is_continued_as_a_task(export: Path) -> None:
 
 def test_a_model_of_filled_rows_ends_its_answer_at_the_newline(weights: GlobalWeights) -> None:
     sources = {name: replace(one, fill_rows=one.format != "text") for name, one in weights.run.sources.items()}
-    runs = weights.run, replace(weights.run, sources=sources, format=9)
+    runs = weights.run, replace(weights.run, sources=sources)
     assert [prompt_format_of_run(run, byte_tokenizer(), 320).ends_at_newline for run in runs] == [False, True]
 
 

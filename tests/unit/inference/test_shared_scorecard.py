@@ -33,7 +33,7 @@ from swarm.ui.scorecard_text import OTHER_ROWS, verdict_line
 from tests.unit.inference.support import adapted, make_home, make_weights, moved
 from tests.unit.post_training.support import write_rows
 
-TRAINER = SimpleNamespace(role="trainer", is_dormant=False, formats=(1, 4))
+TRAINER = SimpleNamespace(role="trainer", is_dormant=False)
 
 
 @pytest.fixture(autouse=True)
@@ -210,7 +210,7 @@ def test_a_run_in_stages_is_measured_at_its_milestones_and_warned_of_overfitting
 def test_the_owner_accepts_scores_only_in_a_private_run(tmp_path, join):
     owner, handlers = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN", []
     peer = make_peer(tmp_path / "ada", make_weights(tmp_path), {}, owner)
-    peer.run = replace(peer.run, format=5, access=AccessConfig(owner=owner, join=join))
+    peer.run = replace(peer.run, access=AccessConfig(owner=owner, join=join))
     peer.network.submit = lambda coroutine: coroutine.close()
     peer.network.endpoint.register_handler = lambda method, *_, **__: handlers.append(method)
     entry = SimpleNamespace(

@@ -82,7 +82,7 @@ def test_a_long_curve_keeps_its_ends_and_few_samples():
     assert extend_curve(curve, result(3, 2.0))[-1].swarm_tokens == 3, "after a rollback"
 
 
-def test_a_record_of_the_released_version_is_read(tmp_path):
+def test_a_record_without_a_curve_is_read(tmp_path):
     first, best, newest = ({"swarm_tokens": tokens, "loss": loss} for tokens, loss in ((0, 5), (10, 2), (20, 3)))
     (tmp_path / "validation.json").write_text(json.dumps(dict(held_out="a", first=first, best=best, newest=newest)))
     record = read_validations(RunStore(tmp_path))
