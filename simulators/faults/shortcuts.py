@@ -46,11 +46,8 @@ def shortcuts(*, cached_results: int = CACHED_RESULTS) -> Iterator[None]:
     key_of = functools.cache(_HashKey)
     parsed: dict[tuple[object, ...], tuple[dict[str, Any], records.Strict]] = {}
 
-    def decode_once(
-        data: bytes, num_blocks: int, num_fine: int, bits: int, *, out: torch.Tensor | None = None
-    ) -> torch.Tensor:
-        values = decode(bytes(data), num_blocks, num_fine, bits)
-        return values.clone() if out is None else out.copy_(values)
+    def decode_once(data: bytes, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
+        return decode(bytes(data), num_blocks, num_fine, bits).clone()
 
     def parse_once(model: type[records.Strict], document: Any) -> records.Strict:
         if not isinstance(document, dict):

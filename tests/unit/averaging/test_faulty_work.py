@@ -48,6 +48,7 @@ def test_noise_is_named_and_unconfirmed_but_keeps_its_credit(tmp_path, monkeypat
     play_live(scenario, join="invite")
 
 
+@pytest.mark.slow
 def test_nobody_is_judged_while_a_peer_reads_a_text_of_its_own():
     async def scenario(swarm):
         owner, ada = await with_noise(swarm)
@@ -60,6 +61,7 @@ def test_nobody_is_judged_while_a_peer_reads_a_text_of_its_own():
     play_live(scenario, join="invite")
 
 
+@pytest.mark.slow
 def test_a_tenfold_count_earns_no_more_than_a_right_one():
     async def scenario(swarm):
         owner, *_ = await swarm.begin(4)

@@ -4,6 +4,7 @@ such one. Nothing of another fragment is ever given in its place."""
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable, Coroutine
 from typing import Any
 from unittest import mock
@@ -74,15 +75,11 @@ def test_the_final_states_of_a_result_are_served(run_scenario: Callable[[Scenari
     run_scenario(scenario)
 
 
-@pytest.mark.slow_repeats
-@pytest.mark.parametrize("method", BY_FRAGMENT)
-@pytest.mark.parametrize("index", [3, -1, 10**30, True, None, "1", 1.0])
-def test_a_fragment_that_the_run_does_not_have_is_malformed(
-    run_scenario: Callable[[Scenario], None], method: str, index: object
-) -> None:
+def test_a_fragment_that_the_run_does_not_have_is_malformed(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
-        with pytest.raises(BadMessage, match="no such fragment"):
-            await ask(peers[1], method, {"fragment": index, "version": 0, "digest": "0" * 64})
+        for method, index in itertools.product(BY_FRAGMENT, [3, -1, 10**30, True, None, "1", 1.0]):
+            with pytest.raises(BadMessage, match="no such fragment"):
+                await ask(peers[1], method, {"fragment": index, "version": 0, "digest": "0" * 64})
 
     run_scenario(scenario)
 

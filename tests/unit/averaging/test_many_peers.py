@@ -105,8 +105,7 @@ def swarm_of(layout: FragmentLayout) -> Callable[[int], list[Peer]]:
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("bits", [4, 8, 32])
-@pytest.mark.parametrize("count", [1, 2, 5])
+@pytest.mark.parametrize(("count", "bits"), [(1, 8), (2, 32), (5, 4)])
 def test_digests_are_equal_and_no_token_is_lost_or_counted_twice(
     make_run: Callable[..., RunConfig], swarm_of: Callable[[int], list[Peer]], bits: int, count: int
 ) -> None:

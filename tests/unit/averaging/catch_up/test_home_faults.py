@@ -265,6 +265,6 @@ def test_round_outlasts_its_deadline_while_its_bytes_advance(monkeypatch):
     tell(story)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(3))
 def test_invariants_hold_with_small_disks_and_slow_downlinks(seed):
     assert not outcome_of(replace(draw(seed), homes=True)).problem

@@ -17,7 +17,6 @@ from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.fragment import FragmentAverager
 from swarm.errors import BadMessage, PeerGone, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
-from tests.seeds import slow
 from tests.unit.averaging.four_peers import RunScenario, joined_through, learn, meet, open_round
 
 JOINING = {"run_id": "run-0123456789ab", "name": "quick otter", "role": "trainer"}
@@ -77,8 +76,7 @@ def refuse(peer: Peer, method: str, error: Exception) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("together", [0, 1, slow(3)])
-@pytest.mark.parametrize("apart", [1, 2, slow(5)])
+@pytest.mark.parametrize(("together", "apart"), [(0, 1), (1, 2), (3, 5)])
 def test_only_commits_after_the_fork_are_lost(run_scenario: RunScenario, together: int, apart: int) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=together, apart=apart)

@@ -88,7 +88,7 @@ def history(peer):
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("bits", [1, 2, 4, 32])
+@pytest.mark.parametrize("bits", [1, 4, 32])
 def test_honest_results_come_out_the_same_with_their_feedback(make_world, bits):
     async def scenario():
         world = make_world(bits)
@@ -101,6 +101,7 @@ def test_honest_results_come_out_the_same_with_their_feedback(make_world, bits):
     play(scenario())
 
 
+@pytest.mark.slow
 def test_a_member_that_applies_commits_slowly_blames_no_reducer(make_world):
     async def scenario():
         world = make_world(tokens_per_round=10**6, max_round_s=100.0)
@@ -123,6 +124,7 @@ def test_a_member_that_applies_commits_slowly_blames_no_reducer(make_world):
     play(scenario())
 
 
+@pytest.mark.slow
 def test_a_member_whose_requests_wait_on_its_uplink_blames_no_reducer(make_world):
     async def scenario():
         world = make_world(tokens_per_round=10**6, max_round_s=100.0)

@@ -72,7 +72,7 @@ def test_any_range_of_encoded_parts_has_the_bits_of_the_whole(bits):
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("in_files", [False, True])
-@pytest.mark.parametrize("name", recorded_methods.SETTINGS)
+@pytest.mark.parametrize("name", ["sync", "diloco", "diloco-plain", "fine_tune", "long_run", "lookahead"])
 def test_outer_steps_by_window_give_the_same_digests(name, in_files, tmp_path):
     run = recorded_methods.run_of(name)
     layout = recorded_methods.LAYOUT

@@ -48,13 +48,8 @@ FINDING_SEEDS = {
     "left-history": 0,
     "no-rollback": 1,
     "few-reducers": 1,
-    "negligible-keys": 5,
-    "idle-keys": 5,
-    "result-size": 8,
-    "used-tokens": 8,
     "committee": 15,
     "kept-shares": 21,
-    "colleagues": 30,
     "rollback-votes": 224,
 }
 TESTED_ELSEWHERE = {"stale-work", "final-version", "finished-history", "rolled-back-history", "refused-commit"}
@@ -62,7 +57,7 @@ TESTED_ELSEWHERE = {"stale-work", "final-version", "finished-history", "rolled-b
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in REVERTS if name not in TESTED_ELSEWHERE])
+@pytest.mark.parametrize("name", [name for name in REVERTS if name not in {*STORIES, *TESTED_ELSEWHERE}])
 def test_a_drawn_schedule_finds_each_missing_safeguard(name: str) -> None:
     with REVERTS[name]():
         assert outcome_of(stored_schedule(FINDING_SEEDS[name])).problem
