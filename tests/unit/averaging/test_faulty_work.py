@@ -3,6 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
+import pytest
 import torch
 
 from swarm.averaging.catch_up.ask_credit import SwarmCredit
