@@ -51,8 +51,8 @@ WIDE = {**LLAMA, "hidden_size": 16}
 PRIVATE = {"join": "invite"}
 LONG_RUN = {"long_run": True, "adaptive": True, "max_round_s": 3.0}
 SYNC = {"mode": "sync", "bits": 32, "tokens_per_round": 256}
-FOR_A_MINUTE, FOR_A_CENTURY = ("--expires", "1min"), ("--expires", "36500d")
-"""An invitation has either expired before the first test, or outlasts the last one"""
+FOR_A_MINUTE, FOR_TEN_YEARS = ("--expires", "1min"), ("--expires", "3650d")
+"""An invitation has either expired before the first test, or lasts as long as one can"""
 RECENT_CHARACTERS = "\u2ffc\U0002ebf0 \U0001fae9\U00010d50\u1c89 \U0001faea\u20c1\U00010940\ua7ce"
 """Of Unicode 15.1, 16 and 17"""
 CHAT_TEMPLATE = (
@@ -366,7 +366,7 @@ def friends_with_a_mailbox(writer):
     options = {"total_tokens": 50_000_000, "averaging": LONG_RUN, "access": PRIVATE, "share_text": True}
     ada = writer.start("ada", *writer.run_file(writer.letters(), **options), "--rendezvous", box.address)
     ada.wait_for(lambda: ada.events("ready"))
-    writer.record["unspent_invitation"] = writer.invitation("cy", *FOR_A_CENTURY)
+    writer.record["unspent_invitation"] = writer.invitation("cy", *FOR_TEN_YEARS)
     writer.train_together(ada, writer.start("bo", "swarm", "join", *writer.invitation("bo", *FOR_A_MINUTE)))
     box.stop()
 
@@ -397,7 +397,7 @@ def group_with_own_texts(writer):
     options = "--rank", "2", "--epochs", "200", "--lr", "0.01", "--set", "averaging.tokens_per_round=4000"
     ada = writer.start("ada", "swarm", "start", writer.model(), writer.chats(), "--no-share-text", *options)
     ada.wait_for(lambda: ada.events("ready"))
-    writer.swarm("invite", "cy", "--group", *FOR_A_CENTURY)
+    writer.swarm("invite", "cy", "--group", *FOR_TEN_YEARS)
     text = writer.chats("more-chats.jsonl", first=200)
     writer.train_together(
         ada, writer.start("bo", "swarm", "join", *writer.invitation("bo", *FOR_A_MINUTE), "--data", text)

@@ -5,14 +5,13 @@ from types import SimpleNamespace
 import pytest
 
 from swarm.averaging.methods import fine_tune
-from swarm.config import SPOKEN_FORMATS, AveragingConfig, LoraConfig, ModelConfig, TrainConfig
+from swarm.config import AveragingConfig, LoraConfig, ModelConfig, TrainConfig
 from swarm.forecast.friends import describe_gain, times_sooner
 
 RUN = SimpleNamespace(
     train=TrainConfig(total_tokens=200_000, sequence_length=250, batch_sequences=1),
     averaging=AveragingConfig(adaptive=True, tokens_per_round=1000),
     model=ModelConfig(source="a/b", lora=LoraConfig()),
-    lowest_format=SPOKEN_FORMATS[1],
     is_private=True,
     has_common_text=True,
 )
