@@ -194,8 +194,8 @@ def compare(name: str, edges: tuple[int, ...], *, prefix: int = 0) -> None:
     since some families take their time) as one stage that holds all blocks and is entered and left there."""
     import torch
 
-    from swarm.model.skeleton import untie
     from swarm.model.stage import Stage
+    from swarm.model.tensors import untie
 
     whole = make(name)
     untie(whole)

@@ -138,6 +138,7 @@ def test_subpackages_import_in_their_order_only():
         ("participant", "reports.report", "base"),
         ("host", "store.run_store", "home"),
         ("data", "sources.block_layout", "sources.shards"),
+        ("model", "structure", "support.trial"),
     ],
 )
 def test_the_modules_of_a_package_have_no_import_cycle(part, first, later):

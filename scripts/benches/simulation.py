@@ -30,7 +30,7 @@ from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRo
 from swarm.events import Round
 from swarm.forecast.needs import costs_of
 from swarm.host.hardware.retention import FULL_RETENTION
-from swarm.model.skeleton import share_tensors
+from swarm.model.tensors import share_tensors
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
 from swarm.train.holding.held_model import HeldModel, load_states

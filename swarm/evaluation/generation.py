@@ -17,7 +17,7 @@ from swarm.inference.generation import InferenceModel, PromptFormat, generate_to
 from swarm.inference.local_model import LocalModel
 from swarm.model.architecture import max_positions
 from swarm.model.objectives.sampling import SampledAnswer, cache_values, sample_answers
-from swarm.model.segment_support import longest_packed_row
+from swarm.model.structure import longest_packed_row
 
 FIRST_BATCH_ROWS, BATCH_ROWS, PROMPT_TOKENS = 8, 48, 2_048
 """An interrupted batch is lost, so the first one is small. The prompts of a batch share one forward pass"""
@@ -62,7 +62,7 @@ def generate_answers(
     prompt_format = replace(prompt_format, sequence_length=length + len(prompt_format.leading_ids))
     stops = _stop_ids(prompt_format)
     # batches are padded, and recurrent layers would read the padding
-    if isinstance(model, LocalModel) and _is_causal(prompt_format) and longest_packed_row(model.module.config) != 0:
+    if isinstance(model, LocalModel) and _is_causal(prompt_format) and longest_packed_row(model.module) != 0:
         tokens = cache_bytes / (torch.float32.itemsize * cache_values(model.module.config))
     for batch in _batches([_fit(one, length) for one in examples], length, tokens, first_batch_rows):
         between()

@@ -30,8 +30,9 @@ from swarm.model.compute.segment_attention import IGNORED, targets_of
 from swarm.model.fragments import find_blocks
 from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
-from swarm.model.skeleton import build_skeleton, named_tensors
+from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
+from swarm.model.tensors import named_tensors
 from swarm.pipeline.pieces import cut
 from swarm.train.holding.checks.device_check import training_step_on
 from swarm.train.holding.plan.memory_modes import MemoryMode

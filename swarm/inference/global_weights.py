@@ -29,8 +29,9 @@ from swarm.inference.swarm_download import fetch_model, fetch_weights
 from swarm.model.base.received_base import is_received
 from swarm.model.export.provenance import Provenance, stored_provenance
 from swarm.model.fragments import find_blocks, fragments_of
-from swarm.model.skeleton import build_skeleton, set_tensors
+from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
+from swarm.model.tensors import set_tensors
 from swarm.model.weights.initial_weights import open_initial_weights
 from swarm.network.wire.maddr import peer_id_of
 from swarm.observer import Observer

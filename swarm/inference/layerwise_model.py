@@ -23,9 +23,10 @@ from swarm.inference.local_model import LocalModel
 from swarm.model.chunked_loss import capped
 from swarm.model.compute.segment_attention import IGNORED, attention_inputs, targets_of
 from swarm.model.fragments import find_blocks
-from swarm.model.skeleton import build_skeleton, share_tensors
+from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
 from swarm.model.structure import structure_of
+from swarm.model.tensors import share_tensors
 from swarm.model.weights.weight_slices import ReadValues, read_into
 
 EMBEDDING_GROUP_ROWS = 128

@@ -21,6 +21,7 @@ from swarm.model.chunked_loss import LARGE_VOCABULARY, has_chunked_loss
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.loss import held_out_loss, mean_loss
 from swarm.model.objectives.training_loss import predictions_of
+from swarm.model.support.trial import with_structure
 from swarm.model.support.unpacking import unpack_when_needed
 
 SEQUENCES_AT_ONCE, LOGITS_AT_ONCE = 8, 2**26
@@ -32,7 +33,7 @@ class LocalModel:
 
     def __init__(self, model: PreTrainedModel) -> None:
         self._model: Any = model.train(False)
-        unpack_when_needed(model)
+        unpack_when_needed(with_structure(model))
         text_config: Any = model.config.get_text_config()
         if getattr(text_config, "output_router_logits", False):  # its balancing loss cannot handle packed rows
             text_config.output_router_logits = False

@@ -16,7 +16,7 @@ from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedMode
 from transformers.utils.hub import cached_file
 
 from swarm.host.safetensors_header import read_header
-from swarm.model.structure import structure_of
+from swarm.model.support.trial import find_structure
 from swarm.model.weights.safetensors_reader import INDEX, ONE, read_index
 from swarm.model.weights.stored_tensor import torch_dtype
 
@@ -27,7 +27,7 @@ def load_mapped(source: str, revision: str | None = None) -> PreTrainedModel | N
     config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
     if hasattr(config, "quantization_config"):
         return None
-    structure = structure_of(config)
+    structure = find_structure(config)
     if not (structure.keeps_loaded_weights and structure.takes_compact_tables):
         return None
     tensors = {name: tensor for file in _weight_files(source, revision) for name, tensor in _map_file(file).items()}

@@ -20,7 +20,8 @@ from swarm.model.export.plain_weights import PlainWeights
 from swarm.model.fragments import block_of_each
 from swarm.model.lora import merged_tensor
 from swarm.model.model_builder import CausalModel
-from swarm.model.skeleton import named_tensors, skeleton_from_config
+from swarm.model.skeleton import skeleton_from_config
+from swarm.model.tensors import named_tensors
 from swarm.train.holding.held_model import load_states
 from swarm.train.holding.state_weights import state_reader
 

@@ -30,15 +30,10 @@ from swarm.model.architecture import (
     read_config,
     weights_mismatch_error,
 )
-from swarm.model.skeleton import (
-    allocate,
-    named_tensors,
-    never_set,
-    ready_to_train,
-    set_tensors,
-    skeleton_from_config,
-    untie,
-)
+from swarm.model.skeleton import skeleton_from_config
+from swarm.model.support.preparation import ready_to_train
+from swarm.model.support.trial import with_structure
+from swarm.model.tensors import allocate, named_tensors, never_set, set_tensors, untie
 from swarm.model.weights.new_rows import with_new_rows
 from swarm.model.weights.quantized_weights import quantization_method
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, download_weights, read_tensors
@@ -95,7 +90,7 @@ def build_model(run: RunConfig, *, weights_from: str | None = None) -> PreTraine
         if run.model.new_rows:
             _add_rows(model, run.model.new_rows)
         untie(model)
-        ready_to_train(model)
+        ready_to_train(with_structure(model))
         skeleton = skeleton_from_config(config).model
         _check_shapes(model, skeleton)
         if run.extras_digest:  # loading makes all parameters trainable, also those that the extras have as buffers
@@ -148,7 +143,7 @@ def _construct(config: PreTrainedConfig, seed: int) -> PreTrainedModel:
         torch.default_generator.manual_seed(seed)
         model: PreTrainedModel = _auto.from_config(config, dtype=torch.float32, trust_remote_code=False)
     untie(model)
-    ready_to_train(model)
+    ready_to_train(with_structure(model))
     return model
 
 

@@ -22,18 +22,10 @@ from swarm.errors import ConfigError
 from swarm.model.architecture import architecture, is_folder, match_folder
 from swarm.model.lora import adapt, draw_adapters, frozen_tensors
 from swarm.model.model_builder import check_causal
-from swarm.model.skeleton import (
-    Skeleton,
-    allocate,
-    build_skeleton,
-    named_tensors,
-    never_set,
-    set_tensors,
-    share_tensors,
-    skeleton_from_config,
-)
+from swarm.model.skeleton import Skeleton, build_skeleton, skeleton_from_config
 from swarm.model.stage import Stage
 from swarm.model.support.extras import persistent_buffers
+from swarm.model.tensors import allocate, named_tensors, never_set, set_tensors, share_tensors
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_tensors
 from swarm.model.weights.weight_init import init_weights
 

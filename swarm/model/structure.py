@@ -5,17 +5,13 @@ Everything that depends on the family asks here, so that a plan, a preview, a pe
 
 from __future__ import annotations
 
-import json
-import threading
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, PreTrainedConfig
+from transformers import PreTrainedConfig
 
-IRRELEVANT_KEYS = frozenset(
-    {"_name_or_path", "architectures", "dtype", "output_router_logits", "tie_word_embeddings", "use_cache"}
-)
-"""Loading or preparing a model changes these keys of its config, but not the result of its trial"""
+ATTENTION = {"full_attention", "sliding_attention", "chunked_attention"}
+"""Layer types that obey a mask. Others (convolutions, state-space layers) carry a state along the row."""
 
 
 class LmHead(NamedTuple):
@@ -54,17 +50,9 @@ class Structure:
     """the embedding and the LM head can stay in bfloat16 (`base/tables.py`)"""
 
 
-_known: dict[str, Structure] = {}
-_lock = threading.RLock()
-
-
 def structure_of(model: Any) -> Structure:
-    """The structure of a model, of a stage's model, or of a config. Each architecture is tried once in a process."""
-    if isinstance(model, PreTrainedConfig):
-        return _tried(model)
-    if "structure" not in vars(model):
-        assume_structure(model, _tried(model.config))
-    found: Structure = vars(model)["structure"]
+    """The structure of a model or of a stage's model, which has got it from `with_structure` or `assume_structure`."""
+    found: Structure = model.structure
     return found
 
 
@@ -72,13 +60,18 @@ def assume_structure(model: Any, structure: Structure) -> None:
     vars(model)["structure"] = structure
 
 
-def _tried(config: PreTrainedConfig) -> Structure:
-    from swarm.model.support.trial import try_structure  # it imports the code that it tries, which imports this module
+def longest_packed_row(model: Any) -> int | None:
+    """The longest row whose segments a mask can separate. None: no limit; 0: a mask cannot separate them."""
+    text = model.config.get_text_config()
+    kinds = set(getattr(text, "layer_types", None) or ())
+    if kinds - ATTENTION or not structure_of(model).obeys_masks:
+        return 0
+    return _attention_window(text, kinds) or None
 
-    values = {key: value for key, value in config.get_text_config().to_dict().items() if key not in IRRELEVANT_KEYS}
-    kind = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
-    key = json.dumps([str(kind), config._attn_implementation == "eager", values], default=str)
-    with _lock:
-        if key not in _known:
-            _known[key] = try_structure(config)
-        return _known[key]
+
+def _attention_window(text: PreTrainedConfig, kinds: set[str]) -> int:
+    """The smallest attention window of any layer, in tokens; 0 if there is no window."""
+    if kinds == {"full_attention"} or not getattr(text, "use_sliding_window", True):
+        return 0
+    found = [getattr(text, name, None) for name in ("sliding_window", "attention_chunk_size")]
+    return min((size for size in found if isinstance(size, int) and size), default=0)

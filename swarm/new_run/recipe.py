@@ -19,7 +19,9 @@ from swarm.errors import ConfigError
 from swarm.forecast.needs import costs_of
 from swarm.host.presets import preset_path
 from swarm.model.architecture import architecture, max_positions
-from swarm.model.segment_support import check_segments, longest_packed_row
+from swarm.model.segment_support import check_segments
+from swarm.model.skeleton import skeleton_from_config
+from swarm.model.structure import longest_packed_row
 from swarm.new_run.chosen_text import ChosenText, choose_eval_files, choose_tasks
 from swarm.new_run.new_model.pace import measure_pace
 from swarm.new_run.overrides import given_settings, with_settings
@@ -110,7 +112,8 @@ def _with_length(
     """Scale `run`, which has the preset's schedule, to `tokens`. Without a `form`, the length decides."""
     is_long = form == "long" if form else tokens >= LONG_FORM_TOKENS
     model = architecture(run)
-    longest = min(filter(None, [run.train.sequence_length, max_positions(model), longest_packed_row(model)]))
+    window = longest_packed_row(skeleton_from_config(architecture(run)).model)
+    longest = min(filter(None, [run.train.sequence_length, max_positions(model), window]))
     steps = choose_steps(tokens, most=longest, longest_chat=USUAL_TASK_TOKENS, epochs=1)
     length = given.get("train.sequence_length", steps.sequence_length)
     shares = [one / run.train.total_tokens for one in run.phase_lengths()]

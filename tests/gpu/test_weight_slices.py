@@ -5,7 +5,7 @@ import torch
 
 from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.model.objectives.training_loss import predictions_of
-from swarm.model.skeleton import named_tensors
+from swarm.model.tensors import named_tensors
 from swarm.model.weights import initial_weights
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.state_weights import state_reader

@@ -41,7 +41,8 @@ from swarm.model.fragments import fragments_of
 from swarm.model.lora import adapters_off
 from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
-from swarm.model.skeleton import build_skeleton, share_tensors
+from swarm.model.skeleton import build_skeleton
+from swarm.model.tensors import share_tensors
 from swarm.participant.phase import PeerPhase
 from swarm.participant.text.own_text import own_validation_files
 from swarm.train.holding.base_cache import BaseCache

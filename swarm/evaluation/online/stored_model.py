@@ -32,7 +32,8 @@ from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.segment_attention import attention_inputs, targets_of
 from swarm.model.fragments import fragments_of, frozen_counts
 from swarm.model.model_builder import CausalModel
-from swarm.model.skeleton import build_skeleton, named_tensors
+from swarm.model.skeleton import build_skeleton
+from swarm.model.tensors import named_tensors
 from swarm.model.weights.initial_weights import is_sliceable, open_initial_weights
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import HeldModel, build_held_model, is_run_start, load_states, matches_start

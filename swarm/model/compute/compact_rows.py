@@ -24,8 +24,7 @@ from swarm.model.compute.token_tree import TokenTree, build_token_tree, with_anc
 from swarm.model.compute.tree_attention import tree_mask
 from swarm.model.fragments import find_blocks
 from swarm.model.recompute import is_compiled
-from swarm.model.segment_support import longest_packed_row
-from swarm.model.structure import structure_of
+from swarm.model.structure import longest_packed_row, structure_of
 from swarm.model.support.balancing import is_balanced
 
 FULL_ROWS_SHARE = 0.8

@@ -22,8 +22,8 @@ from swarm.errors import ConfigError
 from swarm.model.base.tables import table_names
 from swarm.model.export.shard_writer import ShardWriter
 from swarm.model.fragments import find_blocks
-from swarm.model.skeleton import has_equal_lm_head
 from swarm.model.support.extras import Extras
+from swarm.model.tensors import has_equal_lm_head
 from swarm.model.weights.weight_slices import ReadValues, read_slices
 
 NO_EXTRAS = Extras()

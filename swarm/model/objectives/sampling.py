@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from swarm.model.loss import evaluating
-from swarm.model.segment_support import longest_packed_row
+from swarm.model.structure import longest_packed_row
 
 
 @dataclass
@@ -98,7 +98,7 @@ class _Decoder:
     def read_prompts(self, prompts: Sequence[Sequence[int]]) -> torch.Tensor:
         shared = len(os.path.commonprefix([tuple(prompt[:-1]) for prompt in prompts]))  # noqa: RUF071 - tokens
         # only full attention can skip padding that follows the shared tokens
-        if len(prompts) == 1 or longest_packed_row(self._model.config) is not None:
+        if len(prompts) == 1 or longest_packed_row(self._model) is not None:
             shared = 0
         if shared:
             self.extend([0], [prompts[0][:shared]])

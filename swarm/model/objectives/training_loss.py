@@ -26,7 +26,7 @@ from swarm.model.chunked_loss import has_chunked_loss, lm_head_log_probs, lm_hea
 from swarm.model.compute.segment_attention import BatchLike, model_inputs, takes_positions, targets_of
 from swarm.model.lora import adapters_off
 from swarm.model.model_builder import CausalModel
-from swarm.model.segment_support import longest_packed_row
+from swarm.model.structure import longest_packed_row
 
 
 class LossBatch(BatchLike, Protocol):
@@ -162,7 +162,7 @@ def prepare_for_loss(model: Any, loss: TrainingLoss) -> None:
     Raises ConfigError for a model that cannot compute several answers after one prompt."""
     if isinstance(loss, CrossEntropyLoss):
         return
-    is_unpacked = isinstance(loss, PairLoss) and longest_packed_row(model.config) == 0  # and nothing is sampled
+    is_unpacked = isinstance(loss, PairLoss) and longest_packed_row(model) == 0  # and nothing is sampled
     if not takes_positions(model) and not is_unpacked:
         raise ConfigError(
             f"model_type {model.config.model_type!r} cannot learn from preferences or rewards",

@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import json
 import logging
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -17,7 +19,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
-from transformers import PreTrainedConfig
+from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, PreTrainedConfig, PreTrainedModel
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, one_line
@@ -32,10 +34,10 @@ from swarm.model.compute.packed_mask import lazy_mask
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.fragments import block_of_each, embedding_rows, find_blocks
 from swarm.model.lora import adapt
-from swarm.model.skeleton import ready_to_train
 from swarm.model.stage import Stage
-from swarm.model.structure import LmHead, Structure, assume_structure, structure_of
+from swarm.model.structure import LmHead, Structure, assume_structure
 from swarm.model.support.balancing import with_balancing
+from swarm.model.support.preparation import ready_to_train
 from swarm.model.support.trial_model import build_trial_model, chunk_sizes, in_bfloat16
 from swarm.model.wrappers import module_prefixes, wrapper_skeleton
 
@@ -48,8 +50,14 @@ TOLERANCE = 1e-3
 SMALL_GRADIENT_SHARE = 0.01
 """Of the largest gradient. The error of a smaller one, which may be only rounding noise, is measured against that"""
 SMALL_LOGIT, HUGE_LOGIT = 2.0**-20, 2.0**40
+IRRELEVANT_KEYS = frozenset(
+    {"_name_or_path", "architectures", "dtype", "output_router_logits", "tie_word_embeddings", "use_cache"}
+)
+"""Loading or preparing a model changes these keys of its config, but not the result of its trial"""
 
 log = logging.getLogger(__name__)
+_known: dict[str, Structure] = {}
+_lock = threading.Lock()
 
 
 class _Result(NamedTuple):
@@ -58,8 +66,26 @@ class _Result(NamedTuple):
     gradients: Sequence[torch.Tensor | None]
 
 
+def find_structure(config: PreTrainedConfig) -> Structure:
+    """Each architecture is tried once in a process."""
+    values = {key: value for key, value in config.get_text_config().to_dict().items() if key not in IRRELEVANT_KEYS}
+    kind = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
+    key = json.dumps([str(kind), config._attn_implementation == "eager", values], default=str)
+    with _lock:
+        if key not in _known:
+            _known[key] = try_structure(config)
+        return _known[key]
+
+
+def with_structure(model: PreTrainedModel) -> PreTrainedModel:
+    """Give the model the structure of its architecture, unless it has one."""
+    if "structure" not in vars(model):
+        assume_structure(model, find_structure(model.config))
+    return model
+
+
 def try_structure(config: PreTrainedConfig) -> Structure:
-    """Run the trial. `structure_of` remembers its result."""
+    """Run the trial. `find_structure` remembers its result."""
     try:
         with _plain_torch():
             return _Trial(config).run()
@@ -73,7 +99,7 @@ def try_structure(config: PreTrainedConfig) -> Structure:
 def check_structure(run: RunConfig) -> Structure:
     """The structure of the run's model. Raises ConfigError if the model cannot be trained as configured."""
     config = architecture(run)
-    structure = structure_of(config)
+    structure = find_structure(config)
     if structure.failure:
         raise _cannot_train(config, structure.failure)
     if run.is_mixture and not structure.separates_texts:
@@ -119,7 +145,7 @@ def unused_targets(run: RunConfig) -> frozenset[str]:
     try:
         with _plain_torch():
             model = build_trial_model(config).model
-            assume_structure(model, structure_of(config))
+            assume_structure(model, find_structure(config))
             ready_to_train(model)
             adapt(model, lora, run.seed)
             layers = {

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from transformers import AutoModelForCausalLM, PreTrainedConfig
 
-from swarm.model.skeleton import allocate, named_tensors, set_tensors, untie
+from swarm.model.tensors import allocate, named_tensors, set_tensors, untie
 from swarm.model.weights.weight_init import init_weights
 
 RANK = 32

@@ -21,8 +21,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 
 from swarm.model.recompute import recomputing
-from swarm.model.segment_support import longest_packed_row
-from swarm.model.structure import structure_of
+from swarm.model.structure import longest_packed_row, structure_of
 
 MAX_PADDING = 0.25
 """maximum share of padding in a group. Less padding means more groups, and each group needs a forward pass"""

@@ -19,11 +19,12 @@ from swarm.model.architecture import architecture, is_folder, match_folder
 from swarm.model.base.received_base import is_received
 from swarm.model.fragments import find_blocks
 from swarm.model.model_builder import CausalModel, build_model
-from swarm.model.skeleton import Skeleton, named_tensors, set_tensors, skeleton_from_config
+from swarm.model.skeleton import Skeleton, skeleton_from_config
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import build_stage, complete_tensors
 from swarm.model.structure import structure_of
 from swarm.model.support.extras import persistent_buffers, restore_buffers
+from swarm.model.tensors import named_tensors, set_tensors
 from swarm.model.weights.drawn_tensor import drawn_tensors
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, download_weights, locate_tensors, read_tensors
 

@@ -16,6 +16,7 @@ from swarm.host.files import remove_folder
 from swarm.host.store.checkpoints import link_checkpoint
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
+from swarm.model.support.trial import find_structure
 
 
 def upgrade_folder(run: RunConfig, store: RunStore, emit: Callable[[Event], None]) -> None:
@@ -78,10 +79,9 @@ def _changes(run: RunConfig, number: int) -> Iterator[str]:
 def _was_cut_wrongly(run: RunConfig) -> bool:
     """Each stage of such a model, for example Granite, has applied the multiplier of the embeddings again."""
     from swarm.model.architecture import architecture  # a training script needs no transformers
-    from swarm.model.structure import structure_of
 
     with contextlib.suppress(SwarmError):  # a peer without the model has trained nothing
-        return run.fragments > 1 and structure_of(architecture(run)).scales_inputs
+        return run.fragments > 1 and find_structure(architecture(run)).scales_inputs
     return False
 
 

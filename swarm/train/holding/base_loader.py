@@ -24,9 +24,9 @@ from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
 from swarm.model.lora import base_digest, frozen_tensors, use_kernel_layout
 from swarm.model.model_builder import CausalModel
-from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import build_stage, build_stage_on_base, join_stages, read_buffers
+from swarm.model.tensors import named_tensors
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint
 from swarm.train.holding.base_cache import BaseCache, source_key
 from swarm.train.holding.base_placement import stream_layers, streamed_names

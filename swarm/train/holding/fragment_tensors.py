@@ -17,9 +17,9 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
 from swarm.host.hardware.device import is_single_threaded
 from swarm.model.fragments import FragmentSpec, block_of_each, find_blocks, frozen_counts
-from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import join_stages
+from swarm.model.tensors import named_tensors
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, matches_start
 from swarm.train.holding.plan.memory_modes import MemoryMode

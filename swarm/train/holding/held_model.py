@@ -21,9 +21,10 @@ from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec, fragments_of
 from swarm.model.model_builder import CausalModel
 from swarm.model.segment_support import check_objectives
-from swarm.model.skeleton import build_skeleton, share_tensors
+from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
 from swarm.model.support.extras import restore_buffers
+from swarm.model.tensors import share_tensors
 from swarm.model.weights.initial_weights import InitialWeights, open_initial_weights
 from swarm.model.weights.weight_slices import read_into
 from swarm.train.holding.base_cache import BaseCache

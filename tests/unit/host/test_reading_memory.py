@@ -22,7 +22,7 @@ from swarm.host.hardware.reading_memory import loading_bytes
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.model.export.plain_weights import PlainWeights
-from swarm.model.skeleton import named_tensors
+from swarm.model.tensors import named_tensors
 from swarm.peer.local_swarm import environment
 from swarm.train.holding.held_model import CPU, build_held_model
 from swarm.train.holding.plan.memory_planner import planner_of

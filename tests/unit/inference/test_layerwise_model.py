@@ -26,7 +26,7 @@ from swarm.inference import layerwise_model
 from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
 from swarm.model.objectives.training_loss import predictions_of
-from swarm.model.skeleton import named_tensors
+from swarm.model.tensors import named_tensors
 from swarm.participant.phase import PeerPhase
 from swarm.train.holding.held_model import CPU, build_held_model, load_states
 from swarm.train.holding.state_weights import state_reader

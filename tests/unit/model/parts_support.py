@@ -9,8 +9,8 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
-from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage
+from swarm.model.tensors import named_tensors
 
 BLOCKS = 4
 _SMALL = {"num_hidden_layers": BLOCKS, "hidden_size": 16, "num_attention_heads": 2, "vocab_size": 260}

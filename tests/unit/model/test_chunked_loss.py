@@ -13,6 +13,7 @@ from swarm.model.compute import sliced_head
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
 from swarm.model.lora import adapt
 from swarm.model.objectives.training_loss import predictions_of
+from swarm.model.support.trial import with_structure
 from tests.unit.model.parts_support import COMMON_FAMILIES
 
 OWN_SIZES = {
@@ -27,7 +28,7 @@ IDS = torch.randint(1024, (2, 9), generator=torch.Generator().manual_seed(0))
 
 def small(family):
     torch.manual_seed(0)
-    return AutoModelForCausalLM.from_config(
+    model = AutoModelForCausalLM.from_config(
         AutoConfig.for_model(
             family,
             vocab_size=1024,
@@ -43,6 +44,7 @@ def small(family):
             **OWN_SIZES.get(family, {}),
         )
     ).eval()
+    return with_structure(model)
 
 
 @pytest.mark.slow_repeats

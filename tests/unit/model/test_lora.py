@@ -28,8 +28,9 @@ from swarm.model.lora import (
     merge_adapters,
 )
 from swarm.model.model_builder import build_model
-from swarm.model.skeleton import build_skeleton, named_tensors
+from swarm.model.skeleton import build_skeleton
 from swarm.model.stage_builder import build_stage
+from swarm.model.tensors import named_tensors
 from tests.unit.model.parts_support import BLOCKS, family, run_with, trained
 
 IDS = torch.arange(24).reshape(2, 12)

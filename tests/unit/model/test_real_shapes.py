@@ -17,8 +17,9 @@ from safetensors import safe_open
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.model.architecture import architecture
-from swarm.model.skeleton import named_tensors, skeleton_from_config
+from swarm.model.skeleton import skeleton_from_config
 from swarm.model.stage import Stage
+from swarm.model.tensors import named_tensors
 from swarm.model.weights import safetensors_reader
 from swarm.model.weights.safetensors_reader import INDEX, SafetensorsCheckpoint, read_tensors
 from tests.seeds import slow

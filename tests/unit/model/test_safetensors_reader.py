@@ -18,8 +18,9 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from swarm.errors import ConfigError, NetworkError
 from swarm.model.architecture import architecture
 from swarm.model.model_builder import build_model
-from swarm.model.skeleton import named_tensors, skeleton_from_config
+from swarm.model.skeleton import skeleton_from_config
 from swarm.model.stage_builder import build_stage
+from swarm.model.tensors import named_tensors
 from swarm.model.weights import safetensors_reader
 from swarm.model.weights.safetensors_reader import INDEX, ONE, SafetensorsCheckpoint, read_tensors
 from tests.unit.model.parts_support import CUTS, assert_part_of, family, run_with, trained

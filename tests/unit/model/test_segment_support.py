@@ -10,7 +10,7 @@ import pytest
 
 from swarm.errors import ConfigError
 from swarm.model.segment_support import check_segments
-from swarm.model.structure import structure_of
+from swarm.model.support.trial import find_structure
 
 
 def tiny(name: str, **changes: Any) -> Any:
@@ -25,13 +25,13 @@ def test_the_manual_lists_what_the_package_reads() -> None:
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["gptj", "gpt_neox", "gpt2", "llama", "mpt", "falcon", "qwen3", "gemma2"])
 def test_a_family_that_obeys_masks_computes_segments_as_each_alone(name: str) -> None:
-    assert structure_of(families.make(name)).obeys_masks
+    assert find_structure(families.make(name).config).obeys_masks
     families.check_packed(name)
 
 
 @pytest.mark.parametrize("name", ["qwen3_next", "roberta"])
 def test_unsupported_family_fails_the_trial(name: str) -> None:
-    assert not structure_of(families.make(name)).obeys_masks
+    assert not find_structure(families.make(name).config).obeys_masks
     with pytest.raises(AssertionError, match="a segment is off"):
         families.check_packed(name)
 

@@ -11,8 +11,9 @@ from torch import nn
 from swarm.errors import ConfigError
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
-from swarm.model.skeleton import allocate, build_skeleton, named_tensors, never_set, set_tensors, skeleton_from_config
+from swarm.model.skeleton import build_skeleton, skeleton_from_config
 from swarm.model.structure import Structure
+from swarm.model.tensors import allocate, named_tensors, never_set, set_tensors
 from swarm.model.weights.weight_init import init_weights, module_seed
 from tests.unit.model.parts_support import FAMILIES, family, run_with
 
@@ -32,7 +33,7 @@ def test_a_skeleton_is_cut_like_the_real_model(name: str, tied: bool) -> None:
 
 
 def test_a_skeleton_of_any_size_takes_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.model.structure._tried", lambda config: Structure())  # seconds at this size
+    monkeypatch.setattr("swarm.model.support.trial.find_structure", lambda config: Structure())  # seconds at this size
     config = family("llama", hidden_size=16384, intermediate_size=65536, num_hidden_layers=96, num_attention_heads=128)
     outline = build_skeleton(run_with(config))
     assert sum(p.numel() for p in outline.parameters()) > 300_000_000_000

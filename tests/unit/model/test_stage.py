@@ -14,8 +14,8 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 from swarm.errors import ConfigError
 from swarm.model.compute.segment_attention import attention_inputs, model_inputs
 from swarm.model.fragments import cut, find_blocks
-from swarm.model.skeleton import untie
 from swarm.model.stage import Stage
+from swarm.model.tensors import untie
 from tests.seeds import slow, some
 
 Span = tuple[int, int]

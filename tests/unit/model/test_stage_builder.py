@@ -11,8 +11,9 @@ import torch
 from swarm.errors import ConfigError
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model, embed_local_config
-from swarm.model.skeleton import build_skeleton, named_tensors
+from swarm.model.skeleton import build_skeleton
 from swarm.model.stage_builder import build_stage, join_stages
+from swarm.model.tensors import named_tensors
 from tests.seeds import slow, some
 from tests.unit.model.parts_support import BLOCKS, CUTS, FAMILIES, assert_part_of, family, run_with, trained
 

@@ -32,8 +32,7 @@ from swarm.model.compute.grouped_attention import repeat_heads
 from swarm.model.compute.segment_attention import takes_positions
 from swarm.model.fragments import find_blocks
 from swarm.model.lora import is_adapted
-from swarm.model.segment_support import longest_packed_row
-from swarm.model.structure import structure_of
+from swarm.model.structure import longest_packed_row, structure_of
 
 HALF_FUNCTIONS = {"linear", "matmul", "__matmul__", "bmm", "baddbmm", "addmm", "scaled_dot_product_attention"}
 FP32_FUNCTIONS = {"layer_norm", "softmax", "pow", "rsqrt"}

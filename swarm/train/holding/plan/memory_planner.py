@@ -24,8 +24,8 @@ from swarm.model.fragments import fragments_of
 from swarm.model.lora import is_adapted
 from swarm.model.objectives.sampling import cache_values
 from swarm.model.objectives.training_loss import loss_of
-from swarm.model.segment_support import longest_packed_row
 from swarm.model.skeleton import build_skeleton
+from swarm.model.structure import longest_packed_row
 from swarm.network.transport.body_budget import body_limit
 from swarm.network.wire.records import PieceLimits
 from swarm.pipeline.graph_store import GraphBudget

@@ -27,7 +27,7 @@ from swarm.host.hardware.device import GPU_RESERVE, available_bytes, free_device
 from swarm.host.hardware.memory import check_fits
 from swarm.host.store.last_plan import MemoryLimits
 from swarm.model.architecture import architecture
-from swarm.model.structure import structure_of
+from swarm.model.support.trial import find_structure
 from swarm.network.wire.records import Status
 from swarm.placement.placement import choose_stage
 from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer, PlacementSnapshot, StageSpan, contains
@@ -235,7 +235,7 @@ def _choose_plan(
 
 def _does_not_fit(first_fragment: HoldingPlan) -> DoesNotFit:
     run = first_fragment.planner.run
-    can_be_cut = structure_of(architecture(run)).has_stages
+    can_be_cut = find_structure(architecture(run)).has_stages
     why = "not even one fragment of it" if can_be_cut or run.fragments > 1 else "this run cannot cut it into stages"
     do = "use a machine with more memory, or allow more (--max-memory)"
     if can_be_cut and any(size.num_blocks > 1 for size in first_fragment.planner.sizes):

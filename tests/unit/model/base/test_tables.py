@@ -10,8 +10,9 @@ from swarm.config import LoraConfig
 from swarm.model.base import frozen_matrix, tables
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.lora import adapt, base_digest, cast_frozen_parameters, frozen_tensors, merge_adapters
-from swarm.model.skeleton import untie
 from swarm.model.stage import Stage
+from swarm.model.support.trial import with_structure
+from swarm.model.tensors import untie
 from tests.seeds import slow
 
 IDS = torch.tensor([[5, 6, 7, 8, 9, 5], [9, 8, 7, 6, 5, 9]])
@@ -22,7 +23,7 @@ QUICK = ("llama", "gemma3_text")
 @pytest.fixture
 def models(request, monkeypatch):
     """(a model with fp32 tables, the same one with compact tables)"""
-    wide = families.make(getattr(request, "param", "llama"))
+    wide = with_structure(families.make(getattr(request, "param", "llama")))
     untie(wide)
     compact = copy.deepcopy(wide)
     adapt(wide, LoraConfig(rank=2), 0)

@@ -12,6 +12,7 @@ from swarm.model.compute.compact_rows import compact_hidden_states
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
 from swarm.model.compute.token_tree import build_token_tree
 from swarm.model.recompute import recompute_blocks
+from swarm.model.support.trial import with_structure
 from tests.unit.model.parts_support import TREE_FAMILIES
 
 OWN_SIZES = {
@@ -26,7 +27,7 @@ SYSTEM = [1, 2, 3, 4, 5]
 
 def small(family, **changes):
     torch.manual_seed(0)
-    return AutoModelForCausalLM.from_config(
+    model = AutoModelForCausalLM.from_config(
         AutoConfig.for_model(
             family,
             **{
@@ -45,6 +46,7 @@ def small(family, **changes):
             },
         )
     ).eval()
+    return with_structure(model)
 
 
 def packed(rows, length=60):

@@ -17,7 +17,7 @@ from swarm.model.compute import gelu
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.structure import LmHead, Structure, structure_of
 from swarm.model.support import trial
-from swarm.model.support.trial import check_structure, try_structure, unused_targets
+from swarm.model.support.trial import check_structure, find_structure, try_structure, unused_targets
 from swarm.model.support.trial_model import build_trial_model
 from tests.unit.model.parts_support import family, run_with
 
@@ -89,7 +89,7 @@ def test_a_large_model_is_tried_in_a_few_megabytes() -> None:
 
 def test_a_config_and_its_models_share_one_trial(monkeypatch: pytest.MonkeyPatch) -> None:
     with torch.inference_mode(), torch.autocast("cpu", torch.bfloat16):
-        assert structure_of(from_values(LLAMA | {"tie_word_embeddings": True})) == PLAIN
+        assert find_structure(from_values(LLAMA | {"tie_word_embeddings": True})) == PLAIN
     monkeypatch.setattr(trial, "try_structure", None)
     assert structure_of(skeleton_from_config(from_values(LLAMA)).model) == PLAIN
 

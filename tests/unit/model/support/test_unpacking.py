@@ -10,8 +10,10 @@ import pytest
 import torch
 
 from swarm.model.compute.segment_attention import attention_inputs, model_inputs
-from swarm.model.skeleton import ready_to_train, untie
 from swarm.model.stage import Stage
+from swarm.model.support.preparation import ready_to_train
+from swarm.model.support.trial import with_structure
+from swarm.model.tensors import untie
 
 IDS = torch.randint(3, 64, (2, 12), generator=torch.Generator().manual_seed(1))
 SEGMENTS = (((0, 1), (-1, 2), (0, 9)), ((0, 8), (0, 2), (2, 2)))
@@ -21,7 +23,7 @@ SPANS = ((0, 0, 3), (0, 3, 12), (1, 0, 8), (1, 8, 10))
 def prepared(name: str, **changes: Any) -> Any:
     model = families.make(name, **changes)
     untie(model)
-    ready_to_train(model)
+    ready_to_train(with_structure(model))
     return model
 
 

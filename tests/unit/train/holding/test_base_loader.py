@@ -13,8 +13,8 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.model.base import tables
-from swarm.model.skeleton import named_tensors
 from swarm.model.support.extras import persistent_buffers
+from swarm.model.tensors import named_tensors
 from swarm.train.holding import base_cache, base_loader
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import build_held_model
