@@ -77,6 +77,8 @@ def run(options: argparse.Namespace) -> int:
         say=print_stderr,
         which=chosen_checkpoint(options),
     ) as asked:
+        if options.initial_peers and asked.run is not None and not options.use_hub_login:
+            _read_without_login(asked.run, options)
         if asked.run is None and options.eval_data is None and (options.tasks or not options.no_held_out):
             asked, options = with_held_out_text(asked, options)
         found = evaluate(asked, options)
@@ -87,6 +89,16 @@ def run(options: argparse.Namespace) -> int:
     else:
         print("\n".join([f"{asked.what}, {found['seconds']} s", "", *evaluation_report.report_lines(found)]))
     return 0
+
+
+def _read_without_login(run: RunConfig, options: argparse.Namespace) -> None:
+    """A live swarm chooses the data set, and receives its held-out rows. Raises NeedsConsent."""
+    from swarm.host.hub.hub_client import use_login_for_data
+    from swarm.participant.text.text_consent import check_login_allowed
+
+    use_login_for_data(False)
+    if options.eval_data is None and (options.tasks or not options.no_held_out):
+        check_login_allowed(run, None)
 
 
 def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple[OpenedModel, argparse.Namespace]:
@@ -406,6 +418,9 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="PATH",
         help="a file or folder to score whole; or where the run's text is on this machine. A live swarm's peers can"
         " read it",
+    )
+    parser.add_argument(
+        "--use-hub-login", action="store_true", help="send a live swarm the rows of a data set that needs your login"
     )
     parser.add_argument("--eval-data", metavar="PATH", help="score all of it, even if it is the run's text")
     parser.add_argument("--prompt-field", metavar="NAME", help="column of the prompts in that file")

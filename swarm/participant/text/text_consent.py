@@ -72,10 +72,10 @@ def text_needs(run: RunConfig, store: RunStore, files: LocalFiles, peer_id: str)
     )
 
 
-def check_login_allowed(run: RunConfig, store: RunStore) -> None:
+def check_login_allowed(run: RunConfig, store: RunStore | None) -> None:
     """Raises NeedsConsent if the run reads a data set that needs the user's login, and NetworkError while the hub
     cannot say. Reading it anonymously is not enough, because the libraries fall back on the user's cache."""
-    if store.hub_login.exists() or (closed := _closed_data_set(run, store)) is None:
+    if (store is not None and store.hub_login.exists()) or (closed := _closed_data_set(run, store)) is None:
         return
     name, answer = closed
     if answer.may_pass and answer.wait_s is not None:
@@ -84,7 +84,7 @@ def check_login_allowed(run: RunConfig, store: RunStore) -> None:
         raise answer.error(f"cannot load the data set {name!r} from the hub")
     raise NeedsConsent(
         f"this run reads the data set {name!r}, which may need your Hugging Face login",
-        why=f"without the login, {answer.why}. Somebody else has made the run, and its model learns the rows",
+        why=f"without the login, {answer.why}. The run comes from the network, and its peers can learn the rows",
         do="to allow it for this run, add --use-hub-login",
         option="use_hub_login",
         question="Read it with your login?",

@@ -36,9 +36,6 @@ class Interrupted(BaseException):
     """Raised by the first signal while the peer joins. Not an Exception, because libraries may suppress those."""
 
 
-CalledOff = Interrupted  # its name in earlier releases
-
-
 class Stop:
     """The first signal asks the peer to finish, the second one ends it at once.
 

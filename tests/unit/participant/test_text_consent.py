@@ -1,11 +1,14 @@
 """Unshared rows pass through stages, and the hub login is used, only if the user has agreed."""
 
 import asyncio
+import contextlib
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from huggingface_hub import HfApi
 
+from swarm.cli import evaluate
 from swarm.config import DataConfig, PeerConfig
 from swarm.config.consent import NeedsConsent
 from swarm.data.files.local_files import FilesBelow, LocalFiles
@@ -13,6 +16,10 @@ from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError, NetworkError
 from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_consent import apply_consent, check_login_allowed, starter_text_needs, text_needs
+from swarm.peer.options.option_checks import EXAMPLE_PEER
+from swarm.train.holding.plan import memory_modes
+from swarm.train.holding.plan.memory_planner import planner_of
+from swarm.train.holding.plan.mode_selector import MemoryModeSelector
 from swarm.train.holding.plan.planner import plan_holding
 from swarm.train.holding.plan.speed_forecast import MachineSpeed
 from swarm.train.holding.plan.text_needs import TextNeeds
@@ -21,7 +28,8 @@ from tests.unit.data.task_sets import write_jsonl
 from tests.unit.pipeline.chains import Peer, World, finish
 from tests.unit.pipeline.test_answer_checks import check_answers, play
 from tests.unit.pipeline.toy import microbatches
-from tests.unit.train.holding.test_planner import CPU, holding, run_with, with_room
+from tests.unit.train.holding.test_planner import CPU, GPTJ, holding, run_with, with_room
+from tests.unit.train.holding.test_planner import without_turns as without_turns
 from tests.unit.train.holding.test_turn_plans import ROOM
 
 UNSHARED = TextNeeds(is_own=True, is_unshared=True)
@@ -56,6 +64,15 @@ def test_a_limit_is_no_consent(limit, previous):
 def test_unshared_text_takes_a_slower_mode_with_the_whole_model(previous):
     assert span(TextNeeds(), PIPELINE, previous, max_upload=10**9, **ROOM) != (0, 6)
     assert span(UNSHARED, PIPELINE, previous, max_upload=10**9, **ROOM) == (0, 6)
+
+
+def test_slow_bfloat16_comes_before_a_stage_unless_the_user_has_agreed(without_turns, monkeypatch):
+    monkeypatch.setattr(memory_modes, "fast_half_dtype", lambda device: None)
+    monkeypatch.setattr(memory_modes, "cpu_bf16_slowdown", lambda: 100.0)
+    monkeypatch.setitem(GPTJ, "n_embd", 2048)
+    planner = planner_of(run_with(), on_gpu=False, main_bytes=1, gpu_bytes=0)
+    least = MemoryModeSelector(planner, PeerConfig(weights="bf16"), device=CPU).best((0, 6), "").memory_plan.main_bytes
+    assert span(UNSHARED, max_memory=least) == (0, 6) != span(AGREED, max_memory=least)
 
 
 def test_later_layers_need_no_consent():
@@ -135,6 +152,15 @@ def test_a_joiner_reads_a_private_data_set_only_after_allowing_it(hub, tmp_path)
         run, store, needs = enter(tmp_path, "ada/diary", **options)
         check_login_allowed(run, store)
         assert rows_of(run) == ["A row of ada/diary"] and needs.stays_home
+
+
+def test_a_live_swarm_gets_no_held_out_rows_of_a_private_data_set_unasked(hub, monkeypatch, capsys):
+    live = SimpleNamespace(run=replace(run_with(), data=DataConfig(hub="ada/diary")))
+    monkeypatch.setattr("swarm.inference.opened_model.open_model", lambda *_, **__: contextlib.nullcontext(live))
+    monkeypatch.setattr(evaluate, "evaluate", lambda asked, options: rows_of(asked.run))
+    line = ["--initial-peers", f"/ip4/127.0.0.1/tcp/1{EXAMPLE_PEER}", "--json"]
+    assert evaluate.main([*line, "--use-hub-login"]) == 0 and "A row of" in capsys.readouterr().out
+    assert evaluate.main(line) == 2 and "--use-hub-login" in capsys.readouterr().err
 
 
 def test_a_public_data_set_needs_no_consent_and_is_asked_about_once(hub, tmp_path):

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from swarm.peer.supervision.peer_signals import CalledOff, Stop
+from swarm.peer.supervision.peer_signals import Interrupted, Stop
 
 
 @pytest.fixture
@@ -60,10 +60,10 @@ def test_forwarded_duplicate_signal_counts_once(monkeypatch: pytest.MonkeyPatch,
 
 
 def test_while_joining_the_first_signal_calls_it_off(stop: Stop, capfd: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(CalledOff), stop.at_once():
+    with pytest.raises(Interrupted), stop.at_once():
         signal.raise_signal(signal.SIGINT)
     assert stop.asked and not capfd.readouterr().err, "there is nothing to finish"
-    with pytest.raises(CalledOff), stop.at_once():
+    with pytest.raises(Interrupted), stop.at_once():
         raise AssertionError("what was called off does not begin")
 
 
