@@ -176,8 +176,14 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     if options.raft is not None:
         found |= measure_raft(asked, options, report, warnings.append)
     if options.lm_eval and asked.folder is not None:
+        is_on_local_base = "adapter" in asked.metadata and asked.run is not None and asked.run.model.source is None
         found["lm_eval"] = lm_eval_harness.run_lm_eval(
-            asked.folder, options.lm_eval, limit=options.questions, num_fewshot=options.shots, device=options.device
+            asked.folder,
+            options.lm_eval,
+            base=asked.base if is_on_local_base else None,
+            limit=options.questions,
+            num_fewshot=options.shots,
+            device=options.device,
         )
         if asked.prompt_format.has_bidirectional_prompt:
             causal = "lm-evaluation-harness uses a causal mask"

@@ -18,9 +18,16 @@ from swarm.host.libraries.installation import install_command
 
 
 def run_lm_eval(
-    folder: Path, tasks: Sequence[str], *, num_fewshot: int | None = None, limit: int | None = None, device: str = "cpu"
+    folder: Path,
+    tasks: Sequence[str],
+    *,
+    base: str | None = None,
+    num_fewshot: int | None = None,
+    limit: int | None = None,
+    device: str = "cpu",
 ) -> dict[str, dict[str, float]]:
-    """task -> metric -> value, as the harness names them. `limit`: number of examples of each task.
+    """task -> metric -> value, as the harness names them. `limit`: number of examples of each task. `base`: the
+    model to which the adapters in `folder` belong, if they do not name it.
 
     Raises ConfigError if the harness is not installed, does not know a task, or cannot run it.
     """
@@ -33,6 +40,8 @@ def run_lm_eval(
             do=f"install swarm-train[eval], or run: {install_command('lm_eval[hf]>=0.4.9')}",
         ) from None
     model_args = {"pretrained": str(folder)}
+    if base is not None:
+        model_args = {"pretrained": base, "peft": str(folder), "tokenizer": str(folder)}
     if device == "cpu" or (device == "auto" and not torch.accelerator.is_available()):
         model_args["dtype"] = "float32"  # most CPUs are many times slower in 16 bits
     try:

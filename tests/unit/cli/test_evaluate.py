@@ -34,6 +34,11 @@ def places(weights: GlobalWeights, tmp_path_factory: pytest.TempPathFactory) -> 
     return folder
 
 
+@pytest.fixture(autouse=True)
+def usual_home(places: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SWARM_HOME", str(places / "home"))
+
+
 def run(capsys: pytest.CaptureFixture[str], *arguments: object) -> tuple[int, str, str]:
     code = evaluate.main([*map(str, arguments), "--device", "cpu"])
     out, err = capsys.readouterr()

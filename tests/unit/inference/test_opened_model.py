@@ -43,7 +43,7 @@ def answers(target: OpenedModel) -> list[int]:
 def test_all_places_answer_alike(weights: GlobalWeights, places: dict[str, Path]) -> None:
     found, logits = {}, []
     for name, place in places.items():
-        with open_model(place, device="cpu", say=print) as target:
+        with open_model(place, home=places["home"], device="cpu", say=print) as target:
             found[name] = answers(target)
             logits.append(target.model.next_logits([84, 104, 101]))
             assert target.run == weights.run and target.vocabulary == 300

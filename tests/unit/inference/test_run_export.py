@@ -11,6 +11,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from swarm.config import canonical_json
+from swarm.config.local_paths import without_folders
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.inference import run_export
@@ -31,7 +32,7 @@ def weights(tmp_path_factory: pytest.TempPathFactory) -> GlobalWeights:
 def test_the_folder_holds_all_that_a_stranger_needs(weights: GlobalWeights, tmp_path: Path) -> None:
     run_export.export_run(weights, tmp_path / "model")
     card = (tmp_path / "model" / FILE).read_text()
-    assert (tmp_path / "model" / RUN_FILE).read_bytes() == canonical_json(weights.run)
+    assert (tmp_path / "model" / RUN_FILE).read_bytes() == canonical_json(without_folders(weights.run))
     assert all(state.digest in card for state in weights.states) and "`Ada`, `Grace`" in card
     assert "16,300 parameters" in card and "1,234 tokens" in card and "is_causal" not in card
     generation = json.loads((tmp_path / "model" / "generation_config.json").read_text())

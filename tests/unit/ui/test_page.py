@@ -196,7 +196,7 @@ def test_other_users_get_only_the_listed_numbers(page, run):
         page.dashboard(event)
     text = get(f"{page.url.removesuffix('/secret')}/status.json")[2]
     seen = json.loads(text)
-    assert re.findall(r'"([^"]*)"[,\]}]', text) == ["paused"] and "12345" not in text and "0.25" not in text
+    assert re.findall(r'"([^"]*)"[,\]}]', text) == ["complete"] and "12345" not in text and "0.25" not in text
     assert (seen["progress"]["loss"], seen["complete"]["result"]["scores"]) == (2.5, [{"after": 0.9, "rows": 40}])
     assert line in get(f"{page.url}/status.json")[2]
 

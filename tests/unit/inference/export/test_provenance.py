@@ -64,7 +64,6 @@ def test_samples_of_a_random_original_are_left_out(found, tmp_path, loss, is_sho
         scores=[ComparedScore(name="loss", before=loss, after=2.0, rows=9)],
         samples=[ComparedAnswers(prompt="The", before="xq#z", after="lazy dog")],
     )
-    run = dataclasses.replace(found.run, share_text=True)
-    export_run(dataclasses.replace(found, run=run, scorecard=card), tmp_path / "model")
+    export_run(dataclasses.replace(found, scorecard=card), tmp_path / "model", card_samples=True)
     text = (tmp_path / "model/README.md").read_text()
     assert "lazy dog" in text and ("xq#z" in text) == is_shown
