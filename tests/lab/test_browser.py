@@ -91,6 +91,24 @@ def test_the_held_out_curve_and_the_share_that_counted_are_shown(browser):
         expect(tab.locator("#counted")).to_have_text("40 %")
 
 
+def test_pages_without_their_links_show_numbers(browser, tmp_path):
+    with contextlib.closing(make_page(statuses={"me": peer("amber")})) as page, browser.new_page() as tab:
+        page.dashboard(Progress(1, 25, 3.0, 0.0, 1, total_tokens=100))
+        page.dashboard(Validation(0, 5.0, samples=[{"prompt": "Diagnosis", "text": ""}]))
+        page.dashboard(Round(0, 1, "ab", 2, 100, 0, 0, 1.0))
+        tab.goto(page.url.removesuffix("secret"))
+        expect(tab.locator("#scores")).to_have_text("5.000held-out loss")
+        expect(tab.locator("#newest")).to_contain_text("fragment 0")
+        expect(tab.locator("#outlook")).to_contain_text("only numbers")
+        assert not {"amber", "Diagnosis", "undefined"} & set(tab.locator("body").inner_text().split())
+        with served_result(tmp_path) as url:
+            tab.goto(url)
+            tab.get_by_label("question").fill("a:")
+            tab.get_by_role("button", name="Ask").click()
+            expect(tab.locator("#replies pre")).to_have_text(["old", "new"])
+            assert "Private" not in tab.content()
+
+
 def bottom(tab, place):
     box = tab.locator(place).bounding_box()
     return box["y"] + box["height"]
@@ -205,7 +223,7 @@ def test_a_sentence_ends_on_the_side_that_its_script_demands(browser, tmp_path):
         return left(text.length - 1) < left(0)
     }"""
     with served_result(tmp_path) as url, browser.new_page() as tab:
-        tab.goto(url)
+        tab.goto(f"{url}page/key")
         for selector in ("#answered span", "#answered b", "#answered bdi", "#replies pre"):
             box = tab.locator(selector).first
             assert box.evaluate(ends_on_the_left, "\u05e9\u05dc\u05d5\u05dd!"), selector
