@@ -12,6 +12,7 @@ from swarm.cli import evaluate
 from swarm.config import DataConfig, PeerConfig
 from swarm.config.consent import NeedsConsent
 from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.sources.hub import _check_files
 from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError, NetworkError
 from swarm.host.store.run_store import RunStore
@@ -63,7 +64,7 @@ def test_a_limit_is_no_consent(limit, previous):
 @pytest.mark.parametrize("previous", [(0, 0), (3, 6)])
 def test_unshared_text_takes_a_slower_mode_with_the_whole_model(previous):
     assert span(TextNeeds(), PIPELINE, previous, max_upload=10**9, **ROOM) != (0, 6)
-    assert span(UNSHARED, PIPELINE, previous, max_upload=10**9, **ROOM) == (0, 6)
+    assert span(TextNeeds(is_unshared=True), PIPELINE, previous, max_upload=10**9, **ROOM) == (0, 6)
 
 
 def test_slow_bfloat16_comes_before_a_stage_unless_the_user_has_agreed(without_turns, monkeypatch):
@@ -174,13 +175,11 @@ def test_a_public_data_set_needs_no_consent_and_is_asked_about_once(hub, tmp_pat
     check_login_allowed(run, store)
 
 
-@pytest.mark.parametrize("target", ["hf://datasets/ada/diary/train.jsonl", "hf://ada/model/train.jsonl"])
-def test_the_card_of_a_public_data_set_opens_no_private_files(hub, tmp_path, target):
-    write_jsonl(hub.add("models", "ada/model") / "train.jsonl", [{"text": "private"}])
-    card = f"---\nconfigs:\n- config_name: default\n  data_files:\n  - split: train\n    path: {target}\n---\n"
-    (hub.add("datasets", "all/news") / "README.md").write_text(card)
-    with pytest.raises(ConfigError):
-        rows_of(enter(tmp_path, "all/news")[0])
+@pytest.mark.parametrize("name", ["hf://ada/model/rows.jsonl", "hf://datasets/../ada/model/rows.jsonl"])
+def test_a_card_cannot_name_the_files_of_a_model_which_are_read_with_the_login(name):
+    """Not every allowed version of `datasets` refuses that by itself."""
+    with pytest.raises(ConfigError, match="names files"):
+        _check_files("all/news", SimpleNamespace(config=SimpleNamespace(data_files={"train": [name]})))
 
 
 @pytest.mark.parametrize(("name", "is_unshared"), [("ada/diary", True), ("all/news", False), ("./rows", True)])
