@@ -10,7 +10,6 @@ from swarm.config.lora import LoraConfig
 from swarm.config.peer import MAX_FRAGMENTS, PeerConfig
 from swarm.config.run import (
     MAX_RUN_CONFIG_BYTES,
-    SPOKEN_FORMATS,
     ModelConfig,
     PipelineConfig,
     RunConfig,
@@ -25,7 +24,6 @@ __all__ = [
     "CHOSEN_IF_ADAPTIVE",
     "MAX_FRAGMENTS",
     "MAX_RUN_CONFIG_BYTES",
-    "SPOKEN_FORMATS",
     "AccessConfig",
     "AveragingConfig",
     "DataConfig",

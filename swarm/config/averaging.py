@@ -20,7 +20,6 @@ class AveragingMethod:
     name: str
     implementation: str
     """its module in averaging/methods/ and its class, as `module:Class`"""
-    first_format: int = 1
     has_inner_steps: bool = True
     """peers train with their own optimizers and average their drift; otherwise they average gradients"""
     is_exact: bool = False
@@ -29,8 +28,6 @@ class AveragingMethod:
     """each step waits for a round of every fragment, so peers also keep the fragments that they start with"""
     is_long: bool = False
     """it reads far more text than the model can memorize, with a weight decay that suits the run's length"""
-    has_feedback_in_drift: bool = False
-    """it has no effect, since every method keeps a contribution's quantization error in the working weights"""
     takes_turns: bool = False
     """fragments are small, so their rounds are staggered on a limiting uplink, even in a run with few rounds"""
     wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
@@ -54,15 +51,9 @@ class PaceTraits:
 FIXED_PACE = PaceTraits()
 ADAPTIVE_PACE = PaceTraits(follows_peers=True, sums_drifts=True, needs_fresh_gradients=True)
 DILOCO = AveragingMethod("DiLoCo", "diloco:DiLoCo")
-FINE_TUNE = AveragingMethod("fine-tune", "fine_tune:FineTune", first_format=3)
-LONG_RUN = AveragingMethod("long run", "long_run:LongRun", first_format=6, is_long=True)
-LOOKAHEAD = AveragingMethod(
-    "long run with lookahead",
-    "lookahead:Lookahead",
-    first_format=7,
-    is_long=True,
-    takes_turns=True,
-)
+FINE_TUNE = AveragingMethod("fine-tune", "fine_tune:FineTune")
+LONG_RUN = AveragingMethod("long run", "long_run:LongRun", is_long=True)
+LOOKAHEAD = AveragingMethod("long run with lookahead", "lookahead:Lookahead", is_long=True, takes_turns=True)
 AVERAGING_METHODS = {
     "local": DILOCO,
     "sync": AveragingMethod(

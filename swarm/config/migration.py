@@ -70,3 +70,15 @@ def _upgraded_source(source: Any, number: int) -> Any:
 def has_todays_rules(commit: dict[str, Any]) -> bool:
     """Whether a commit in a checkpoint can be verified. Without it, a peer that is behind downloads the state."""
     return bool(commit["opening"].get("format", 9) == 9)
+
+
+def upgraded_validations(record: dict[str, Any]) -> dict[str, Any]:
+    """A stored validation record with all values inside its results. Some were listed beside them, by tokens."""
+
+    def completed(result: dict[str, Any]) -> dict[str, Any]:
+        tokens = str(result["swarm_tokens"])
+        beside = {"held_out": record["held_out"], "general_loss": record.get("general_losses", {}).get(tokens)}
+        return {**beside, **record.get("details", {}).get(tokens, {}), **result}
+
+    results = {key: completed(record[key]) for key in ("first", "best", "newest")}
+    return record | results | {"curve": list(map(completed, record.get("curve", ())))}

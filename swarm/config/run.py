@@ -50,11 +50,6 @@ FEWEST_LONG_RUN_TOKENS = 1_000_000
 """A pretrained model is only fine-tuned unless the run has more tokens than this, and than the model has parameters"""
 CHOICES = {"cuts": ("work", "memory"), "towers": ("extras", "trained")}
 
-SPOKEN_FORMATS = (1, 9)
-"""The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
-codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
-formats from 3 on only in runs that require them"""
-
 
 @dataclass(frozen=True)
 class ModelConfig:
@@ -177,8 +172,6 @@ class RunConfig:
     initial_digests: list[str] = field(default_factory=list)
     """SHA-256 of each fragment at version 0, so that a peer that joins can check it. Filled in by the peer that starts
     the run"""
-    format: int = 9
-    """Has no effect"""
     base_digests: list[str] = field(default_factory=list)
     """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""
     access: AccessConfig | None = None
@@ -226,18 +219,6 @@ class RunConfig:
     def wire_bits(self) -> WireBits:
         """The most bits per value of the (activations, gradients) that pipeline stages send."""
         return self.averaging.method.wire_bits[self.pipeline.activation_bits]
-
-    @property
-    def lowest_format(self) -> int:
-        """No round of this run has a lower format, whatever its peers say that they speak. Peers of release 0.1
-        know nothing of access."""
-        return self.format if self.access is None else max(self.format, 2)
-
-    @property
-    def newest_format(self) -> int:
-        """No round of this run has a higher format. A run that admits peers of format 2 stays with it, so that such
-        peers can join later and replay its commits."""
-        return max(self.format, 2)
 
     def is_buffer_fragment(self, index: int) -> bool:
         """Whether a fragment has statistics that forward passes estimate, instead of weights that steps move."""
@@ -409,7 +390,7 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
 def run_from_dict(document: Any, *, origin: str) -> RunConfig:
     if isinstance(document, dict):  # first, because a newer format has keys that are unknown here
         format_of(document, origin=origin)
-        document = {key: value for key, value in document.items() if key != "format"}
+        document = {key: value for key, value in document.items() if key != "format"}  # it is no setting
     run: RunConfig = dataclass_from_dict(RunConfig, document, origin=origin, at="")
     return run
 

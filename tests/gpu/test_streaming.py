@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from swarm.codec import transfer
-from swarm.config import SPOKEN_FORMATS, PeerConfig
+from swarm.config import PeerConfig
 from swarm.events import Check
 from swarm.model.base import streaming, tables
 from swarm.model.lora import adapters_off, frozen_tensors
@@ -26,7 +26,7 @@ def prepared(streamed_layers, *, config=LLAMA, base="nf4", tokens=()):
     lora = dataclasses.replace(
         run.model.lora, base=base, tokens=list(tokens), expert_rank=2 if config is MIXTRAL else None
     )
-    run = dataclasses.replace(run, model=dataclasses.replace(run.model, lora=lora), format=SPOKEN_FORMATS[1])
+    run = dataclasses.replace(run, model=dataclasses.replace(run.model, lora=lora))
     mode = next(mode for mode in memory_modes(run, PeerConfig(), GPU, round_bytes=0) if mode.recompute)
     held = build_held_model(run, device=GPU, streamed_layers=streamed_layers)
     held.model.to(GPU)

@@ -6,9 +6,8 @@ import pytest
 import torch
 
 from swarm.cli import export
-from swarm.config import SPOKEN_FORMATS
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.errors import ConfigError, PeerRefused
+from swarm.errors import ConfigError
 from swarm.events import Check
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.model.lora import frozen_tensors
@@ -25,10 +24,10 @@ def make(monkeypatch):
         yield make
 
 
-def start(make, folder, *, base="nf4", format=SPOKEN_FORMATS[1], **options):
+def start(make, folder, *, base="nf4", **options):
     changes = adapted(folder / "model")
     changes["model"]["lora"]["base"] = base
-    run = write_run(folder, **changes, tokenizer=str(folder / "model"), format=format)
+    run = write_run(folder, **changes, tokenizer=str(folder / "model"))
     first = make(folder / "first", new_swarm=True, run=str(run), **options)
     first.join()
     first.participant.start_averaging()
@@ -71,19 +70,6 @@ def test_another_base_is_not_kept(make, folder):
         friend.join()
     assert sum("does not match" in event.text for event in friend.events if isinstance(event, Check)) == 1
     assert not list((folder / "friend").rglob("base-*"))
-
-
-@pytest.mark.slow_repeats
-@pytest.mark.parametrize(("method", "name"), [("base", "lm_head.weight"), ("tokenizer", "tokenizer.json")])
-def test_a_run_of_the_first_format_gives_nothing_away(make, folder, nets, method, name):
-    first = start(make, folder, format=1)
-    other = nets.start("other", initial_peers=first.maddrs)
-    with pytest.raises(PeerRefused, match="not here"):
-        other.run(
-            other.endpoint.call(
-                first.participant.network.peer_id, method, {"name": name, "start": 0, "fragment": 1}, deadline_s=30
-            )
-        )
 
 
 def test_a_tokenizer_that_has_changed_is_refused(make, folder):

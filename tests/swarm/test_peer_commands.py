@@ -93,7 +93,7 @@ def test_a_closed_terminal_is_a_clean_end_and_the_name_stays(tmp_path):
 
 def test_complete_run_suggests_next_steps_and_trains_no_more(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    start = ["--new-swarm", "--run", str(write_run(tmp_path, train={"total_tokens": 4_000}, format=2))]
+    start = ["--new-swarm", "--run", str(write_run(tmp_path, train={"total_tokens": 4_000}))]
     with Swarm(tmp_path) as swarm:
         first, elsewhere = swarm.start_peer(*start), swarm.start_peer(*start)
         wait_for(swarm, lambda: "left" in first.newest and "ready" in elsewhere.newest and not swarm.running())

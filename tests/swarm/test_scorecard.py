@@ -6,7 +6,6 @@ import pytest
 import yaml
 
 from swarm.cli import export
-from swarm.config import SPOKEN_FORMATS
 from swarm.peer.local_swarm import LocalSwarm
 from tests.unit.post_training.support import LLAMA, write_rows
 
@@ -32,7 +31,7 @@ def test_all_peers_and_the_model_card_show_one_result(tmp_path, lora, parts):
                 "name": "cows",
                 "fragments": 2,
                 "share_text": True,
-                "format": SPOKEN_FORMATS[1],
+                "format": 10,
                 "model": {"config": model, **({"lora": {"rank": 8, "base": "fp32"}} if lora else {})},
                 "sources": {"chats": {"format": "chat", "files": [str(rows)], "held_out_percent": 10}},
                 "train": {

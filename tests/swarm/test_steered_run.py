@@ -3,7 +3,6 @@
 import pytest
 
 from swarm.cli.run import main as swarm_run
-from swarm.config import SPOKEN_FORMATS
 from swarm.host.store.run_store import RunStore
 from swarm.train.storage.amendment_file import kept_versions
 from tests.swarm.support import QUICK, peers_in_process, wait_until, write_run
@@ -20,7 +19,6 @@ def test_the_owner_rolls_back_and_later_stops_the_run_while_its_peer_is_off(tmp_
         friend.join()
         friend.participant.start()
         run, home, averager = owner.participant.run, ["--home", str(tmp_path / "owner")], friend.participant.averager
-        assert run.format == SPOKEN_FORMATS[1]
         assert kept_versions(RunStore(owner.participant.entry.folder), run)[0].version == 0
         wait_until(lambda: (friend.participant.trainer.loss or 9) < 2.5, timeout_s=120, what="a loss that has fallen")
 

@@ -106,7 +106,7 @@ class IdleKeys:
 @pytest.mark.parametrize("count", [10, 200])
 @pytest.mark.slow
 def test_a_friend_joins_among_idle_keys(tmp_path: Path, count: int) -> None:
-    run = write_run(tmp_path, format=2)
+    run = write_run(tmp_path)
     with peers_in_process() as make:
         first = make(tmp_path / "first", new_swarm=True, run=str(run))
         first.join()

@@ -78,7 +78,7 @@ def _candidates(own: FrozenSample, file: StoredFile, network: Network) -> Iterat
     if stored := file.read(bytes):
         yield stored
     for peer_id in network.run(holders())[:SAMPLE_SENDERS]:
-        with contextlib.suppress(NetworkError):  # peers of earlier releases lack this method
+        with contextlib.suppress(NetworkError):
             call = network.endpoint.call(
                 peer_id, "frozen_sample", deadline_s=SAMPLE_DEADLINE_S, max_answer=len(own.content)
             )

@@ -92,7 +92,7 @@ class LocalParameters:
 def check_shared(network: Network, owner: str) -> None:
     """Raises ConfigError if the owner has trained a parameter that this peer would not receive."""
     if owner in network.directory.alive():
-        with contextlib.suppress(NetworkError):  # peers of earlier releases lack this method
+        with contextlib.suppress(NetworkError):
             header, _ = network.run(network.endpoint.call(owner, "unshared_parameter", deadline_s=ASK_DEADLINE_S))
             if name := header.get("name"):
                 raise _not_shared(printable(str(name)))

@@ -37,7 +37,6 @@ def limits_before_upgrade(store: RunStore) -> MemoryLimits | None:
 
 
 def _last_plan(store: RunStore) -> str:
-    """The journal is the only place where earlier releases have left it."""
     text = ""
     with contextlib.suppress(OSError), store.events.path.open("rb") as events:
         for line in events:

@@ -16,7 +16,6 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream.row_source import check_hub_sources
 from swarm.data.text.cell_values import Note
 from swarm.events import Check, Warning
-from swarm.host.program import can_ask
 from swarm.model.adapters.experts import fused_names
 from swarm.model.architecture import architecture, from_values, match_folder, read_config
 from swarm.model.fragments import embedding_rows, find_blocks
@@ -50,7 +49,7 @@ def run_to_start(
         notes.extend(describe_filled(as_written, run))
     for note in notes:
         emit(Check("model", note, 0.0))
-    if len(run.phases) > 1 and can_ask():  # others get the warning of Mixture.start
+    if len(run.phases) > 1:  # a later phase should not fail after days
         check_hub_sources(run, files)
     for warning in (*schedule_warnings(run), *prompt_format_warnings(run, folder)):
         emit(Warning(warning))

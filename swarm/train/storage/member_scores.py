@@ -42,8 +42,8 @@ class Totals(Strict):
     ranks_pairs: bool
     reward: float | None
     reward_error: float
-    paired: Annotated[dict[str, _PairedTotals], Field(max_length=len(METRICS), exclude_if=lambda one: not one)] = {}
-    """By metric, this result compared with the member's newest one. Earlier releases do not send it"""
+    paired: Annotated[dict[str, _PairedTotals], Field(max_length=len(METRICS))] = {}
+    """By metric, this result compared with the member's newest one"""
 
     @classmethod
     def of(cls, result: Validation, newest: Validation) -> Totals:

@@ -144,7 +144,7 @@ class PausedState:
             saved = state_file.stored_tensors(self._path(index))
             data, dtype, (numel,) = saved["drift"]
             drift = vectors.stored(data, 0, numel, dtype)
-            if "feedback" in saved:  # up to release 0.8, the quantization error was kept apart from the drift
+            if "feedback" in saved:  # a stored quantization error belongs to the drift
                 error = vectors.dequantised(QuantisedVector(numel, saved["feedback"].data))
                 drift = vectors.difference(drift, vectors.scaled(error, -1.0))
             return UnfinishedWork(entry.base, entry.tokens, drift, entry.open_contributions)

@@ -71,7 +71,7 @@ def parse_result(text: bytes, run: RunConfig) -> RunResult:
     except ValueError as error:
         raise BadMessage("a malformed result", why=str(error).splitlines()[0][:200]) from None
     result.check(run)
-    scores = {"final_score": result.final_score, "best_score": result.best_score}  # earlier releases left samples in
+    scores = {"final_score": result.final_score, "best_score": result.best_score}  # samples are not passed on
     return result.model_copy(update={key: score.totals() for key, score in scores.items() if score is not None})
 
 

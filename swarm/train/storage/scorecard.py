@@ -70,7 +70,7 @@ class Scorecard(_Record):
     general_loss: ComparedScore | None = None
     """On a fixed passage (evaluation/forgetting.py). It has no part in the verdict"""
     verdict: Text = ""
-    """From all scores (verdict.py). Empty without the original's scores, and in scorecards of earlier releases"""
+    """From all scores (verdict.py). Empty without the original's scores"""
     samples: Annotated[list[ComparedAnswers], Field(max_length=MAX_SAMPLES)] = []
     warnings: Annotated[list[Text], Field(max_length=16)] = []
     contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)] = []

@@ -9,6 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from swarm.config.migration import upgraded_validations
 from swarm.events import Validation
 from swarm.host.store.run_store import RunStore
 from swarm.train.storage.verdict import (
@@ -31,8 +32,6 @@ RESULTS_WITH_ROWS = 50
 """Any result may have to be compared with the final one (member_scores.py). The limit keeps the file small"""
 MOST_CANDIDATES = 10
 """further results are so close to these that they add little chance of a lucky one"""
-_DETAILS = ("bits_per_byte", "source_losses")
-"""Stored apart from their results, because the mailbox takes the file to releases that refuse unknown keys there"""
 
 
 @dataclass(frozen=True)
@@ -42,7 +41,7 @@ class PairedResults:
     earlier: Validation
     later: Validation
     totals: Mapping[str, PairedTotals]
-    """By metric. Empty for results of earlier releases, which have no scores of single rows"""
+    """By metric. Empty for results without scores of single rows"""
 
     @classmethod
     def of(cls, earlier: Validation, later: Validation) -> PairedResults:
@@ -63,15 +62,7 @@ class ValidationRecord:
     """the owner has added text, of which none is held out. The best result may then be from before it was learnt"""
 
     def to_json(self) -> str:
-        document = dataclasses.asdict(self)
-        results = (document["first"], document["best"], document["newest"], *document["curve"])
-        details = {one["swarm_tokens"]: {key: one.pop(key) for key in _DETAILS} for one in results}
-        if any(any(one.values()) for one in details.values()):  # a record of an earlier release keeps its bytes
-            document["details"] = details
-        general_losses = {one["swarm_tokens"]: one.pop("general_loss") for one in results}
-        if any(general_losses.values()):  # release 0.7 also refuses unknown details
-            document["general_losses"] = general_losses
-        return json.dumps(document)
+        return json.dumps(dataclasses.asdict(self))
 
     @property
     def prefers_best(self) -> bool:
@@ -205,13 +196,9 @@ def write_validations(store: RunStore, record: ValidationRecord) -> None:
 
 
 def _parse_record(content: bytes, has_added_text: bool) -> ValidationRecord:
-    found = json.loads(content)
-    details = found.get("details", {})
-    for tokens, loss in found.get("general_losses", {}).items():
-        details.setdefault(tokens, {})["general_loss"] = loss
+    found = upgraded_validations(json.loads(content))
     first, best, newest, *curve = (
-        Validation(**{"held_out": found["held_out"], **one}, **details.get(str(one["swarm_tokens"]), {}))
-        for one in (found["first"], found["best"], found["newest"], *found.get("curve", ()))
+        Validation(**one) for one in (found["first"], found["best"], found["newest"], *found["curve"])
     )
-    known = {one.swarm_tokens: one for one in (first, best, newest)}  # files of older versions have no curve
+    known = {one.swarm_tokens: one for one in (first, best, newest)}
     return ValidationRecord(found["held_out"], first, best, newest, tuple(curve or known.values()), has_added_text)

@@ -98,23 +98,20 @@ def test_buffers_take_the_plain_mean_of_unequal_peers_whatever_its_size():
     assert result_size.size_limit(run, weights, [20]) < result_size.size_limit(run, buffers, [20]) == torch.inf
 
 
-def test_only_strangers_and_older_formats_limit_a_scripts_steps():
+def test_only_strangers_limit_a_scripts_steps():
     private, state = run_of(cnn()), shared(cnn()).initial_states()[0]
     owner, other = (Keypair(bytes([number] * 32)).peer_id for number in range(2))
     public = dataclasses.replace(private, access=AccessConfig(join="open", owner=owner))
-    older = dataclasses.replace(private, format=4)
-    rounds = [(private, [owner, other]), (public, [owner]), (public, [owner, other]), (older, [owner])]
+    rounds = [(private, [owner, other]), (public, [owner]), (public, [owner, other])]
     limits = [result_size.size_limit(run, state, [4], members) for run, members in rounds]
-    assert limits == [torch.inf, torch.inf, 6.4, 6.4]
-    assert [policy.round_bits(run, 0, alone=len(members) == 1) for run, members in rounds] == [4, 32, 4, 8]
+    assert limits == [torch.inf, torch.inf, 6.4]
+    assert [policy.round_bits(run, 0, alone=len(members) == 1) for run, members in rounds] == [4, 32, 4]
 
 
 def test_the_loop_is_part_of_a_runs_id_only_if_it_has_one():
     run = run_of(cnn())
     assert run_from_json(canonical_json(run), run_id=run.run_id) == run and run.run_id != run_of(cnn(5)).run_id
     assert "loop" not in json.loads(canonical_json(load_run(ROOT / "peers/runs/demo.yaml")))
-    with pytest.raises(ConfigError, match="loop needs format 4"):
-        dataclasses.replace(run, format=3)
 
 
 def test_frozen_parameters_match_in_any_dtype_and_keep_their_released_digest():

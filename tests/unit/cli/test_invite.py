@@ -74,7 +74,7 @@ def test_an_invitation_for_a_crowd_needs_a_run_without_released_peers(tmp_path, 
     folder, run = make_home(tmp_path)
     assert "at most 1000 people" in refused(capsys, invite, "--home", folder, "--uses", 1001)
     with Home.open(folder) as home:
-        save_run(dataclasses.replace(run, format=3), home)
+        save_run(run, home)
     assert invited(capsys, folder, "--uses", str(MAX_USES))[1].grants[0].uses == MAX_USES == invite.MAX_INVITED
 
 
@@ -235,7 +235,7 @@ def test_default_home_is_the_peers_home(monkeypatch):
 def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, monkeypatch, share_text):
     folder, run = make_home(tmp_path)
     with Home.open(folder) as home:
-        save_run(dataclasses.replace(run, data=DataConfig(files=["notes"]), format=3, share_text=share_text), home)
+        save_run(dataclasses.replace(run, data=DataConfig(files=["notes"]), share_text=share_text), home)
     assert invite.main(["--home", str(folder)]) == 0
     piped = capsys.readouterr()
     assert "You need swarm 0.10. To install or update it" in piped.err

@@ -10,7 +10,7 @@ import pytest
 
 from swarm.averaging.state.control import NO_CONTROL, Amendment, Changes
 from swarm.cli import runs
-from swarm.config import SPOKEN_FORMATS, PeerConfig
+from swarm.config import PeerConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Complete, Progress, Warning
 from swarm.host.home import Home
@@ -42,7 +42,7 @@ ROLLBACK = Changes(number=4, rollback_number=4)
 def weights(tmp_path_factory):
     found = make_weights(tmp_path_factory.mktemp("run"))
     train = dataclasses.replace(found.run.train, total_tokens=1000)
-    return dataclasses.replace(found, run=dataclasses.replace(found.run, format=SPOKEN_FORMATS[1], train=train))
+    return dataclasses.replace(found, run=dataclasses.replace(found.run, train=train))
 
 
 def states_at(weights, tokens, changes=None):

@@ -11,7 +11,6 @@ import pytest
 import torch
 
 from swarm.cli import evaluate
-from swarm.config import SPOKEN_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation.comparison import compare, is_repetitive
@@ -133,7 +132,7 @@ def folder(tmp_path_factory):
     """A run on train.jsonl, with its home folder and its export."""
     folder = tmp_path_factory.mktemp("chats")
     source = {"format": "chat", "files": [str(write_rows(folder / "train.jsonl", ROWS[:200]))], "held_out_percent": 5}
-    weights = make_weights(folder, data=None, sources={"chats": source}, format=SPOKEN_FORMATS[1])
+    weights = make_weights(folder, data=None, sources={"chats": source})
     make_home(folder / "home", weights)
     run_export.export_run(weights, folder / "export")
     return folder

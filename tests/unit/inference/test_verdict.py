@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 from swarm.cli import evaluate
-from swarm.config import SPOKEN_FORMATS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.answers import number_reward
 from swarm.data.text.tokenizer import byte_tokenizer
@@ -62,9 +61,7 @@ def verdicts(folder, dataset, *models):
 def chat_run(folder, rows, **changes):
     file = str(write_rows(folder / "rows.jsonl", rows))
     sources = {"rows": {"format": "chat", "files": [file], "held_out_percent": 20}}
-    return make_weights(
-        folder, data=None, train={"sequence_length": 64}, sources=sources, format=SPOKEN_FORMATS[1], **changes
-    )
+    return make_weights(folder, data=None, train={"sequence_length": 64}, sources=sources, **changes)
 
 
 def test_paired_tests_need_enough_consistent_rows():

@@ -14,8 +14,6 @@ from swarm.config import PeerConfig, canonical_json, run_from_json
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.tokenizer import byte_tokenizer, trained_tokenizer
 from swarm.errors import ConfigError
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.opened_model import open_model
 from swarm.inference.run_export import export_adapter, export_run
@@ -144,7 +142,6 @@ def test_lora_finds_the_rows_of_a_resized_model():
     model.save_pretrained("base")
     save_larger_tokenizer("base")
     assert start(LORA).run.model.lora.token_ranges == [(257, 600)]
-    assert start(LORA, format=7).run.model.lora.token_ids == []
 
 
 def test_scattered_tokens_fit_into_few_ranges():
@@ -154,13 +151,10 @@ def test_scattered_tokens_fit_into_few_ranges():
     assert len(ranges) == MAX_TOKEN_RANGES and covered >= set(tokens) and len(covered) < 2000
 
 
-def test_stored_run_keeps_its_model_and_exports_the_tokenizer_of_its_training():
+def test_a_run_without_new_rows_exports_the_tokenizer_of_its_training():
     save_base(added=SIGNS)
-    model = {"config": {"model_type": "llama", "rope_theta": 9.0}}
-    stored = export(start(model, format=7)).run
-    with Home.open(Path("home")) as home:
-        save_run(stored, home)
-    assert start(model).run.model == stored.model and architecture(stored).rope_parameters["rope_theta"] == 500
+    draft = start()
+    stored = export(replace(draft, run=replace(draft.run, model=replace(draft.run.model, new_rows=0)))).run
     with open_model(Path("base"), device="cpu", say=print) as opened:
         for tokenizer in (trained_tokenizer(stored), AutoTokenizer.from_pretrained("export"), opened.tokenizer):
             assert tokenizer.encode(SIGNS[0]) == list(SIGNS[0].encode())

@@ -23,7 +23,7 @@ from swarm.new_run.new_model.tokenizer_training import train_tokenizer
 from swarm.new_run.pretraining_advice import passes_by_source, plan_warnings
 from swarm.new_run.preview import preview_run
 
-RUN = RunConfig("new", ModelConfig(source="new"), DataConfig(stdlib=True), format=7)
+RUN = RunConfig("new", ModelConfig(source="new"), DataConfig(stdlib=True))
 TEXTS = [
     "בְּרֵאשִׁית בָּרָא אֱלֹהִים, \u200fשלום עולם 1948.\r\n",
     "学而时习之\uff0c不亦说乎\uff1f\u3000有朋自远方来。\uf900",

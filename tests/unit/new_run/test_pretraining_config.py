@@ -1,14 +1,12 @@
 """The config of a finished model is made fit for pretraining, and an export claims only what was trained."""
 
 import json
-from dataclasses import replace
 
 import pytest
 import torch
 from transformers import AutoTokenizer
 
 from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig, SourceConfig, TrainConfig
-from swarm.data.text.chat_template import PLAIN
 from swarm.data.text.tokenizer import byte_tokenizer, load_tokenizer
 from swarm.errors import ConfigError
 from swarm.inference.exported_tokenizer import exported_tokenizer, generation_settings
@@ -30,7 +28,7 @@ SMALL = {
 
 def run_of(config, **settings):
     model = ModelConfig(config=config, from_scratch=True)
-    return RunConfig("new", model, DataConfig(stdlib=True), fragments=1, format=7, **settings)
+    return RunConfig("new", model, DataConfig(stdlib=True), fragments=1, **settings)
 
 
 def fitted(family, chosen=None, **values):
@@ -116,4 +114,3 @@ def test_a_template_is_exported_only_once_it_is_trained(chat_folder):
     tuned = run.with_sources(sources, model=ModelConfig(source=base.name_or_path), tokenizer=base.name_or_path)
     chat = exported(tuned, "chat")
     assert chat.chat_template == CHAT_TEMPLATE and "untrained_chat_template" not in chat.init_kwargs
-    assert load_tokenizer(replace(tuned, format=6)).chat_template == PLAIN

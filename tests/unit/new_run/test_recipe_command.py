@@ -50,13 +50,13 @@ def test_schedule_follows_the_length(tokens, length):
         ("--set total_tokens=49M", ["answers"]),
         ("--set total_tokens=50M", ["ul2r", "prefix"]),
         ("--set total_tokens=50M --recipe-form short", ["answers"]),
-        ("--set total_tokens=50k --set format=8", ["ul2", "prefix"]),
+        ("--set total_tokens=50k --set format=8", ["answers"]),
     ],
 )
 def test_the_length_or_the_option_chooses_the_form(options, objectives):
     run, _ = run_from_model(parse(options))
     assert [phase.objective for phase in run.phases] == objectives
-    assert run.sources["p3"].fill_rows == (run.format == 9)
+    assert run.sources["p3"].fill_rows
     if objectives == ["answers"]:
         assert run.phases[0].mixture == {"p3": 90, "pile": 10} and run.train.batch_sequences == 1
         assert not run.model.new_rows, "its export must have the original's shape"

@@ -68,7 +68,6 @@ def test_rounds_fit_the_run_and_the_connection():
         model=ModelConfig(config=LLAMA),
         data=DataConfig(stdlib=True),
         fragments=2,
-        format=3,
         train=choose_steps(66_000, most=1024),
     )
     lora = replace(full, model=replace(full.model, lora=LoraConfig()))
@@ -88,5 +87,5 @@ def test_rounds_fit_the_run_and_the_connection():
 def test_a_gpu_that_outpaces_its_line_gets_fewer_bits(monkeypatch, gpu_bytes, upload, bits):
     monkeypatch.setattr("swarm.new_run.settings.total_gpu_bytes", lambda: gpu_bytes)
     model = ModelConfig(config=LLAMA, lora=LoraConfig())
-    run = RunConfig("run", model, DataConfig(stdlib=True), fragments=2, format=6, train=choose_steps(66_000, most=1024))
+    run = RunConfig("run", model, DataConfig(stdlib=True), fragments=2, train=choose_steps(66_000, most=1024))
     assert choose_rounds(run, upload).bits == bits

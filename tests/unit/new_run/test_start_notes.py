@@ -10,7 +10,6 @@ import pytest
 
 from swarm.cli import export
 from swarm.config import (
-    SPOKEN_FORMATS,
     AccessConfig,
     DataConfig,
     ModelConfig,
@@ -26,9 +25,7 @@ from swarm.new_run.start_notes import start_notes
 from swarm.peer.options.peer_options import parse_peer_config
 from tests.unit.host.store_support import write_weights
 
-FIRST = RunConfig(
-    name="notes", model=ModelConfig(source="ada/model"), data=DataConfig(files=["notes"]), format=SPOKEN_FORMATS[1]
-)
+FIRST = RunConfig(name="notes", model=ModelConfig(source="ada/model"), data=DataConfig(files=["notes"]))
 CHANGED = replace(FIRST, train=TrainConfig(learning_rate=1e-4))
 ADVICE = "resume", "continue"
 ONE_LINE = PeerConfig(new_swarm=True, model="ada/model", data="notes")

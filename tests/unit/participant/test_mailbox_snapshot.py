@@ -6,7 +6,7 @@ import time
 import pytest
 
 from swarm.averaging.state.control import Changes, sign_amendment
-from swarm.config import SPOKEN_FORMATS, AccessConfig, canonical_json
+from swarm.config import AccessConfig, canonical_json
 from swarm.errors import BadMessage
 from swarm.host.store.adoption import continued_position
 from swarm.host.store.run_store import RunStore
@@ -18,7 +18,7 @@ from tests.swarm.network_support import RUN as OPEN_RUN
 from tests.swarm.network_support import key
 
 OWNER, ADA, EVE, INVITATION = map(key, ("owner", "ada", "eve", "invitation"))
-RUN = dataclasses.replace(OPEN_RUN, format=SPOKEN_FORMATS[1], access=AccessConfig(owner=OWNER.peer_id, join="invite"))
+RUN = dataclasses.replace(OPEN_RUN, access=AccessConfig(owner=OWNER.peer_id, join="invite"))
 CIPHER = RunCipher(b"k" * 16, RUN.run_id)
 ADAS_TICKET = (
     Ticket(run_id=RUN.run_id, owner=OWNER.peer_id)

@@ -6,7 +6,6 @@ from unittest.mock import Mock
 import pytest
 
 from swarm.averaging.state.control import Changes
-from swarm.config import SPOKEN_FORMATS
 from swarm.evaluation.online.best_checkpoint import keep_if_best
 from swarm.events import Validation
 from swarm.host.store.run_store import RunStore
@@ -21,7 +20,7 @@ from tests.unit.inference.support import make_home, make_weights, moved
 def weights(tmp_path_factory):
     found = make_weights(tmp_path_factory.mktemp("run"))
     train = dataclasses.replace(found.run.train, total_tokens=1000)
-    return dataclasses.replace(found, run=dataclasses.replace(found.run, format=SPOKEN_FORMATS[1], train=train))
+    return dataclasses.replace(found, run=dataclasses.replace(found.run, train=train))
 
 
 def states_at(weights, tokens, *, rolled_back_to=None):

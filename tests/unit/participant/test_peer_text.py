@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from swarm.config import SPOKEN_FORMATS, PeerConfig
+from swarm.config import PeerConfig
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError
@@ -25,7 +25,7 @@ def test_a_friend_without_text_learns_what_to_bring_or_to_ask_for():
     assert all(words in caught.value.do for words in ("--data FOLDER", '{"messages": [', "--share-text"))
     assert "--fragments" not in caught.value.do, "such a peer would get no work"
     assert join_command_note(CHATS) == "They add --data FOLDER (chats of their own; this run shares none)"
-    assert join_command_note(dataclasses.replace(CHATS, format=SPOKEN_FORMATS[1], share_text=True)) == ""
+    assert join_command_note(dataclasses.replace(CHATS, share_text=True)) == ""
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_many_passes_are_told_whenever_they_have_doubled():
 def members_rows(folder, patterns, **options):
     """The rows in `folder`/data by side, in a run whose owner has named columns and a validation file."""
     source = {"format": "chat", "files": patterns, "prompt_field": "ask", "text_field": "tag", "held_out_percent": 20}
-    run = dataclasses.replace(run_over({"chats": source}), format=5)
+    run = run_over({"chats": source})
     source = dataclasses.replace(run.named_sources()["chats"], eval_files=["/srv/checks.jsonl"])
     files = choose_files(run, RunStore(folder), PeerConfig(data=str(folder / "data"), **options))
     return [(row.sample.text, row.is_held_out) for row in SampleSource("chats", source, files=files).split()]

@@ -125,7 +125,7 @@ def test_data_parallelism_would_have_sent_gradients_at_each_step() -> None:
 
 def run_of(total, **averaging):
     train = TrainConfig(total_tokens=total)
-    return SimpleNamespace(averaging=AveragingConfig(**averaging), train=train, lowest_format=3, phases=[])
+    return SimpleNamespace(averaging=AveragingConfig(**averaging), train=train, phases=[])
 
 
 def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:

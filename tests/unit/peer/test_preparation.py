@@ -100,7 +100,6 @@ def test_an_invitation_says_when_rounds_limit_the_run(
     folder, run = make_home(tmp_path / "home")
     run = replace(
         run,
-        format=6,
         fragments=4,
         share_text=shares_text,
         train=TrainConfig(total_tokens=50_000, sequence_length=250, batch_sequences=1),

@@ -7,7 +7,6 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from swarm.config import SPOKEN_FORMATS
 from swarm.participant.entry.run_folder import STARTED_HERE
 from tests.unit.data.chat_support import letter_tokenizer
 from tests.unit.inference.support import make_home, make_weights
@@ -69,7 +68,6 @@ def chat_home(folder, *, source=None, **model):
         tokenizer=str(base),
         data=None,
         sources={"chats": chats},
-        format=SPOKEN_FORMATS[1],
         train={"sequence_length": 128},
     )
     (make_home(folder / "home", weights) / "data.txt").write_text(STARTED_HERE)

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 from published_configs import PUBLISHED
 
-from swarm.config import SPOKEN_FORMATS, DataConfig, LoraConfig, ModelConfig, RunConfig
+from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.events import Warning
 from swarm.host.home import Home
@@ -26,7 +26,7 @@ def gemma(tmp_path_factory):
 
 def run_of(tokenizer, **model):
     data = DataConfig(stdlib=True)
-    return RunConfig("run", ModelConfig(**model), data=data, tokenizer=str(tokenizer), format=SPOKEN_FORMATS[1])
+    return RunConfig("run", ModelConfig(**model), data=data, tokenizer=str(tokenizer))
 
 
 @pytest.mark.parametrize(

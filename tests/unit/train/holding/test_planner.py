@@ -174,7 +174,7 @@ def test_the_head_counts_as_work_and_the_embedding_does_not():
 
 @pytest.mark.parametrize(("adaptive", "slots"), [(False, 32), (True, 4)])
 def test_a_full_gpu_keeps_further_inputs_in_main_memory(adaptive, slots):
-    run = dataclasses.replace(run_with(), format=6, averaging=AveragingConfig(adaptive=adaptive))
+    run = dataclasses.replace(run_with(), averaging=AveragingConfig(adaptive=adaptive))
     planner = planner_of(run, on_gpu=True, main_bytes=10**10, gpu_bytes=0)
     one = planner.memory_of(range(1, 3), 1)
     plan = dataclasses.replace(planner, gpu_bytes=one.gpu_bytes).plan_span((1, 3), "")

@@ -46,9 +46,7 @@ ROOM = with_room(190)
 def plans_for(name, gpu_gb, main_gb, *, is_long=False, lora=None):
     model = ModelConfig(SHAPES[name], lora=lora)
     train = TrainConfig(sequence_length=2048, batch_sequences=16, total_tokens=10**10)
-    run = RunConfig(
-        "test", model, DataConfig(stdlib=True), format=8, fragments=SHAPES[name]["num_hidden_layers"], train=train
-    )
+    run = RunConfig("test", model, DataConfig(stdlib=True), fragments=SHAPES[name]["num_hidden_layers"], train=train)
     if is_long:
         run = with_long_run_defaults(run, (), is_pretrained=True)
     planner = planner_of(run, on_gpu=True, main_bytes=0, gpu_bytes=0)
@@ -80,7 +78,7 @@ def test_state_stays_in_memory_rather_than_leave_room_for_stages_that_are_not_th
     shape = {"hidden_size": 768, "intermediate_size": 2048, "num_hidden_layers": 12, "vocab_size": 32_000}
     model = ModelConfig(LLAMA | shape | {"num_attention_heads": 12, "num_key_value_heads": 4})
     train = TrainConfig(sequence_length=32, batch_sequences=1)
-    run = RunConfig("test", model, DataConfig(stdlib=True), format=8, fragments=8, train=train)
+    run = RunConfig("test", model, DataConfig(stdlib=True), fragments=8, train=train)
     run = with_long_run_defaults(run, ["train.optimizer", "train.batch_sequences"], is_pretrained=False)
     planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     (plan,) = fewest_machines(planner, MachineMemory("home", 7_500_000_000, 0)).holding_plans
@@ -92,9 +90,7 @@ def test_state_stays_in_memory_rather_than_leave_room_for_stages_that_are_not_th
 def test_free_memory_is_not_filled_with_rounds_and_history_of_large_fragments():
     shape = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 16, "vocab_size": 32_000}
     model = ModelConfig(LLAMA | shape | {"num_attention_heads": 16, "num_key_value_heads": 4})
-    run = RunConfig(
-        "test", model, DataConfig(stdlib=True), format=8, fragments=8, train=TrainConfig(sequence_length=32)
-    )
+    run = RunConfig("test", model, DataConfig(stdlib=True), fragments=8, train=TrainConfig(sequence_length=32))
     planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     (plan,) = fewest_machines(planner, MachineMemory("home", 1000 * GB, 0)).holding_plans
     keep = plan.planner.memory_mode.retention
@@ -112,7 +108,7 @@ def test_each_further_gigabyte_of_gpt_j_buys_what_rounds_gain_most_from():
 def test_a_stage_spends_no_memory_on_rounds_that_its_microbatches_need():
     model = ModelConfig(LLAMA | {"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 4})
     train = TrainConfig(sequence_length=64, batch_sequences=8)
-    run = RunConfig("test", model, DataConfig(stdlib=True), format=8, fragments=4, train=train)
+    run = RunConfig("test", model, DataConfig(stdlib=True), fragments=4, train=train)
     planner = planner_of(run, on_gpu=False, main_bytes=100 * GB, gpu_bytes=0)
     ample = MemoryModeSelector(planner, PeerConfig(), device=CPU).best((0, 2), "").planner
     frugal = ample.with_mode(retention=MINIMAL_RETENTION)
@@ -124,7 +120,7 @@ def test_a_stage_spends_no_memory_on_rounds_that_its_microbatches_need():
 def test_a_cpu_keeps_the_buffers_of_its_rounds_rather_than_fp32_weights():
     train = TrainConfig(sequence_length=64, batch_sequences=1)
     model = ModelConfig(SHAPES["SmolLM2-1.7B"])
-    run = RunConfig("test", model, DataConfig(stdlib=True), format=8, fragments=24, train=train)
+    run = RunConfig("test", model, DataConfig(stdlib=True), fragments=24, train=train)
     planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     (plan,) = fewest_machines(planner, MachineMemory("home", 10 * GB, 0)).holding_plans
     mode = plan.planner.memory_mode

@@ -88,7 +88,7 @@ def test_sync_gradients_add_up_to_the_mean_over_all_targets() -> None:
 def local_holder(part=None, *, takes_turns=False, adaptive=False):
     """Its steps have four rows, and no clipping hides the size of a gradient."""
     train = TrainConfig(sequence_length=12, batch_sequences=4, clip_norm=0.0)
-    run = dataclasses.replace(RUN, format=8, averaging=AveragingConfig(adaptive=adaptive), train=train)
+    run = dataclasses.replace(RUN, averaging=AveragingConfig(adaptive=adaptive), train=train)
     return Holder(run, part, takes_turns=takes_turns)
 
 

@@ -14,7 +14,7 @@ LLAMA = {"model_type": "llama", "hidden_size": 2048, "intermediate_size": 5632, 
 
 def long_run(tokens, config=GPT2):
     train = TrainConfig(sequence_length=1024, total_tokens=tokens)
-    run = RunConfig("x", ModelConfig(config=config), DataConfig(stdlib=True), format=9, fragments=4, train=train)
+    run = RunConfig("x", ModelConfig(config=config), DataConfig(stdlib=True), fragments=4, train=train)
     return with_long_run_defaults(run, (), is_pretrained=False)
 
 

@@ -27,9 +27,7 @@ CHATS = Batch(TOKENS[:, :8].repeat(1, 2), (CHAT, ((0, 10), (6, 6)), ((16, 16),),
 
 def run_of(config=LLAMA, lora=None, **train):
     train = TrainConfig(**{"sequence_length": 16, "batch_sequences": 4, "ramp_steps": 1, "clip_norm": 0.1} | train)
-    return RunConfig(
-        "test", ModelConfig(config, lora=lora), DataConfig(stdlib=True), format=7, fragments=3, train=train
-    )
+    return RunConfig("test", ModelConfig(config, lora=lora), DataConfig(stdlib=True), fragments=3, train=train)
 
 
 # (run, batch, rows of a microbatch). Several microbatches would draw their dropout masks in different orders.

@@ -35,7 +35,7 @@ def run_of(config=LLAMA, long_run=True):
     train = TrainConfig(512, batch_sequences=1, optimizer="muon")
     averaging = AveragingConfig(long_run=long_run)
     model = ModelConfig(config)
-    return RunConfig("test", model, DataConfig(stdlib=True), format=7, fragments=1, train=train, averaging=averaging)
+    return RunConfig("test", model, DataConfig(stdlib=True), fragments=1, train=train, averaging=averaging)
 
 
 def losses_of(batches=PLAIN, recompute=False, **options):

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from swarm.config import SPOKEN_FORMATS, AccessConfig, DataConfig, ModelConfig, RunConfig
+from swarm.config import AccessConfig, DataConfig, ModelConfig, RunConfig
 from swarm.errors import BadMessage
 from swarm.events import Validation
 from swarm.host.store.run_store import RunStore
@@ -26,7 +26,6 @@ RUN = RunConfig(
     model=ModelConfig(config={"model_type": "gptj"}),
     data=DataConfig(stdlib=True),
     fragments=1,
-    format=SPOKEN_FORMATS[1],
     access=AccessConfig(OWNER.peer_id, "invite"),
 )
 
