@@ -40,7 +40,7 @@ ADVANCED_KEYS = {
 }  # fmt: skip
 FILLED_IN_KEYS = (
     "initial_digests", "base_digests", "tokenizer_digest", "nonce", "text_digest", "extras_digest", "extras_bytes",
-    "loop",
+    "loop", "cuts", "towers", "invitations_have_key",
 )  # fmt: skip
 
 
@@ -91,7 +91,7 @@ def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 def run_file_page() -> Iterator[str]:
     header, advanced = ("key", "default", "meaning"), []
     yield "# Run file keys"
-    yield "[Run files](../run-config.md) has examples. A run config can have up to 8,000 bytes as JSON."
+    yield "[Run files](../run-config.md) has examples. A run config can have about 8,000 bytes as JSON."
     for section, dataclass in SECTIONS.items():
         rows = []
         for key, _, default, text in fields_of(dataclass):
@@ -99,6 +99,8 @@ def run_file_page() -> Iterator[str]:
                 advanced.append((f"`{section}.{key}`" + " *" * (key in CHOSEN_IF_ADAPTIVE), default, text))
             elif key not in FILLED_IN_KEYS:
                 rows.append((f"`{key}`", default, text))
+        if not section:
+            rows.append(("`format`", "", "With `10`, the file gets no [long-run defaults](../tuning.md#long-runs)"))
         yield f"## `{section}`" if section else "## Top level"
         yield _table(header, rows)
     yield "## Advanced keys"

@@ -20,7 +20,7 @@ model:
 
 tokenizer: bytes
 fragments: 4
-format: 9
+format: 10
 seed: 0
 
 data:

@@ -25,7 +25,7 @@ model:
 
 tokenizer: EleutherAI/gpt-j-6b
 fragments: 28  # one block each
-format: 9
+format: 10
 seed: 0
 
 sources:

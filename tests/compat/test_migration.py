@@ -15,6 +15,7 @@ from swarm.host.run_lookup import record_inputs, runs_of_file
 from swarm.host.store.run_store import RunStore
 from swarm.participant.entry import hub_revisions
 from swarm.participant.entry.upgrade import is_confirmed, upgrade_folder
+from swarm.train.storage.validation_record import read_validations, write_validations
 
 MODEL = {"model_type": "gptj", "n_embd": 16, "n_layer": 4, "n_head": 2, "rotary_dim": 4, "vocab_size": 257}
 FILE = {"name": "t", "model": {"config": MODEL}, "data": {"files": ["a.txt"]}}
@@ -148,3 +149,13 @@ def test_a_new_folder_gets_no_notice(tmp_path):
 def test_the_notice_names_a_model_that_was_cut_wrongly(tmp_path, number, fragments, is_named):
     [notice] = notices(*stored(tmp_path, number, model={"config": GRANITE}, fragments=fragments))
     assert ("wrongly" in notice) == is_named
+
+
+def test_values_beside_the_validation_results_move_into_them(tmp_path):
+    result, store = {"swarm_tokens": 7, "loss": 2.0}, RunStore(tmp_path)
+    beside = {"details": {"7": {"bits_per_byte": 1.5}}, "general_losses": {"7": 3.0}}
+    store.validation.write(json.dumps({"held_out": "a", "first": result, "best": result, "newest": result} | beside))
+    record = read_validations(store)
+    assert [(one.held_out, one.bits_per_byte, one.general_loss) for one in record.curve] == [("a", 1.5, 3.0)]
+    write_validations(store, record)
+    assert read_validations(store) == record

@@ -127,17 +127,16 @@ def test_a_checkpoint_of_an_earlier_phase_is_never_the_best(tmp_path):
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize(
-    ("run_format", "tokens", "last_loss", "expected"),
+    ("tokens", "last_loss", "expected"),
     [
-        (3, 100_000, 3.0, 20),
-        (3, 100_000, 2.01, 100_000),
-        (3, 50_000, 3.0, 50_000),
-        (2, 100_000, 3.0, 100_000),
+        (100_000, 3.0, 20),
+        (100_000, 2.01, 100_000),
+        (50_000, 3.0, 50_000),
     ],
-    ids=["overfitted", "within noise", "not complete", "older format"],
+    ids=["overfitted", "within noise", "not complete"],
 )
-def test_a_complete_run_leads_to_its_best_model(tmp_path, capsys, run_format, tokens, last_loss, expected):
-    weights, home = make_weights(tmp_path, tokens=tokens, format=run_format), tmp_path / "home"
+def test_a_complete_run_leads_to_its_best_model(tmp_path, capsys, tokens, last_loss, expected):
+    weights, home = make_weights(tmp_path, tokens=tokens), tmp_path / "home"
     note(make_home(home, weights), weights, result(0, 5.0), result(20, 2.0), result(tokens, last_loss))
 
     def answer(command, *words):

@@ -137,7 +137,6 @@ def test_command_keeps_its_settings_and_finds_its_file_again(asked):
         ("model letters --recipe gpt-jt --duration 1h --tasks ni=typo", "no file or folder typo"),
         ("model letters --tasks p3=none", "--tasks needs --recipe"),
         ("model letters --recipe-form long", "--recipe-form needs --recipe"),
-        (f"model letters {RECIPE} --duration 1h --recipe-form short --set format=8", "needs format 9"),
         ("model letters --raft none", "--raft needs --recipe"),
     ],
 )

@@ -39,7 +39,6 @@ from tests.unit.model.test_initial_weights import run_of, save
 def set_free(monkeypatch, tmp_path):
     usage = shutil.disk_usage(tmp_path)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
-    monkeypatch.setattr(disk_check, "can_ask", lambda: True)
     return lambda free: monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=free))
 
 
@@ -65,14 +64,13 @@ def test_the_download_and_the_home_folder_share_a_disk(tmp_path, set_free):
     assert disk_shortage(needs, tmp_path, stored_bytes=10) is None
 
 
-@pytest.mark.parametrize("who", ["script", "json", "resumed"])
-def test_peers_that_earlier_releases_started_get_a_warning(tmp_path, set_free, monkeypatch, who):
+def test_a_script_is_refused_and_a_resuming_peer_gets_a_warning(tmp_path, set_free):
     weights = make_weights(tmp_path)
-    store = RunStore(make_home(tmp_path / "home", weights)) if who == "resumed" else None
-    config = PeerConfig(home=str(tmp_path), ui="json" if who == "json" else "auto")
-    monkeypatch.setattr(disk_check, "can_ask", lambda: who != "script")
+    store, config = RunStore(make_home(tmp_path / "home", weights)), PeerConfig(home=str(tmp_path), ui="json")
     set_free(1000)
     events = []
+    with pytest.raises(DiskFull):
+        disk_check.check_disk(weights.run, plan_of(weights.run), config, None, events.append)
     disk_check.check_disk(weights.run, plan_of(weights.run), config, store, events.append)
     assert [type(event) for event in events] == [Warning] and "--home" in events[0].text
 
