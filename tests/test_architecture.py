@@ -183,7 +183,6 @@ def test_only_the_config_and_the_methods_read_the_keys_that_select_a_method():
         "swarm/train/optim/long_run_defaults.py",  # fills them in for a new run
         "swarm/train/optim/matrix_optimizer.py",  # looks up the optimizer's class
         "swarm/new_run/preview.py",  # looks up its name
-        "swarm/new_run/run_files.py",  # recognizes the files of an early release
     }
 
 

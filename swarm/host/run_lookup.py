@@ -56,7 +56,7 @@ def _has_settings(stored: RunConfig, written: RunConfig, file: Path) -> bool:
     """For a folder without a record: whether `stored` differs from its file only in what a start fills in."""
     if stored.name == written.name == "gpt-jt" and is_preset(file):  # the recipe in this preset has been corrected
         return (stored.model.source, stored.train.total_tokens) == (written.model.source, written.train.total_tokens)
-    given = keys_beside_defaults(written, file) if stored.averaging.long_run else None
+    given = keys_beside_defaults(written, file) if stored.averaging.method.is_long else None
     is_from_folder = stored.model.source is None and _is_folder(written.model.source)
 
     def may_differ(key: str, value: Any, stored_value: Any) -> bool:

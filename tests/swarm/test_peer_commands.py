@@ -143,14 +143,14 @@ def test_a_light_installation_trains_on_text_and_says_what_else_needs(tmp_path):
     assert "needs the package pyarrow" in done.stdout
 
 
-def test_peers_on_several_gpus_share_main_memory_but_not_gpu_memory(monkeypatch):
-    def start(config, output):
+def test_peers_on_several_gpus_share_main_memory_but_not_gpu_memory(monkeypatch, tmp_path):
+    def start(config, environ, output):
         raise StopIteration(parse_peer_config(every_gpu.peer_command(config)[3:], {}))
 
     monkeypatch.setattr(every_gpu, "_start", start)
     for arguments, gpu_bytes in (["--max-memory", "28GB"], 28 * 10**9), ([], every_gpu.UNLIMITED_BYTES):
         with pytest.raises(StopIteration) as started:
-            on_two_devices(arguments)
+            on_two_devices([*arguments, "--home", str(tmp_path)])
         assert started.value.value.max_memory < started.value.value.max_gpu_memory == gpu_bytes
 
 
