@@ -16,6 +16,7 @@ from wanlab.lab import Lab
 
 from benches.labpeer import END_S, DidNotFinish, Peer
 from swarm.errors import SwarmError
+from swarm.host.saved_run import share_local_paths
 from swarm.peer.local_swarm import ALL_FILES
 
 PORT = 31337
@@ -50,6 +51,7 @@ class LabSwarm:
         first = self._start(0, "--new-swarm", "--run", str(self._run_file))
         self.wait(first.is_ready, timeout_s=START_S, what="peer 0 to be ready")
         for number in range(1, len(self._programs)):
+            share_local_paths(self._folder / "peer-0", self._folder / f"peer-{number}")
             self._start(number, "--initial-peers", *first.last("ready", "maddrs"))
         self.wait(lambda: all(map(Peer.is_ready, self.peers.values())), timeout_s=START_S, what="all peers to be ready")
 

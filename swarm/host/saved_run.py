@@ -36,6 +36,15 @@ def with_local_paths(run: RunConfig, store: RunStore) -> RunConfig:
     return run if local is None else with_paths_of(run, local)
 
 
+def share_local_paths(starter: Path, other: Path) -> None:
+    """Give the folders of the last run in one home folder to another home folder of the same user. With `--data /`, its
+    peer then reads the starter's files. Raises HomeError."""
+    run_id = Home.open(starter, exclusive=False).last_run_id if starter.expanduser().is_dir() else None
+    if run_id and (config := RunStore.of(starter.expanduser(), run_id).local_config.read(bytes)):
+        with Home.open(other) as home:
+            home.run_store(run_id).local_config.write(config)
+
+
 def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
     """The run whose id starts with `run_id`, or the home folder's last one. Raises SwarmError if there is none."""
     run_id = run_id or home.last_run_id

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import json
 import math
 import os
@@ -25,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.host.program import HelpFormatter
+from swarm.host.saved_run import share_local_paths
 from swarm.network.access.own_peers import own_peers_environment
 from swarm.peer.supervision.peer_signals import finish_with_parent
 from swarm.ui.peer_summary import mean_reported_loss
@@ -99,6 +101,9 @@ class LocalSwarm:
         """Start a peer; `number` of an earlier one gives it that one's home folder."""
         number = len(self.peers) if number is None else number
         home = self.home / f"peer-{number}"
+        if ALL_FILES in itertools.pairwise(arguments):
+            for other in {peer.home for peer in self.peers} - {home}:
+                share_local_paths(other, home)
         listen = [] if "--listen" in arguments else ["--listen", "/ip4/127.0.0.1/tcp/0"]
         process = self._launch(
             [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ from swarm.config import PeerConfig
 from swarm.events import Bus, Event
 from swarm.host.address_key import with_key
 from swarm.host.home import Home
+from swarm.host.saved_run import share_local_paths
 from swarm.participant.participant import Participant
 from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
 from tests.cheap_peers import cheap_peer, cheap_peers
@@ -99,6 +100,7 @@ class Swarm(PatientSwarm):
         def hear(peer: LocalPeer, event: dict[str, Any]) -> None:
             if event["event"] == "ready":
                 self._give_way(peer)
+                _HOMES[event["peer_id"]] = peer.home
             heard(peer, event)
 
         heard, self._forked = on_event, forked
@@ -108,6 +110,8 @@ class Swarm(PatientSwarm):
         """Who joins may read the run's text, unless the test says otherwise, and a stage may send it on."""
         may_read = ALL_FILES if "--initial-peers" in arguments and "--data" not in arguments else ()
         is_stage = any(word.startswith(("--fragments", "--max-fragments", "--max-memory")) for word in arguments)
+        if may_read:
+            _share_paths(arguments, self.home / f"peer-{len(self.peers) if number is None else number}")
         return super().start_peer(*arguments, *may_read, *["--text-through-stages"] * is_stage, number=number)
 
     def _launch(self, arguments: list[str]) -> subprocess.Popen[str]:
@@ -119,6 +123,17 @@ class Swarm(PatientSwarm):
     def _give_way(self, peer: LocalPeer) -> None:
         with contextlib.suppress(OSError):  # it has ended, or this is no Linux, or one without this
             Path(f"/proc/{peer.process.pid}/autogroup").write_text(str(self.NICENESS))
+
+
+_HOMES: dict[str, Path] = {}
+"""peer id -> home folder of each peer that has joined a run"""
+
+
+def _share_paths(words: Sequence[str], home: Path) -> None:
+    """A published config names no folders, so a peer gets them from those whose addresses are among `words`."""
+    for peer_id, other in list(_HOMES.items()):
+        if other != home and any(word.endswith(peer_id) for word in words):
+            share_local_paths(other, home)
 
 
 class InProcessPeer:
@@ -136,6 +151,8 @@ class InProcessPeer:
         if config.keys() & {"fragments", "max_fragments", "max_memory"}:
             mine["text_through_stages"] = True
         self.config = PeerConfig(**{**mine, **config})  # type: ignore[arg-type]
+        if self.config.data == "/":
+            _share_paths(self.config.initial_peers, home)
         self.home = Home.open(home)
         self._closing = contextlib.ExitStack()
 
@@ -143,6 +160,7 @@ class InProcessPeer:
         participant = Participant(self.config, self.home, self.bus, on_step=self._on_step)
         participant.join()
         self.participant = participant
+        _HOMES[participant.network.peer_id] = self.home.path
         self._closing.callback(self.participant.close)
 
     @property

@@ -13,7 +13,6 @@ import pytest
 from swarm.cli import chat, evaluate, export
 from swarm.evaluation.held_out_evaluation import held_out_report
 from swarm.inference.local_model import LocalModel
-from swarm.peer.local_swarm import ALL_FILES
 from swarm.pipeline import inference_client
 from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_until, write_run
 from tests.unit.inference.support import greedy_text
@@ -50,6 +49,10 @@ def calm(peers: list[InProcessPeer]) -> None:
         timeout_s=PATIENCE_S,
         what="equal versions",
     )
+
+
+def text_of(peers: list[InProcessPeer]) -> list[str]:
+    return ["--data", *peers[0].participant.run.named_sources()["data"].files]
 
 
 def tips_of(peer: InProcessPeer) -> dict[int, tuple[int, str]]:
@@ -111,7 +114,7 @@ def test_live_swarm_and_export_have_the_same_loss(
     run = exact[0].participant.run
     wanted = held_out_report(run, LocalModel(model), tokenizer, vocabulary=257, sequences=40)["nats_per_token"]
     assert wanted < 5.0, "it has learnt something"
-    found = asked(capsys, evaluate, *ALL_FILES, "--initial-peers", *exact[1].maddrs, "--sequences", "40")
+    found = asked(capsys, evaluate, *text_of(exact), "--initial-peers", *exact[1].maddrs, "--sequences", "40")
     assert found["nats_per_token"] == pytest.approx(wanted, abs=1e-4)
     assert found["nats_per_byte"] == found["nats_per_token"], "a token is a byte here"
     assert (found["run_id"], found["sequences"], found["tokens"]) == (run.run_id, 40, 31 * 40)
@@ -159,7 +162,7 @@ def test_chat_and_evaluate_report_a_fragment_without_holder(
     """The last test of this swarm: its end is gone."""
     monkeypatch.setattr(inference_client, "MISSING_HOLDER_S", 0.5)
     exact[2].close()
-    for script, more in ((evaluate, ALL_FILES), (chat, ["--prompt", PROMPT])):
+    for script, more in ((evaluate, text_of(exact)), (chat, ["--prompt", PROMPT])):
         code = script.main([*more, "--initial-peers", *exact[0].maddrs])
         out, err = capsys.readouterr()
         assert code == 1 and "no peer holds fragment 3" in err and "why:" in err and "do:" in err
@@ -169,14 +172,14 @@ def test_chat_and_evaluate_report_a_fragment_without_holder(
 def test_eight_bit_inference_during_training_is_close(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with peers_in_process() as make:
         peers = swarm(make, tmp_path, ["0:2", "2:4"], bits=8)
-        busy = asked(capsys, evaluate, *ALL_FILES, "--initial-peers", *peers[0].maddrs, "--sequences", "16")
+        busy = asked(capsys, evaluate, *text_of(peers), "--initial-peers", *peers[0].maddrs, "--sequences", "16")
         tokens = peers[0].participant.swarm_tokens()
         wait_until(lambda: peers[0].participant.swarm_tokens() > tokens, timeout_s=PATIENCE_S, what="training goes on")
         calm(peers)
         out = tmp_path / "model"
         assert export.main([str(out), "--initial-peers", *peers[0].maddrs]) == 0
         capsys.readouterr()
-        found = asked(capsys, evaluate, *ALL_FILES, "--initial-peers", *peers[0].maddrs, "--sequences", "16")
+        found = asked(capsys, evaluate, *text_of(peers), "--initial-peers", *peers[0].maddrs, "--sequences", "16")
         model, tokenizer = export.reload(out)
         run = peers[0].participant.run
         wanted = held_out_report(run, LocalModel(model), tokenizer, vocabulary=257, sequences=16)["nats_per_token"]

@@ -22,8 +22,7 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.control_socket import ask_peer
 from swarm.host.hardware.sensors import query_gpus
-from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
+from swarm.host.saved_run import share_local_paths
 from swarm.host.system import refuse_on_windows
 from swarm.peer.options.peer_options import peer_command, without_settings
 from swarm.peer.supervision.peer_signals import finish_with_parent, on_stop_signals
@@ -65,7 +64,8 @@ def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
         with contextlib.suppress(SwarmError):  # it is starting or ending
             status = ask_peer(Path(config.home), "status")
             if status["maddrs"] and not others:
-                _share_local_paths(Path(config.home), homes, status["run_id"])
+                for home in homes:
+                    share_local_paths(Path(config.home), home)
                 configs = [_follower(config, status, *pair) for pair in zip(homes, devices[1:], strict=True)]
                 others = [_start(one, environ, subprocess.DEVNULL) for one in configs]
             for home in homes:
@@ -80,14 +80,6 @@ def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
 def _visible_gpus() -> list[str] | None:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     return None if visible is None else [word for word in visible.split(",") if word]
-
-
-def _share_local_paths(first: Path, others: Sequence[Path], run_id: str) -> None:
-    """The other peers read the same files as the first, whose folders are not in the published config."""
-    if (paths := RunStore.of(first, run_id).local_config.read(bytes)) is not None:
-        for home in others:
-            with Home.open(home) as opened:
-                opened.run_store(run_id).local_config.write(paths)
 
 
 def _follower(config: PeerConfig, status: dict[str, Any], home: Path, device: str) -> PeerConfig:
