@@ -16,7 +16,6 @@ from swarm.host.files import remove_folder
 from swarm.host.store.checkpoints import link_checkpoint
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
-from swarm.model.support.trial import find_structure
 
 
 def upgrade_folder(run: RunConfig, store: RunStore, emit: Callable[[Event], None]) -> None:
@@ -62,7 +61,7 @@ def _changes(run: RunConfig, number: int) -> Iterator[str]:
     if not run.is_private:
         yield "Newcomers need the join command that a peer prints now, which has a key"
     if number < 9:
-        yield "Its rounds and its schedule now follow the rules of this release"
+        yield "Its rounds now follow the rules of this release, so its speed-up and its schedule may change once"
     if run.loop is not None:
         return
     if number < 8:
@@ -79,6 +78,7 @@ def _changes(run: RunConfig, number: int) -> Iterator[str]:
 def _was_cut_wrongly(run: RunConfig) -> bool:
     """Each stage of such a model, for example Granite, has applied the multiplier of the embeddings again."""
     from swarm.model.architecture import architecture  # a training script needs no transformers
+    from swarm.model.support.trial import find_structure
 
     with contextlib.suppress(SwarmError):  # a peer without the model has trained nothing
         return run.fragments > 1 and find_structure(architecture(run)).scales_inputs
@@ -89,11 +89,11 @@ def _set_aside(run: RunConfig, store: RunStore) -> Iterator[str]:
     """Results on other rows replace the curve and the best checkpoint, and stored rounds replay only under the rules
     that made them. Hard links take no space until then."""
     kept, rounds = store.before_upgrade, _rounds_since_checkpoint(run, store)
-    folders = [folder for folder in (store.best, *[store.catch_up] * bool(rounds)) if folder.is_dir()]
+    folders = [store.best, store.catch_up] if rounds else [store.best]
     try:
         remove_folder(kept)  # left by a peer that was killed
         kept.mkdir(mode=0o700)
-        for folder in folders:
+        for folder in filter(Path.is_dir, folders):
             link_checkpoint(folder, kept / folder.name)
         if store.validation.exists():
             RunStore(kept).validation.write(store.validation.path.read_bytes())
