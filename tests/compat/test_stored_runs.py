@@ -136,7 +136,7 @@ def test_a_training_script_continues_at_its_step(stored, name):
 @pytest.mark.parametrize("name", ["0.6-stages", "0.9-stages"])
 def test_stages_continue_together(stored, name):
     folder = stored(name)
-    ada = folder.repeat("ada")
+    ada = folder.repeat("ada", "--text-through-stages")
     ada.first("ready")
     bo = folder.repeat("bo")
     first_loss(ada)
