@@ -306,7 +306,7 @@ def test_every_requirement_is_pinned_to_an_allowed_version():
         return [one for one in found if one.marker is None or one.marker.evaluate()]
 
     text = (ROOT / "constraints.txt").read_text()
-    pins = {one.name: str(one.specifier).removeprefix("==") for one in applicable(text)}
+    pins = {one.name: str(one.specifier).lstrip("<=") for one in applicable(text)}
     for one in applicable("\n".join([settings["options"]["install_requires"], *extras])):
         name = canonicalize_name(one.name)
         assert name in pins and pins[name] in one.specifier, f"run scripts/lock for {one}"

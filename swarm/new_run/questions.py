@@ -1,4 +1,4 @@
-"""Asks the starter of a new run what its files leave open: their encoding, and whether a column holds labels."""
+"""Asks the starter of a new run whether a column of its table holds labels."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from itertools import islice
 from pathlib import Path
 
 from swarm.config import PeerConfig, SourceConfig
-from swarm.data.files.text_encoding import AmbiguousEncoding
 from swarm.errors import ConfigError
-from swarm.host.program import confirm, print_stderr
+from swarm.host.program import confirm
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.run_files import list_run_files, options_of
@@ -21,7 +20,6 @@ PROBED_ROWS = 100
 DOCUMENT_CHARS = 500
 """Longer texts are the documents of a corpus, unless the other column has one of `LABEL_NAMES`."""
 LABEL_NAMES = ("label", "labels", "sentiment", "target", "summary")
-FILES_CHECKED = 100
 
 
 def with_label_column(config: PeerConfig) -> PeerConfig:
@@ -69,35 +67,3 @@ def _probe_table(paths: tuple[Path, ...], encoding: str) -> tuple[str, float]:
         with contextlib.suppress(ConfigError):  # the start reports it
             lengths = [len(row.text) for row in islice(rows, PROBED_ROWS) if not isinstance(row, ConfigError)]
     return " ".join(dict.fromkeys(remarks)), statistics.median(lengths or [0])
-
-
-def with_encoding(config: PeerConfig) -> PeerConfig:
-    """Asks which encoding is right, if the files of a new run can be read in several. The config with the encoding that
-    the user has confirmed, now or for the last run on these files."""
-    if config.encoding or config.data is None:
-        return config
-    with contextlib.suppress(ConfigError, OSError):  # the start reports it
-        text = choose_text(config.data, all_files=config.all_files)
-        if (unclear := _first_unclear(text.paths)) is None:
-            return config
-        data = options_of(config, text).data
-        for file in reversed(list_run_files(Path(config.home).expanduser(), text.name)):
-            if file.inputs and file.inputs.options.data == data and not (config.new_data and file.has_other_text(text)):
-                return replace(config, encoding=file.inputs.options.encoding)
-        if sys.stdin.isatty() and sys.stderr.isatty():
-            print_stderr(unclear.what)
-            for candidate in unclear.candidates:
-                if confirm(f'As {candidate.encoding} it reads "{candidate.excerpt}". Is that right?'):
-                    return replace(config, encoding=candidate.encoding)
-    return config
-
-
-def _first_unclear(paths: tuple[Path, ...]) -> AmbiguousEncoding | None:
-    from swarm.data.sources.file_samples import encoding_of  # slow for --help
-
-    try:
-        for path in paths[:FILES_CHECKED]:
-            encoding_of(path, SourceConfig(streaming=True))
-    except AmbiguousEncoding as error:
-        return error
-    return None

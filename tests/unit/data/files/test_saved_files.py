@@ -7,8 +7,7 @@ from dataclasses import replace
 import openpyxl
 import pytest
 
-from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig, SourceConfig, TrainConfig
-from swarm.config.data import Format5Source
+from swarm.config import DataConfig, ModelConfig, RunConfig, SourceConfig, TrainConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.member_files import MemberFiles
 from swarm.data.files.office import why_implausible
@@ -18,12 +17,11 @@ from swarm.data.sources.found_format import with_found_formats, with_mixed_files
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream.held_out_data import held_out_chats
 from swarm.data.stream.row_source import RowSource, SampleSource
-from swarm.data.stream.sample_reader import ChunkCursor, SampleFile, encode_samples
+from swarm.data.stream.sample_reader import SampleFile, encode_samples
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.evaluation.validation_set import held_out_sequences
-from swarm.new_run import questions
 from tests.unit.data.task_sets import write_jsonl
 
 ROWS = {
@@ -36,10 +34,10 @@ ROWS = {
 }
 
 
-def read(path, kind=SourceConfig, files=None, **keys):
+def read(path, files=None, **keys):
     """(the texts or lists of messages, the warnings)"""
     said = []
-    shards = find_shards(kind(files=[str(path)], **keys), warn=said.append, files=files)
+    shards = find_shards(SourceConfig(files=[str(path)], **keys), warn=said.append, files=files)
     samples = [sample for shard in shards for sample in shard.samples()]
     return [messages_of(one) if one.prompt else one.text for one in samples], " ".join(said)
 
@@ -59,7 +57,7 @@ def write_table(path, rows, encoding="utf-8", delimiter=","):
 def run_on(path, **keys):
     model = ModelConfig(config={"model_type": "gptj", "vocab_size": 320})
     data = DataConfig(files=[str(path)], **keys)
-    return RunConfig(name="a", model=model, data=data, format=6, train=TrainConfig(sequence_length=64))
+    return RunConfig(name="a", model=model, data=data, train=TrainConfig(sequence_length=64))
 
 
 @pytest.mark.slow_repeats
@@ -72,8 +70,6 @@ def test_encoding_is_detected_and_named(tmp_path, encoding):
         path = write_table(tmp_path / "a.csv", [names, row, row], saved_as, delimiter)
         found, said = read(path, **columns)
         assert found == [row, row] and ("is read as" in said) == (saved_as == encoding)
-    with pytest.raises(ConfigError):
-        read(path, Format5Source, **columns)
     text = "An English preface.\n" * 10_000 + "\n".join(row * 2)
     (tmp_path / "a.txt").write_bytes(text.encode(encoding))
     assert read(tmp_path / "a.txt")[0] == [text]
@@ -83,19 +79,44 @@ def test_encoding_is_detected_and_named(tmp_path, encoding):
     assert read(tmp_path / "a.json")[0] == row * 2
 
 
-def test_unclear_encoding_is_asked_for(tmp_path, monkeypatch):
-    path = write_table(tmp_path / "a.csv", [["text"], ["café noir"], ["thé vert"]], "cp1252")
-    with pytest.raises(ConfigError, match="encoding is unclear") as caught:
+ENGLISH = [
+    f"Parcel {number} was sent to the wrong address, and I would like to have a refund." for number in range(2000)
+]
+
+
+@pytest.mark.parametrize("place", [0, 1999])
+@pytest.mark.parametrize(
+    "row", ["It cost \u00a35.", "It was 20 \u00b0C outside.", "I paid \u20ac20.", "It\u2019s late."]
+)
+def test_one_sign_in_an_english_table_from_excel_is_read_as_written(tmp_path, row, place):
+    rows = [*ENGLISH[:place], row, *ENGLISH[place:]]
+    assert read(write_table(tmp_path / "a.csv", [["text"], *zip(rows)], "cp1252"))[0] == rows
+
+
+@pytest.mark.parametrize("streaming", [False, True])
+@pytest.mark.parametrize("between", [0, 2000])
+@pytest.mark.parametrize("byte", [b"\xff", b"\xc3", b"\xe2\x80"])
+def test_utf8_with_a_stray_byte_stays_utf8(tmp_path, byte, between, streaming):
+    text = "\n".join([*ENGLISH[:between], "A caf\u00e9 in town."])
+    (tmp_path / "a.txt").write_bytes(b"Cut" + byte + b"\n" + text.encode())
+    assert read(tmp_path / "a.txt", streaming=streaming)[0] == [text]
+
+
+def test_a_named_encoding_applies_to_files_that_are_not_utf8(tmp_path):
+    path = write_table(tmp_path / "a.csv", [["text"], ["caf\u00e9"]], "mac_roman")
+    assert read(path, encoding="mac_roman") == (["caf\u00e9"], "")
+    own = MemberFiles(run_on(path), tmp_path, {"encoding": "mac_roman"})
+    assert read(path, files=own, encoding="cp1251")[0] == ["caf\u00e9"]
+    assert read(write_table(path, [["text"], ["caf\u00e9"]]), encoding="mac_roman")[0] == ["caf\u00e9"]
+
+
+def test_chardet_6_is_not_trusted(tmp_path, monkeypatch):
+    monkeypatch.setattr("chardet.__version__", "6.0.0")
+    path = write_table(tmp_path / "a.csv", [["text"], *zip(ROWS["cp1252"])], "mac_roman")
+    with pytest.raises(ConfigError, match=r"(?s)--encoding.*chardet>=7"):
         read(path)
-    assert "café" in caught.value.why and "--encoding" in caught.value.do
-    for stream in ("stdin", "stderr"):
-        monkeypatch.setattr(f"sys.{stream}.isatty", lambda: True)
-    monkeypatch.setattr(questions, "confirm", lambda question: "café" in question)
-    chosen = questions.with_encoding(PeerConfig(model="a/b", data=str(path), home=str(tmp_path))).encoding
-    assert read(path, encoding=chosen)[0] == ["café noir", "thé vert"]
-    own = MemberFiles(run_on(path), tmp_path, {"encoding": chosen})
-    assert read(path, files=own, encoding="cp1251")[0] == ["café noir", "thé vert"]
-    assert read(write_table(path, [["text"], ["café"]]), encoding=chosen)[0] == ["café"]
+    assert read(path, encoding="mac_roman")[0] == ROWS["cp1252"]
+    assert read(write_table(path, [["text"], *zip(ROWS["cp1252"])]))[0] == ROWS["cp1252"]
 
 
 @pytest.mark.parametrize("name", ["hebrew-ish", "zlib", "a\0"])
@@ -131,8 +152,6 @@ def test_columns_are_named_by_number(tmp_path, above):
 def test_turns_need_no_roles(tmp_path, turns):
     path = write_jsonl(tmp_path / "a.jsonl", [{"conversation": turns}])
     assert read(path, format="chat")[0] == [list("abcd")]
-    with pytest.raises(ConfigError, match="no role"):
-        read(path, Format5Source, format="chat")
 
 
 def test_list_of_lines_is_one_text(tmp_path):
@@ -162,7 +181,8 @@ def test_documents_beside_chats_are_trained_and_validated(tmp_path, num_lines):
     run = with_mixed_files(with_found_formats(run_on(folder, held_out_percent=10)))
     tokenizer = load_tokenizer(run)
     samples = SampleSource("data", run.named_sources()["data"])
-    rows, _ = RowSource(samples, "causal", run, tokenizer, SpecialTokens(256), key="").read_chunk(ChunkCursor())
+    source = RowSource(samples, "causal", run, tokenizer, SpecialTokens(256), key="")
+    rows = source.read_block(source.open_blocks(), 0, 0)
     trained = "".join(tokenizer.decode(row.tokens) for row in rows)
     assert all(text in trained for text in ("Mind the gap.", "Exit", "Assistant: Late."))
     (tmp_path / "copy").write_bytes(b"".join(encode_samples(samples.train())))
