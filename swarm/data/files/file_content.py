@@ -6,12 +6,13 @@ import codecs
 import contextlib
 import io
 import re
+import zlib
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
 from swarm.errors import ConfigError, one_line
-from swarm.host.libraries.installation import require
 
 PACKED = (".gz", ".zst", ".gzip", ".zstd", ".xz", ".bz2")
 _SIGNATURE = re.compile(
@@ -29,11 +30,12 @@ MAX_WHOLE_BYTES = 2**28
 """Limit on a file that can only be parsed as a whole: a notebook, a PDF, a task file or compressed parquet."""
 MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO = 2**30, 200
 """A compressed file may expand to this size, or to this multiple of its own size if that is larger."""
-INPUT_BYTES = 2**10
-"""zstd cannot limit its output, and makes at most 32 MiB of this much. The offsets of samples depend on this size"""
+INPUT_BYTES, GZIP_INPUT_BYTES = 2**10, 2**16
+"""zstd and gzip make at most 64 MiB of this much. The offsets of samples depend on these sizes"""
 OUTPUT_BYTES = 2**16
 LARGEST_WINDOW_BYTES = 2**31
 """That of `zstd --long=31`"""
+GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
 PADDING = b"\0\r\n"
 
 
@@ -85,19 +87,6 @@ def _open_raw(path: Path, file: Any, block_bytes: int) -> Any:
     return file if codec is None else _Unpacked(file, codec, path, block_bytes)
 
 
-def _decompressor(file: Any, codec: str, path: Path) -> tuple[Any, type[Exception]]:
-    """A stream, and the error that it raises for damage. Python can be built without lzma and bz2."""
-    try:
-        if codec != "gzip":
-            return io.BufferedReader(_Streams(file, codec), SMALL_BLOCK), EOFError
-    except ImportError:
-        raise ConfigError(f"cannot read {path}", why=f"this Python lacks {codec}", do="decompress the file") from None
-    require("pyarrow", path.name)
-    import pyarrow
-
-    return pyarrow.input_stream(file, compression=codec), EOFError
-
-
 class _Blocks(io.RawIOBase):
     """A stream whose content `_next_block` produces from another stream."""
 
@@ -138,17 +127,18 @@ class _Streams(_Blocks):
 class _Unpacked(_Blocks):
     def __init__(self, file: Any, codec: str, path: Path, block_bytes: int) -> None:
         super().__init__(file)
-        self._content, self._damage = _decompressor(file, codec, path)
+        try:
+            self._content = io.BufferedReader(_Streams(file, codec), SMALL_BLOCK)
+        except ImportError:
+            why = f"this Python lacks {codec}"
+            raise ConfigError(f"cannot read {path}", why=why, do="decompress the file") from None
         self._path = path
         self._block_bytes = block_bytes
         self._limit = max(MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO * path.stat().st_size)
         self._size = 0
 
     def _next_block(self) -> bytes:
-        try:
-            block: bytes = self._content.read(self._block_bytes)
-        except (EOFError, self._damage) as error:
-            raise OSError(one_line(error)) from None
+        block = self._content.read(self._block_bytes)
         self._size += len(block)
         if self._size > self._limit:
             raise too_large(f"the unpacked content of {self._path}", self._limit, do="if that is intended, unpack it")
@@ -237,11 +227,13 @@ def too_large(what: str, limit: int, *, do: str) -> ConfigError:
 
 
 def decompress_streams(file: IO[bytes], codec: str) -> Iterator[bytes]:
-    """Non-empty blocks of the content of an xz, bz2 or zstd file, which can consist of several streams. Raises
+    """Non-empty blocks of the content of a compressed file, which can consist of several streams. Raises
     ImportError at once if Python was built without the codec. The iterator raises OSError for damage.
 
-    Python's `LZMAFile` and `BZ2File` end silently at padding or at a damaged stream, and pyarrow refuses large
-    windows."""
+    Python's `LZMAFile` and `BZ2File` end silently at padding or at a damaged stream, and `GzipFile` refuses a zlib
+    stream."""
+    if codec == "gzip":
+        return _blocks(file, partial(zlib.decompressobj, GZIP_OR_ZLIB), zlib.error, GZIP_INPUT_BYTES)
     if codec == "xz":
         import lzma
 
@@ -256,10 +248,12 @@ def decompress_streams(file: IO[bytes], codec: str) -> Iterator[bytes]:
     return _blocks(file, context.decompressobj, zstandard.ZstdError)
 
 
-def _blocks(file: IO[bytes], new_stream: Callable[[], Any], damage: type[Exception]) -> Iterator[bytes]:
+def _blocks(
+    file: IO[bytes], new_stream: Callable[[], Any], damage: type[Exception], size: int = INPUT_BYTES
+) -> Iterator[bytes]:
     stream = None
     unused = b""
-    while data := unused or file.read(INPUT_BYTES):
+    while data := unused or file.read(size):
         unused = b""
         if stream is None:
             if not (data := data.lstrip(PADDING)):
