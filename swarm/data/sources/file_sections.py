@@ -128,7 +128,7 @@ class FileSections:
         if total >= self.size:
             return sample_start(self, total, keep_good)
         if self._random_access is None:
-            return self._sample_prefix(PREFIX_FACTOR * total) or sample_start(self, total, keep_good)
+            return self._sample_prefix(PREFIX_FACTOR * total, keep_good) or sample_start(self, total, keep_good)
         reader, smallest = self._random_access
         whole = self._span(Section())
         length = math.ceil(len(whole) * size / self.size)
@@ -143,7 +143,7 @@ class FileSections:
         samples = list(keep_good(lambda note: reader.samples(rows, self._name, note)))
         return samples, sum(map(len, spans)) / len(whole) if whole else 1.0
 
-    def _sample_prefix(self, size: int) -> tuple[list[Sample], float] | None:
+    def _sample_prefix(self, size: int, keep_good: KeepGood) -> tuple[list[Sample], float] | None:
         """None if the beginning of this file cannot be parsed without its rest."""
         if ending(self._file.as_path()) in BINARY:
             return None
@@ -157,7 +157,7 @@ class FileSections:
             prefix = RangedFile(name, len(content), lambda first, last: content[first:last])
             found = read_samples(prefix.as_path(), self._name, self._source())
             samples.extend(sample for sample in found if isinstance(sample, Sample))
-        return (samples, share) if samples else None
+        return (list(keep_good(lambda note: samples)), share) if samples else None
 
     @property
     def _random_access(self) -> tuple[RowReader, int] | None:

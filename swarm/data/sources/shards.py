@@ -18,6 +18,7 @@ from typing import NamedTuple
 from swarm.config import SourceConfig
 from swarm.config.data import ConcatenatedSource
 from swarm.data.base.sample import Sample
+from swarm.data.files.credentials import without_credentials
 from swarm.data.files.file_content import ending
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.named_splits import (
@@ -184,18 +185,23 @@ def _as_shards(
     weights = [_weight_of(file, source) for file in found]
     left_out = LeftOut(names, is_streamed=source.streaming, warn=warn, max_tried=max_tried, weights=weights)
 
+    def keep_good(index: int, read: ReadAll, *, passed: int = 0) -> Iterator[Sample]:
+        if source.hub is None:
+            read = partial(without_credentials, read, Path(names[index]))
+        return left_out.keep_good(index, read, passed=passed)
+
     def read_section(index: int, file: Divisible, section: Section) -> Iterator[tuple[int, Sample]]:
         # a section that has only bad rows does not make its file a bad one
         is_partial = section.total > 1 or section.first_step > 0
-        return file.read(section, partial(left_out.keep_good, index, passed=int(is_partial)))
+        return file.read(section, partial(keep_good, index, passed=int(is_partial)))
 
     def sample(index: int, file: Divisible, places: Sequence[float], size: int) -> tuple[list[Sample], float]:
-        return file.sample(places, size, partial(left_out.keep_good, index))
+        return file.sample(places, size, partial(keep_good, index))
 
     return [
         Shard(
             file.name,
-            partial(left_out.keep_good, index, file.read),
+            partial(keep_good, index, file.read),
             file.stamp,
             file.file,
             None if file.file is None else partial(read_section, index, file.file),

@@ -71,10 +71,10 @@ def test_a_project_is_read_without_what_is_private_and_says_so():
         ("aws_credentials", "a"),
         ("Chrome Passwords.csv", "a"),
         ("secrets/db.txt", "a"),
-        ("backup.txt", KEY),
-        ("windows.txt", KEY.encode("utf-16")),
+        ("backup.bak", KEY),
+        ("windows.ini", KEY.encode("utf-16")),
         ("train.py", f"login('hf_{'aB' * 17}')"),
-        ("notes.md", f"key: sk-proj-{'a1' * 40}"),
+        ("notes.yaml", f"key: sk-proj-{'a1' * 40}"),
         ("a.cfg", "AKIA" + "Q7" * 8),
     ],
 )

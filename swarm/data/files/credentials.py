@@ -1,0 +1,59 @@
+"""Leaves access tokens and private keys out of local text. A model can repeat what it was trained on, and shared text
+goes to every peer."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from swarm.data.base.sample import Sample
+from swarm.data.files.file_content import ending
+from swarm.data.files.named_splits import TABLES
+from swarm.data.text.cell_values import Note
+from swarm.errors import ConfigError
+
+# Separate patterns that each begin with a literal are searched many times faster than one alternation. A match includes
+# the following lines that belong to the secret.
+_PATTERNS = [re.compile(pattern, re.ASCII | re.DOTALL) for pattern in (
+    r"-----BEGIN [A-Z0-9 ]{0,30}PRIVATE KEY(?:.{0,20000}?-----END |[^\n]*(?:\s+[\w+/=]{16,})*)",
+    r"PuTTY-User-Key-File-\d(?:.{0,20000}?Private-MAC)?",
+    r"AKIA(?![A-Z0-9]{9}EXAMPLE)[A-Z0-9]{16}\b(?:.{0,200}?[A-Za-z0-9/+]{40})?",  # AWS, and its secret key
+    r"AIza[\w-]{35}(?![\w-])",  # Google
+    r"gh[opsu]_[A-Za-z0-9]{36}\b",
+    r"github_pat_\w{60}",
+    r"glpat-[\w-]{20}",
+    r"hf_(?![xX]{8})[A-Za-z]{34}\b",
+    # OpenAI and Anthropic. A chat is JSON, in which a line break is a backslash and a letter
+    r"sk-(?:(?<![\w-]sk-)|(?<=\\[nrt]sk-))(?:(?:proj|ant)-[\w-]{60}|(?![xX]{8})[A-Za-z0-9]{48}\b)",
+    r"sk_live_[A-Za-z0-9]{24}",  # Stripe
+    r"xox[abp]-\d{10}",  # Slack
+)]  # fmt: skip
+LONGEST_LINE_CHARS = 10_000
+"""No more is left out on each side of a token, since some corpora are a single line."""
+
+
+def has_credentials(text: str) -> bool:
+    return any(pattern.search(text) for pattern in _PATTERNS)
+
+
+def without_credentials(
+    read: Callable[[Note], Iterable[Sample | ConfigError]], file: Path, note: Note
+) -> Iterator[Sample | ConfigError]:
+    """What `read` yields of a file. A row with credentials becomes empty, and a document loses only such lines."""
+    is_table = ending(file) in TABLES
+    for sample in read(note):
+        if isinstance(sample, Sample) and has_credentials(f"{sample.definition}\n{sample.prompt}\n{sample.text}"):
+            is_row = is_table or bool(sample.prompt)
+            note(f"{'rows' if is_row else 'lines'} of {file.name} with an access token or a private key are left out")
+            sample = Sample(sample.name, "" if is_row else _without_lines(sample.text))
+        yield sample
+
+
+def _without_lines(text: str) -> str:
+    kept = []
+    position = 0
+    for start, end in sorted(match.span() for pattern in _PATTERNS for match in pattern.finditer(text)):
+        kept.append(text[position : max(text.rfind("\n", 0, start) + 1, start - LONGEST_LINE_CHARS)])
+        position = max(position, min(text.find("\n", end) + 1 or len(text), end + LONGEST_LINE_CHARS))
+    return "".join(kept) + text[position:]
