@@ -64,6 +64,7 @@ COLUMN_PARTS = (
 HELD_OUT_BY = ("size", "document", "name")
 MARKS = {
     "inner_splits": "splits in a column, on the hub, or joined to another word of a file's name",
+    "prompt_parts": "parts of a prompt beside a list of rows, or in columns with rare names",
     "split_words": "splits that are a word in the name of a text file, as in tales-valid.txt",
     "split_folders": "splits that a folder or an extension names",
     "document_ends": "ends of documents other than a line <|endoftext|> in a .txt file",
@@ -231,7 +232,7 @@ def check_data(data: DataConfig) -> None:
     need(0 < data.held_out_percent <= 50, "data.held_out_percent must be over 0 and at most 50")
 
 
-def check_later_keys(sources: dict[str, SourceConfig]) -> None:
+def check_source_keys(sources: dict[str, SourceConfig]) -> None:
     """`sources`: those of `RunConfig.named_sources`. Raises ConfigError that names the key."""
     for name, source in sources.items():
         need(re.fullmatch("([0-9a-f]{40})?", source.commit) is not None, f"commit of {name} must be 40 hex digits")

@@ -18,6 +18,7 @@ FORMAT = 10
 """The format in which new runs are stored"""
 _FIRST_FORMAT_OF_MARK = {
     "inner_splits": 5,
+    "prompt_parts": 5,
     "split_words": 7,
     "document_ends": 7,
     "pdf_hyphens": 7,

@@ -26,9 +26,9 @@ from swarm.config.data import (
     PhaseConfig,
     SourceConfig,
     check_data,
-    check_later_keys,
     check_phases,
     check_post_training,
+    check_source_keys,
     check_sources,
     one_of,
     source_to_read,
@@ -410,7 +410,7 @@ def _check_run(run: RunConfig) -> None:
     if data is not None:
         check_data(data)
     check_sources(run.sources)
-    check_later_keys(run.named_sources())
+    check_source_keys(run.named_sources())
     check_phases(run.phases, run.sources, total_tokens=train.total_tokens)
     check_post_training(run.phases, has_adapters=model.lora is not None, sequence_length=train.sequence_length)
     need(1 <= run.fragments <= MAX_FRAGMENTS, f"fragments must be 1 to {MAX_FRAGMENTS}")

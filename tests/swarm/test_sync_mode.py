@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from benches.documents import load_documents, tokenise_documents
 
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig
@@ -18,6 +17,7 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.compute.segment_attention import model_inputs, targets_of
 from swarm.model.model_builder import build_model
 from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_until, write_run
+from tests.unit.data.documents import load_documents, tokenise_documents
 
 STEPS = 6
 BATCH_TOKENS = 4 * 32

@@ -8,7 +8,7 @@ import io
 import json
 import re
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, count, islice
 from pathlib import Path
@@ -37,7 +37,9 @@ _SPREAD = re.compile(rb'(```\w*\s*)?(\[|\{\s*("[^"]*":\s*[\[{]\s*)?\n)')
 _Values = Iterator[tuple[str, int, Any]]
 
 
-def read_json(path: Path, pick: Pick, *, encoding: str = "", has_named_columns: bool = False) -> Iterator[Row]:
+def read_json(
+    path: Path, pick: Pick, *, encoding: str = "", has_named_columns: bool = False, ignored_marks: Sequence[str] = ()
+) -> Iterator[Row]:
     """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
     and the errors of `open_utf8`."""
     pick = _only_if_new(pick)
@@ -49,7 +51,9 @@ def read_json(path: Path, pick: Pick, *, encoding: str = "", has_named_columns: 
         values = _read_list(path, lines) if is_spread else _read_lines(path, lines)
         if not has_named_columns:
             values = _with_chats(_unwrap_file(values, path, pick))
-        for where, number, value in _unwrap(values, path, pick):
+        for where, number, value in _unwrap(
+            values, path, partial(_rows_inside, pick=pick, ignored_marks=ignored_marks)
+        ):
             yield where, number, _as_row(_with_keys(value), pick, where)
 
 
@@ -144,19 +148,19 @@ def _are_documents(cells: list[Any]) -> bool:
     return statistics.median(map(len, cells)) >= DOCUMENT_CHARS
 
 
-def _unwrap(values: _Values, path: Path, pick: Pick) -> _Values:
+def _unwrap(values: _Values, path: Path, rows_inside: Callable[[Any], Any]) -> _Values:
     """The values, or the rows inside the first one where that is a whole table."""
     first = list(islice(values, 1))
-    rows = _rows_inside(first[0][2], pick) if first and isinstance(first[0][2], dict) else None
+    rows = rows_inside(first[0][2]) if first and isinstance(first[0][2], dict) else None
     if rows is None:
         yield from chain(first, values)
         return
-    others = (_rows_inside(value, pick) or [value] if isinstance(value, dict) else [value] for _, _, value in values)
+    others = (rows_inside(value) or [value] if isinstance(value, dict) else [value] for _, _, value in values)
     for number, row in enumerate(chain(rows, chain.from_iterable(others))):
         yield f"{path}, row {number}", number, row
 
 
-def _rows_inside(table: dict[str, Any], pick: Pick) -> list[Any] | None:
+def _rows_inside(table: dict[str, Any], pick: Pick, ignored_marks: Sequence[str] = ()) -> list[Any] | None:
     """The rows of {"data": [row, ..]}, {id: row}, or pandas' default {column: {index: value}}; otherwise None."""
     columns = list(table.values())
     are_objects = bool(columns) and all(isinstance(column, dict) and column for column in columns)
@@ -169,7 +173,7 @@ def _rows_inside(table: dict[str, Any], pick: Pick) -> list[Any] | None:
     if isinstance(table.get("columns"), list) and isinstance(table.get("data"), list):  # pandas' orient="split"
         names = [str(name) for name in table["columns"]]
         return [dict(zip(names, row, strict=False)) if isinstance(row, list) else row for row in table["data"]]
-    if rows := _listed_rows(table, pick):
+    if "prompt_parts" not in ignored_marks and (rows := _listed_rows(table, pick)):
         return rows
     lists = [column for column in columns if isinstance(column, list) and column and isinstance(column[0], dict)]
     if len(lists) == 1 and _is_row(lists[0][0], pick):

@@ -17,6 +17,7 @@ CONVERTERS = {
 """Maps an extension to a program that converts such files to text."""
 _LINE_END = re.compile(r"\S\n(?=\S)")
 _SEARCHED = 2**16
+SHORTEST_PART = LONGEST_PART - _SEARCHED
 
 
 def check_is_plain(path: Path) -> None:

@@ -136,7 +136,7 @@ def _with_options(read: ReadRows, path: Path, source: SourceConfig, note: Note) 
     encoding = encoding_of(path, source, note)
     named = {source.text_field, source.prompt_field or "", *source.columns.values()} - {"", "text"}
     if read is read_json:
-        return partial(read_json, encoding=encoding, has_named_columns=bool(named))
+        return partial(read_json, encoding=encoding, has_named_columns=bool(named), ignored_marks=source.ignored_marks)
     is_numbered = bool(named) and all(map(_COLUMN_NUMBER.fullmatch, named))
     if is_numbered:
         note("columns are named by number, so the table is read without a header")

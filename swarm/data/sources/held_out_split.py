@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.files.text_documents import SHORTEST_PART
 from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.shards import find_eval_shards, knows_held_out
 
@@ -199,7 +200,10 @@ class HeldOutRule:
         """Whether a non-empty sample is held out, or is a copy of one in the validation files."""
         if self.eval_shards is not None:
             return content_key(sample) in self._eval_keys
-        return _is_among(_digest(sample.name) if self.by_name else content_key(sample, of_opening=True), self.percent)
+        if self.by_name:
+            return _is_among(_digest(sample.name), self.percent)
+        is_part = not (self.by_size or sample.prompt) and len(sample.text) >= SHORTEST_PART  # its hash is another
+        return not is_part and _is_among(content_key(sample, of_opening=True), self.percent)
 
     def eval_samples(self) -> Iterator[SplitSample]:
         """The samples of the validation files."""

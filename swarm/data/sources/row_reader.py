@@ -62,6 +62,7 @@ class RowReader:
                 prompt_field=source.prompt_field,
                 named=named,
                 system_prompt=source.system_prompt,
+                ignored_marks=source.ignored_marks,
             )
 
         self._columns = find()

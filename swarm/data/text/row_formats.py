@@ -147,6 +147,7 @@ def find_columns(
     prompt_field: str | None = None,
     named: Mapping[str, str] | None = None,
     system_prompt: str = "",
+    ignored_marks: Sequence[str] = (),
 ) -> Columns:
     """The columns to read of rows that have these `fields`. `where` names the file or row in errors. The keywords are
     those of a `SourceConfig`, whose `columns` are `named`.
@@ -157,7 +158,9 @@ def find_columns(
     else:
         if format_name == "natural-instructions" and not find_field("definition", fields):
             format_name = "p3"
-        columns = _find_derived_columns(format_name, fields, where, text_field, prompt_field, named or {})
+        columns = _find_derived_columns(
+            format_name, fields, where, text_field, prompt_field, named or {}, ignored_marks
+        )
     if columns.chat is not None:
         chat = replace(columns.chat, default_system=system_prompt)
         columns = replace(columns, chat=chat, kept=tuple(fields) if format_name == "prompts" else ())
@@ -200,6 +203,7 @@ def _find_derived_columns(
     text_field: str,
     prompt_field: str | None,
     named: Mapping[str, str],
+    ignored_marks: Sequence[str] = (),
 ) -> Columns:
     """`_find_columns` among the file's own columns, the nested ones that the run names, and those of its layout."""
     parts = {"answer" if part == "chosen" else part: name for part, name in named.items()}
@@ -209,7 +213,7 @@ def _find_derived_columns(
         is_chat = normalise_key(text_field) in (*CHATS, GEMINI_MESSAGES) and prompt_field is None
         parts.setdefault("messages" if is_chat else "answer", text_field)
     derived = {} if parts.keys() & {"messages", "answer"} else derive_layout(fields, format_name)
-    if not derived:
+    if not derived and "prompt_parts" not in ignored_marks:
         taken = {find_field(name, fields) for name in parts.values()}
         derived = {name: one for name, one in derive_spellings(fields).items() if taken.isdisjoint(one.reads)}
     consumed = {name for one in derived.values() for name in one.reads}

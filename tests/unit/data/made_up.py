@@ -11,8 +11,8 @@ import numpy as np
 from swarm.config import PhaseConfig
 from swarm.data.base.batch import Batch
 from swarm.data.examples.row_packing import PackedRow
+from swarm.data.shared.division import Division
 from swarm.data.stream.mixture import Mixture
-from swarm.data.stream.sample_reader import ChunkCursor
 
 LENGTH = 8
 ROWS = 6
@@ -20,7 +20,10 @@ ROWS = 6
 
 
 class MadeUp:
-    """Row r of block b of pass p of source s in phase f is [f, s, p, b, r, 0, 0, 0]; three blocks a pass."""
+    """Row r of block b of pass p of source s in phase f is [f, s, p, b, r, 0, 0, 0]; three blocks a pass. It stands
+    for a RowSource and its SampleBlocks."""
+
+    num_blocks, content, blocks_ahead = 3, "made up", 1
 
     def __init__(self, phase: int, index: int, name: str, *, rows: int = ROWS, padding: int = 0) -> None:
         self.name, self.phase, self.index, self.rows, self.padding = name, phase, index, rows, padding
@@ -28,17 +31,31 @@ class MadeUp:
         self.gate = threading.Event()
         """closed: it hangs"""
         self.gate.set()
-        self.asked: list[ChunkCursor] = []
+        self.asked: list[tuple[int, int]] = []
 
-    def read_chunk(self, mark: ChunkCursor) -> tuple[list[PackedRow], ChunkCursor]:
-        self.asked.append(mark)
+    def check_first_sample(self) -> None:
+        pass
+
+    def open_blocks(self) -> MadeUp:
+        return self
+
+    def entries(self, pass_number: int) -> list[int]:
+        return [0]
+
+    def is_costly_to_enter(self, pass_number: int, number: int) -> bool:
+        return False
+
+    def is_outdated(self) -> bool:
+        return False
+
+    def read_block(self, blocks: MadeUp, pass_number: int, number: int) -> list[PackedRow]:
+        self.asked.append((pass_number, number))
         assert self.gate.wait(60)
         if self.error is not None:
             raise self.error
-        tokens = [[self.phase, self.index, mark.pass_number, mark.row, row, 0, 0, 0] for row in range(self.rows)]
+        tokens = [[self.phase, self.index, pass_number, number, row, 0, 0, 0] for row in range(self.rows)]
         segments = ((0, LENGTH - self.padding), (self.padding, self.padding)) if self.padding else ((0, LENGTH),)
-        after = ChunkCursor(mark.pass_number, 0, mark.row + 1) if mark.row < 2 else ChunkCursor(mark.pass_number + 1)
-        return [PackedRow(np.array(row, dtype=np.int32), segments) for row in tokens], after
+        return [PackedRow(np.array(row, dtype=np.int32), segments) for row in tokens]
 
 
 class World:
@@ -66,6 +83,7 @@ class World:
         made = Mixture(
             self.phases,
             lambda phase, name: self.sources[phase, name],
+            Division("anna"),
             sequence_length=LENGTH,
             swarm_tokens=lambda: self.tokens,
             phase_at=lambda tokens: min(tokens // self.phase_tokens, len(self.phases) - 1),

@@ -6,7 +6,6 @@ import json
 
 import pytest
 import torch
-from benches.documents import tokenise_documents
 from datasets import Dataset
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
@@ -14,6 +13,7 @@ from transformers import PreTrainedTokenizerFast
 from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, StateError
+from tests.unit.data.documents import tokenise_documents
 
 
 def dataset(*texts: str) -> Dataset:

@@ -19,7 +19,7 @@ from swarm.data.sources.shards import find_shards
 from swarm.data.stream import concatenated_stream, prefetcher, row_source
 from swarm.data.stream.held_out_data import sample_held_out
 from swarm.data.stream.row_source import SampleSource
-from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings, SampleFile
+from swarm.data.stream.sample_reader import ReadSettings, SampleFile
 from swarm.errors import ConfigError
 from swarm.host.store.adoption import continued_position
 from tests.hub_support import small_hub
@@ -245,8 +245,8 @@ def test_many_chats_are_read_from_disk_in_the_same_order(tmp_path, monkeypatch):
     write_corpus(tmp_path / "corpus", "chat", ".jsonl", files=1, rows=200)
     source = SourceConfig(format="chat", files=[str(tmp_path / "corpus")])
     settings = ReadSettings(chunk_chars=5000, room_chars=500, shots=4)
-    in_memory = SampleSource("a", source).open_reader("key", settings).read(ChunkCursor(1))
+    in_memory = SampleSource("a", source).open_blocks("key", settings).read(1, 0)
     for _ in ("written", "found again"):
         on_disk = SampleSource("a", source, cache=tmp_path)
         assert isinstance(on_disk.train(), SampleFile)
-        assert on_disk.open_reader("key", settings).read(ChunkCursor(1)) == in_memory
+        assert on_disk.open_blocks("key", settings).read(1, 0) == in_memory

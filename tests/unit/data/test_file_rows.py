@@ -16,7 +16,6 @@ import pytest
 
 from swarm.config import SourceConfig
 from swarm.data.files.file_content import ending
-from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import read_tables
 from swarm.data.sources.file_samples import read_samples
 from swarm.data.sources.shards import find_shards
@@ -107,7 +106,7 @@ def test_a_saved_data_set_is_its_rows_of_one_split(tmp_path: Path) -> None:
         ("2,cut,off", "3 columns, and the first line names 2"),
         ('2,"a"b', "is not CSV"),
         ("2", "1 columns"),
-        ("2,caf\udce9", "is not UTF-8"),
+        ("2,na\u00efve caf\udce9", "is not UTF-8"),
     ],
 )
 def test_a_bad_line_of_a_table_is_named(line: str, says: str, tmp_path: Path) -> None:
@@ -146,5 +145,5 @@ def test_damaged_file_is_named_in_the_error(name: str, content: bytes, says: str
 
 def test_of_parquet_only_what_is_wanted_is_read(tmp_path: Path) -> None:
     (tmp_path / "a.parquet").write_bytes(as_parquet())
-    rows = read_tables(tmp_path / "a.parquet", lambda fields, where: ["text"], FilePosition())
+    rows = read_tables(tmp_path / "a.parquet", lambda fields, where: ["text"])
     assert [row for _, _, row in rows] == [{"text": text} for text in TEXTS]

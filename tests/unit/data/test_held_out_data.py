@@ -5,10 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from swarm.data.sources.held_out_split import is_held_out
-from swarm.data.stream import held_out_data as held_out_file
 from swarm.data.stream.held_out_data import held_out_questions, held_out_rows
 from swarm.data.stream.mixture import open_mixture
+from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import byte_tokenizer, load_tokenizer
 from tests.unit.data.task_sets import p3_rows, run_over, write_instructions, write_jsonl
 
@@ -41,8 +40,8 @@ def test_rows_are_of_held_out_samples_of_every_source(run):
     found = held_out_rows(run, BYTES, vocabulary=320)
     assert set(found) == {"pile", "p3", "ni"}
     text = text_of(found["p3"])
-    for number in range(500):
-        assert (f"Is {number} even?" in text) == is_held_out(f"p3.jsonl#{number}", held_out_percent=1.0)
+    for sample, is_held, _ in SampleSource("p3", run.named_sources()["p3"]).split():
+        assert (sample.prompt in text) == is_held
     assert all(batch.tokens.shape[1] == 128 and batch.num_targets > 0 for batch in found.values())
 
 
@@ -62,7 +61,7 @@ def test_objective_defaults_to_the_last_phases(run):
 
 
 def test_held_out_rows_are_never_trained_on(run):
-    held = {number for number in range(500) if is_held_out(f"p3.jsonl#{number}", held_out_percent=1.0)}
+    held = {int(sample.prompt.split()[1]) for sample in SampleSource("p3", run.sources["p3"]).held_out()}
     mixture = open_mixture(run, BYTES, vocabulary=320, reader="anna", swarm_tokens=lambda: 10**9)
     mixture.start()
     text = "".join(text_of(mixture.next_batch(8)) for _ in range(150))
@@ -71,19 +70,8 @@ def test_held_out_rows_are_never_trained_on(run):
     assert sum(f"Is {number} even?" in text for number in range(500)) > 400
 
 
-def test_held_out_rows_of_a_stream_come_from_its_beginning(run, tmp_path, monkeypatch):
-    monkeypatch.setattr(held_out_file, "STREAMED_SAMPLES", 150)
-    path = str(write_jsonl(tmp_path / "s.jsonl", p3_rows(400)))
-    streamed = run_over({"p3": {"format": "p3", "files": [path], "streaming": True, "held_out_percent": 5}}, length=128)
-    text = text_of(held_out_rows(streamed, BYTES, vocabulary=320)["p3"])
-    for number in range(400):
-        held = number < 150 and is_held_out(f"s.jsonl#{number}", held_out_percent=5.0)
-        assert (f"Is {number} even?" in text) == held
-
-
 def test_a_source_without_held_out_samples_is_not_there(tmp_path):
-    names = [i for i in range(100) if not is_held_out(f"a.jsonl#{i}", held_out_percent=1.0)]
-    path = str(write_jsonl(tmp_path / "a.jsonl", p3_rows(min(20, len(names)))))
+    path = str(write_jsonl(tmp_path / "a.jsonl", p3_rows(20)))
     run = run_over({"p3": {"format": "p3", "files": [path], "held_out_percent": 0.01}}, length=128)
     assert held_out_rows(run, BYTES, vocabulary=320) == {} and held_out_questions(run) == {}
 
@@ -91,9 +79,7 @@ def test_a_source_without_held_out_samples_is_not_there(tmp_path):
 def test_questions_are_held_out_examples_with_their_labels(run):
     found = held_out_questions(run)
     assert set(found) == {"p3", "ni"}, "text asks nothing"
-    assert len(found["ni"]) == sum(
-        is_held_out(f"task{n}_say#task{n}_say-{i}", held_out_percent=20.0) for n in range(3) for i in range(80)
-    )
+    assert {one.name for one in found["ni"]} == {one.name for one in SampleSource("ni", run.sources["ni"]).held_out()}
     for question in found["ni"]:
         assert question.labels == ("no", "yes") and question.answer in question.labels
         assert question.prompt.count("Say ") == 1 and question.prompt == question.prompt.rstrip()

@@ -13,7 +13,6 @@ import datasets
 import pyarrow
 import pyarrow.parquet
 import pytest
-from benches.documents import load_documents
 
 from swarm.config import DataConfig, SourceConfig
 from swarm.data.base.sample import Sample
@@ -23,6 +22,7 @@ from swarm.data.sources import held_out_split
 from swarm.data.sources.held_out_split import HeldOutRule, is_held_out, split_samples
 from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
+from tests.unit.data.documents import load_documents
 
 
 def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> None:
@@ -186,11 +186,11 @@ def test_non_text_field_is_refused(kind: str, tmp_path: Path) -> None:
     [
         ("a.jsonl", b'{"text": "x"}\n{"text": \n', "line 2 is not JSON"),
         ("a.jsonl", b'["text"]\n', "no field"),
-        ("a.jsonl", b'{"text": "\xff"}\n', "not UTF-8"),
+        ("a.jsonl", b'{"text": "\xc3\xa9\xff"}\n', "not UTF-8"),
         ("a.jsonl", b"[" * 100_000 + b"\n", "row 0 is not JSON"),
         ("a.parquet", b"not parquet at all", "does not match its extension"),
         ("a.parquet", b"", "does not match its extension"),
-        ("a.txt", b"caf\xe9", "not UTF-8"),
+        ("a.txt", b"na\xc3\xafve caf\xe9", "not UTF-8"),
         ("a.txt", b"", "no text"),
         ("a.jsonl", b"", "no text"),
         ("a.txt", b"x", "too short"),

@@ -178,7 +178,7 @@ def test_a_missing_source_of_a_later_phase_is_named_at_the_start(hub: SmallHub, 
     text = write_jsonl(tmp_path / "text.jsonl", [{"text": f"{number} {WORDS}"} for number in range(200)])
     sources = {"text": {"files": [str(text)]}, "gone": {"hub": "some/gone", "streaming": True}}
     run = run_over(sources, phases=[{"tokens": 500_000, "mixture": {"text": 1}}, {"mixture": {"gone": 1}}])
-    run = dataclasses.replace(run, format=9, fragments=1)
+    run = dataclasses.replace(run, fragments=1)
     said: list[str] = []
     mixture = open_mixture(run, byte_tokenizer(), vocabulary=320, reader="me", swarm_tokens=lambda: 0, warn=said.append)
     mixture.start()

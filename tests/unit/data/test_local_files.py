@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from benches.documents import load_documents
 
 from swarm.config import RunConfig, run_from_dict
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
+from tests.unit.data.documents import load_documents
 
 MODEL = {"config": {"model_type": "gptj"}}
 DIARY = "Dear diary, my made-up PIN is 0042."

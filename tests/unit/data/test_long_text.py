@@ -11,24 +11,18 @@ from typing import Any
 
 import datasets
 import pytest
-from benches.documents import load_documents, tokenise_documents
 
 from swarm.config import DataConfig, SourceConfig
-from swarm.config.data import Format5Source
 from swarm.data.base.sample import Sample
 from swarm.data.base.text_stream import TextClosed, TextStream
-from swarm.data.files import corpus_text, text_documents
-from swarm.data.files import file_offsets as file_places
-from swarm.data.files.file_offsets import FilePosition
+from swarm.data.files import corpus_text
 from swarm.data.files.text_documents import split_text
-from swarm.data.sources import file_samples
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream import concatenated_stream, row_source
 from swarm.data.stream.concatenated_stream import ConcatenatedStream, PartialTokenStream, open_data
 from swarm.data.stream.row_source import SampleSource
+from swarm.data.stream.sample_blocks import ShuffledBlocks
 from swarm.data.stream.sample_reader import (
-    ChunkCursor,
-    PartialTextReader,
     ReadSettings,
     SampleFile,
     ShuffledReader,
@@ -36,6 +30,7 @@ from swarm.data.stream.sample_reader import (
 )
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, DiskFull
+from tests.unit.data.documents import load_documents, tokenise_documents
 from tests.unit.data.task_sets import run_over
 
 SETTINGS = ReadSettings(chunk_chars=2_000, room_chars=100, shots=0)
@@ -66,45 +61,11 @@ def test_parts_end_between_lines_and_lose_nothing() -> None:
 def test_a_long_document_in_parts_is_the_same_text(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = DataConfig(files=[str(write(tmp_path, name))])
     whole = load_documents(data)
-    monkeypatch.setattr(text_documents, "LONGEST", 500)
-    monkeypatch.setattr(text_documents, "LONGEST_PART", 200)
     monkeypatch.setattr(corpus_text, "LONGEST_PART", 500)
-    for source in (SourceConfig(files=data.files), Format5Source(files=data.files)):
-        assert max(len(sample.text) for shard in find_shards(source) for sample in shard.samples()) <= 500
+    source = SourceConfig(files=data.files)
+    assert max(len(sample.text) for shard in find_shards(source) for sample in shard.samples()) <= 500
     for side, parts in zip(whole, load_documents(data), strict=True):
         assert side["name"][:] == parts["name"][:] and side["text"][:] == parts["text"][:]
-
-
-@pytest.mark.slow_repeats
-@pytest.mark.parametrize("name", ["a.jsonl", "a.parquet", "many.txt", "book.txt", "book.md"])
-def test_a_stream_goes_on_in_the_middle_of_a_file(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_places, "SAMPLES_APART", 20)
-    monkeypatch.setattr(text_documents, "LONGEST_PART", 300)
-    source = Format5Source(files=[str(write(tmp_path, name))], streaming=True)
-    begun_at: list[FilePosition] = []
-    read = file_samples.read_samples
-
-    def watched(path: Path, name: str, source: SourceConfig, place: FilePosition, note: Any) -> Iterator[Any]:
-        begun_at.append(FilePosition(place.row, place.offset))
-        return read(path, name, source, place, note)
-
-    monkeypatch.setattr("swarm.data.sources.shards.read_samples", watched)
-
-    def chunks(cache: Path | None) -> Iterator[tuple[ChunkCursor, Any]]:
-        cursor = ChunkCursor()
-        reader = SampleSource("a", source, cache=cache).open_reader("k", SETTINGS)
-        while cursor.pass_number < 2:
-            found, after = reader.read(cursor)
-            yield cursor, found
-            cursor = after
-
-    expected = dict(chunks(None))
-    assert dict(chunks(tmp_path / "cache")) == expected and len(expected) > 40
-    for cursor in list(expected)[::7]:
-        begun_at.clear()
-        reader = SampleSource("a", source, cache=tmp_path / "cache").open_reader("k", SETTINGS)
-        assert reader.read(cursor)[0] == expected[cursor]
-        assert any(place.row or place.offset for place in begun_at) or cursor.row < 300
 
 
 def test_long_text_is_shuffled_in_a_file_as_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,28 +76,22 @@ def test_long_text_is_shuffled_in_a_file_as_in_memory(tmp_path: Path, monkeypatc
     in_file = SampleSource("a", source, cache=tmp_path / "cache")
     copy = in_file.train()
     assert isinstance(copy, TextCopy) and len(copy.whole.result(60)) == len(in_memory.train())
-    assert isinstance(SampleSource("a", source, cache=tmp_path / "cache").train(), SampleFile), "it is there already"
-    for cursor in (ChunkCursor(), ChunkCursor(0, 0, 40), ChunkCursor(3, 0, 7)):
-        one, two = (stock.open_reader("k", SETTINGS).read(cursor) for stock in (in_memory, in_file))
-        assert one == two and one[0]
+    in_file = SampleSource("a", source, cache=tmp_path / "cache")
+    assert isinstance(in_file.train(), SampleFile), "it is there already"
+    for number in (0, 3):
+        readers = (ShuffledReader(stock.train(), key="k", settings=SETTINGS) for stock in (in_memory, in_file))
+        one, two = (list(reader.groups_of(number)) for reader in readers)
+        assert one == two and one
 
 
 def test_the_beginning_is_read_while_long_text_is_copied() -> None:
     samples = [Sample(f"a#{number}", f"text {number} " * 10) for number in range(90)]
     text = TextCopy(samples[:30], Future())
-    seen: list[tuple[ChunkCursor, Any]] = []
-    reader, cursor = PartialTextReader(text, key="k", settings=SETTINGS), ChunkCursor()
-    for _ in range(9):
-        found, after = reader.read(cursor)
-        seen.append((cursor, found))
-        cursor = after
-    names = [group.samples[0].name for _, found in seen for group in found]
-    assert set(names) == {f"a#{number}" for number in range(30)} and len(names) > 60
-    again = PartialTextReader(text, key="k", settings=SETTINGS)
-    assert all(again.read(cursor)[0] == found for cursor, found in reversed(seen))
-    text.whole.set_result(samples)  # type: ignore[arg-type]
-    assert reader.read(cursor) == ([], ChunkCursor())
-    assert reader.read(ChunkCursor()) == ShuffledReader(samples, key="k", settings=SETTINGS).read(ChunkCursor())
+    blocks = ShuffledBlocks(text, key="k", settings=SETTINGS)
+    found = [group.samples[0] for number in range(blocks.num_blocks) for group in blocks.read(0, number)]
+    assert sorted(found) == sorted(samples[:30]) and not blocks.is_outdated()
+    text.whole.set_result(samples)
+    assert blocks.is_outdated() and ShuffledBlocks(text, key="k", settings=SETTINGS).num_blocks > blocks.num_blocks
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Shares by tokens to half a percent; the same rows again from the same cursor; what stalls is never replaced."""
+"""Shares by tokens to half a percent; the same rows again from the same position; what stalls is never replaced."""
 
 from __future__ import annotations
 
@@ -130,6 +130,13 @@ def test_a_restart_neither_repeats_nor_skips(batches, world):
         one.close()
 
 
+def test_a_state_without_divided_sources_keeps_its_counts(world):
+    """A run whose sources are all shared has stored such a state beside its positions in the shared text."""
+    mixture = world({"a": 1.0}).mixture({"phases": {"0": {"places": {}, "tokens": {"a": 80}, "rows": 10}}})
+    assert tokens_of(mixture) == {"a": 80} and draw(mixture, 1)[0] == (0, 0, 0, 0, 0)
+    mixture.close()
+
+
 def test_a_mixture_that_runs_can_be_set_back(world):
     mixture = world().mixture()
     draw(mixture, 5)
@@ -143,18 +150,17 @@ def test_a_mixture_that_runs_can_be_set_back(world):
 @pytest.mark.parametrize(
     "change",
     [
-        {}, {"phases": []}, {"phases": {"x": {}}}, {"phases": {"7": {}}}, {"phases": {"-1": {}}},
-        {"phases": {"0": {"places": {}, "tokens": {}, "rows": 0}}},
-        {"phases": {"0": {"places": {"a": [0, 0, 0, -1]}, "tokens": {"a": 0}, "rows": 0}}},
-        {"phases": {"0": {"places": {"a": [0, 0, 0]}, "tokens": {"a": 0}, "rows": 0}}},
-        {"phases": {"0": {"places": {"a": [0, 0, 0, 1.5]}, "tokens": {"a": 0}, "rows": 0}}},
-        {"phases": {"0": {"places": {"a": [0, 0, 0, True]}, "tokens": {"a": 0}, "rows": 0}}},
-        {"phases": {"0": {"places": {"b": [0, 0, 0, 0]}, "tokens": {"a": 0}, "rows": 0}}},
-        {"pass": 0, "position": 3},
+        {"phases": []}, {"phases": {"x": {}}}, {"phases": {"7": {}}}, {"phases": {"-1": {}}},
+        {"phases": {"0": {"tokens": {}, "rows": 0}}},
+        {"phases": {"0": {"tokens": {"a": -1}, "rows": 0}}},
+        {"phases": {"0": {"tokens": {"a": 0}, "rows": 1.5}}},
+        {"phases": {"0": {"tokens": {"a": True}, "rows": 0}}},
+        {"phases": {"0": {"tokens": {"b": 0}, "rows": 0}}},
+        {"divided": {"0/a/12345678": [[3]]}},
     ],
     ids=str,
 )  # fmt: skip
-def test_a_bad_cursor_is_refused_and_changes_nothing(change, world):
+def test_a_bad_position_is_refused_and_changes_nothing(change, world):
     mixture = world({"a": 1.0}).mixture()
     draw(mixture, 3)
     before = mixture.state()
@@ -332,7 +338,9 @@ def test_fast_sources_cause_no_waiting(world):
     for _ in range(30):
         with mixture._changed:  # as long as an inner step takes, feeders have time
             feeders = mixture._active[0].prefetchers.values()
-            assert mixture._changed.wait_for(lambda feeders=feeders: all(f._ready for f in feeders), 60)
+            assert mixture._changed.wait_for(
+                lambda feeders=feeders: all(f.has_row() and not f._missing() for f in feeders), 60
+            )
         assert waits_of(mixture, lambda: draw(mixture, 1)) == 0
     mixture.close()
 
@@ -362,7 +370,7 @@ def opened(run, reader, tokens=0, state=None):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tokens", [0, 500])
-def test_from_files_the_cursor_is_all_there_is(tokens, run):
+def test_from_files_the_position_is_all_there_is(tokens, run):
     one, same, other = (opened(run, reader, tokens) for reader in ("anna", "anna", "bert"))
     first = [one.next_batch(5) for _ in range(25)]
     assert all(a.tokens.equal(same.next_batch(5).tokens) for a in first)
@@ -397,12 +405,12 @@ def test_files_of_a_later_phase_are_missed_at_once(tmp_path):
 
 @pytest.mark.parametrize("later", [False, True])
 def test_columns_that_are_not_there_are_an_error_at_the_start(later, tmp_path):
-    path = write_jsonl(tmp_path / "a.jsonl", [{"question": "x", "answer": "y"}] * ROWS)
+    path = write_jsonl(tmp_path / "a.jsonl", [{"left": "x", "right": "y"}] * ROWS)
     sources = {"code": {"stdlib": True}, "p3": {"format": "p3", "files": [str(path)]}}
     phases = [{"tokens": 10, "mixture": {"code": 1}}, {}] if later else [{}]
-    with pytest.raises(ConfigError, match="not rows of format p3") as caught:
+    with pytest.raises(ConfigError, match="these are not tasks") as caught:
         opened(run_over(sources, phases=phases), "anna")
-    assert "question, answer" in caught.value.why
+    assert "left, right" in caught.value.why
 
 
 def test_rows_that_are_broken_further_on_are_an_error_at_the_start_too(run, tmp_path):

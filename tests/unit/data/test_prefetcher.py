@@ -1,4 +1,4 @@
-"""A feeder has rows ready, goes on where it was told to, and keeps trying what fails."""
+"""A feeder has rows ready, and keeps trying what fails."""
 
 from __future__ import annotations
 
@@ -8,17 +8,15 @@ import weakref
 
 import pytest
 
-from swarm.data.examples.row_packing import PackedRow
+from swarm.data.shared.division import Division
 from swarm.data.stream import prefetcher
+from swarm.data.stream.divided_feed import DividedFeed
 from swarm.data.stream.prefetcher import (
     CHUNK_TIMEOUT_S,
     FIRST_CHUNK_TIMEOUT_S,
     MAX_BACKOFF_S,
-    Prefetcher,
-    RowCursor,
     reason,
 )
-from swarm.data.stream.sample_reader import ChunkCursor
 from swarm.errors import ConfigError, NetworkError
 from tests.unit.data.made_up import ROWS, MadeUp, in_order
 
@@ -26,10 +24,12 @@ from tests.unit.data.made_up import ROWS, MadeUp, in_order
 class One:
     """A feeder of one made-up source, with everything in the test's hands."""
 
-    def __init__(self, source: MadeUp, place: RowCursor = RowCursor()) -> None:  # noqa: B008
+    def __init__(self, source: MadeUp) -> None:
         self.now, self.pauses, self.changed = 0.0, [], threading.Condition()
         self.retry = threading.Semaphore(0)
-        self.feeder = Prefetcher(source, place, clock=lambda: self.now, changed=self.changed, pause=self._pause)
+        self.feeder = DividedFeed(
+            source, Division("anna"), phase=0, clock=lambda: self.now, changed=self.changed, pause=self._pause
+        )
         self.feeder.start()
 
     def _pause(self, stop: threading.Event, seconds: float) -> None:
@@ -55,8 +55,8 @@ class One:
 def one():
     made: list[One] = []
 
-    def make(source: MadeUp, place: RowCursor = RowCursor()) -> One:  # noqa: B008
-        made.append(One(source, place))
+    def make(source: MadeUp) -> One:
+        made.append(One(source))
         return made[-1]
 
     yield make
@@ -72,22 +72,12 @@ def test_rows_come_in_order_over_blocks_and_passes(one):
     assert one(source()).take(50) == in_order(50)
 
 
-@pytest.mark.parametrize("taken", [0, 1, ROWS - 1, ROWS, ROWS + 1, 3 * ROWS, 40])
-def test_prefetcher_resumes_at_its_cursor(one, taken):
-    first = one(source())
-    first.take(taken)
-    other = one(source(), first.feeder.cursor)
-    assert other.take(20) == in_order(taken + 20)[taken:]
-
-
 def test_the_next_block_is_made_while_this_one_is_used(one):
     made = source()
     each = one(made)
     each.take(1)
-    each.until(lambda: each.feeder._ready is not None)
-    assert made.asked[:2] == [ChunkCursor(), ChunkCursor(0, 0, 1)] and len(made.asked) <= 3, (
-        "and no more than that is kept"
-    )
+    each.until(lambda: len(each.feeder._loaded) == 2)
+    assert made.asked == [(0, 0), (0, 1)], "and no more than that is kept"
 
 
 def test_a_failure_is_tried_again_after_longer_and_longer(one):
@@ -96,7 +86,8 @@ def test_a_failure_is_tried_again_after_longer_and_longer(one):
     each = one(made)
     for number in range(11):
         each.until(lambda: each.feeder.error is not None)
-        assert each.feeder.is_stalled() and not each.feeder.has_row()
+        with each.changed:
+            assert each.feeder.is_stalled() and not each.feeder.has_row()
         if number < 10:
             each.retry.release()
             while len(each.pauses) < number + 2:
@@ -121,32 +112,21 @@ def test_hanging_source_is_stalled_only_after_a_timeout(one):
     assert each.feeder.is_stalled()
     made.gate.set()
     each.take(1)
-    each.until(lambda: each.feeder._ready is not None)
+    each.until(lambda: len(each.feeder._loaded) == 2)
     made.gate.clear()
-    each.take(ROWS)  # the block that was ready has begun: the next one is being waited for
-    each.until(lambda: len(made.asked) >= 3)
-    each.now += CHUNK_TIMEOUT_S - 1
-    each.take(ROWS - 1)
-
-
-def test_time_runs_from_when_the_next_block_could_have_come(one):
-    made = source()
-    each = one(made)
-    each.take(ROWS)
-    made.gate.clear()
-    each.until(lambda: each.feeder._ready is not None or len(made.asked) > 1)
-    each.now = 1000.0
-    while each.feeder.has_row():
-        each.take(1)
-        each.until(lambda: each.feeder.has_row() or len(made.asked) > 1)
-    assert each.feeder.patience_s() <= CHUNK_TIMEOUT_S
+    each.now += 1000.0
+    each.take(2 * ROWS - 1)
+    with each.changed:
+        assert not each.feeder.is_stalled(), "the time runs from when the next block is needed"
+        each.now += CHUNK_TIMEOUT_S + 1
+        assert each.feeder.is_stalled()
+    made.gate.set()
 
 
 def test_blocks_without_a_row_are_passed_over_but_not_for_ever(one):
     class Sparse(MadeUp):
-        def read_chunk(self, mark):
-            rows, after = super().read_chunk(mark)
-            return (rows if mark.row == 1 else []), after
+        def read_block(self, blocks, pass_number, number):
+            return super().read_block(blocks, pass_number, number) if number == 1 else []
 
     assert [row[2] for row in one(Sparse(0, 0, "pile")).take(3 * ROWS)] == [1] * 3 * ROWS
     empty = one(source(rows=0))
@@ -179,16 +159,16 @@ def test_the_end_of_the_program_waits_for_what_is_being_read(monkeypatch: pytest
     monkeypatch.setattr(prefetcher, "_started", weakref.WeakSet())  # those of other tests may hang
     reads, ends = threading.Event(), threading.Event()
 
-    class Slow:
-        name = "slow"
-
-        def read_chunk(self, cursor: ChunkCursor) -> tuple[list[PackedRow], ChunkCursor]:
+    class Slow(MadeUp):
+        def read_block(self, *place):
             reads.set()
             time.sleep(0.2)
             ends.set()
-            return [], cursor
+            return []
 
-    Prefetcher(Slow(), RowCursor(), clock=time.monotonic, changed=threading.Condition()).start()
+    DividedFeed(
+        Slow(0, 0, "slow"), Division("anna"), phase=0, clock=time.monotonic, changed=threading.Condition()
+    ).start()
     assert reads.wait(10) and not ends.is_set()
     prefetcher._end_threads()
     assert ends.is_set()

@@ -20,11 +20,8 @@ import zstandard
 from benches.quality.distinct_rows import Readers, run_on
 
 from swarm.config import SourceConfig
-from swarm.config.data import Format6Source
-from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources import block_layout, interleaved
-from swarm.data.sources.block_layout import BlockLayout
 from swarm.data.sources.found_format import with_found_format
 from swarm.data.sources.hub_files import find_commit
 from swarm.data.sources.shards import find_shards
@@ -116,7 +113,7 @@ def test_damage_costs_the_same_rows_everywhere(hub):
     texts = documents(0, 60)
     write(folder / "a.jsonl", texts[:30])
     write(folder / "b.jsonl", texts[30:], shelf=1)
-    (folder / "a.jsonl").write_bytes((folder / "a.jsonl").read_bytes() + b'{"text": "\xff"}\n')
+    (folder / "a.jsonl").write_bytes((folder / "a.jsonl").read_bytes() + b'{"text": "\xc3\xa9\xff"}\n')
     for place in ({"files": [str(folder)]}, {"hub": "ada/corpus"}, {"hub": "ada/corpus", "streaming": True}):
         warnings = []
         assert texts_of(SourceConfig(**place), warnings.append) == texts
@@ -145,9 +142,13 @@ def test_columns_of_several_shards_are_detected_as_in_a_local_copy(hub, others, 
         assert (found.format, found.text_field) == expected
 
 
-def test_format_6_reads_text_on_the_hub_by_lines(hub):
+def test_text_on_the_hub_is_read_by_lines_if_document_ends_are_ignored(hub):
     write(hub.add("datasets", "ada/corpus") / "train.txt", ["One.\nTwo."])
-    assert texts_of(Format6Source(hub="ada/corpus")) == ["One.", "Two.", "<|endoftext|>"]
+    assert texts_of(SourceConfig(hub="ada/corpus", ignored_marks=["document_ends"])) == [
+        "One.",
+        "Two.",
+        "<|endoftext|>",
+    ]
     assert texts_of(SourceConfig(hub="ada/corpus")) == ["One.\nTwo."]
 
 
@@ -169,14 +170,6 @@ def test_every_block_and_the_validation_data_mix_large_shards(tmp_path, monkeypa
     source = SourceConfig(files=[str(tmp_path)], streaming=True, held_out_percent=5)
     assert min(len(topics_in(block)) for block in texts_by_block(source)) >= 8
     assert len(topics_in(one.sample.text for one in sample_held_out(SampleSource("a", source), count=64))) >= 12
-
-
-def test_format_6_keeps_its_bundles(tmp_path, monkeypatch):
-    monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**8)
-    write_topics(tmp_path, ".jsonl.gz", 10)
-    layout = BlockLayout(find_shards(Format6Source(files=[str(tmp_path)], streaming=True)), key="k", is_text=True)
-    order = seeded_rng("k").permutation(16).tolist()
-    assert [[member.shard for member in bundle] for bundle in layout.bundles] == [order[n::4] for n in range(4)]
 
 
 def test_a_streamed_validation_split_is_sampled_from_all_its_files(hub):
@@ -230,7 +223,7 @@ def test_rows_that_are_lines_are_joined(tmp_path, monkeypatch, layout, ending):
     warnings = []
     assert texts_of(source, warnings.append) == texts and "look like lines" in warnings[0]
     assert streamed_texts(source) == sorted(texts)
-    assert texts_of(Format6Source(files=[str(tmp_path)])) == rows
+    assert texts_of(replace(source, ignored_marks=["document_ends"])) == rows
 
 
 def test_short_documents_with_a_few_empty_rows_stay_apart(tmp_path):
@@ -245,7 +238,6 @@ def test_a_source_of_which_only_a_readme_remains_is_refused(tmp_path, streaming)
     write(tmp_path / "data/a.jsonl", documents(0, 60), "content", lang="en")
     with pytest.raises(ConfigError, match=r"(?s)the data cannot be read.*--text-field"):
         texts_of(SourceConfig(files=[str(tmp_path)], streaming=streaming))
-    assert texts_of(Format6Source(files=[str(tmp_path)], streaming=streaming)) == ["About the corpus."]
 
 
 @pytest.mark.parametrize("streaming", [False, True])

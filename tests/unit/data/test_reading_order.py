@@ -8,13 +8,12 @@ import json
 import datasets
 import pytest
 import torch
-from benches.documents import load_documents, tokenise_documents
 
-from swarm.config import DataConfig
-from swarm.config.data import LegacySource
+from swarm.config import DataConfig, SourceConfig
 from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import byte_tokenizer
+from tests.unit.data.documents import load_documents, tokenise_documents
 
 
 def digest(value):
@@ -54,7 +53,7 @@ def test_data_is_sorted_and_read_once_over_all_patterns(patterns):
 
 
 def test_a_source_is_sorted_within_each_pattern(patterns):
-    source = SampleSource("a", LegacySource(files=patterns, held_out_percent=10.0))
+    source = SampleSource("a", SourceConfig(files=patterns, held_out_by="name", held_out_percent=10.0))
     train, held_out = list(source.train()), list(source.held_out())
     names = [sample.name for sample in train]
     assert [names[0], names[18], names[24], names[30], names[-1]] == [
@@ -74,6 +73,6 @@ def test_a_data_set_is_read_row_by_row(tmp_path, monkeypatch):
     settings = {"hub": "./set", "text_field": "body", "held_out_percent": 10.0}
     sides = load_documents(DataConfig(**settings), cache=tmp_path / "cache")
     assert digest([[(row["name"], row["text"]) for row in side] for side in sides]) == "ff7d14b238d9"
-    source = SampleSource("a", LegacySource(**settings), cache=tmp_path / "cache")
+    source = SampleSource("a", SourceConfig(**settings, held_out_by="name"), cache=tmp_path / "cache")
     sides = source.train(), source.held_out()
     assert digest([[sample[:2] for sample in side] for side in sides]) == "ff7d14b238d9"

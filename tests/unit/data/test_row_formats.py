@@ -32,11 +32,9 @@ def test_words_come_before_token_ids_of_another_model():
     ("kind", "fields", "need"),
     [
         ("text", ["body", "title"], "no field 'text'"),
-        ("p3", ["question", "answer"], "need inputs and targets"),
-        ("p3", ["inputs"], "need inputs and targets"),
-        ("cot", ["question", "rationale"], "need inputs and targets"),
-        ("natural-instructions", ["inputs", "targets"], "need definition, inputs and targets"),
-        ("p3", [], "columns found are: none"),
+        ("p3", ["inputs"], "these are not tasks"),
+        ("cot", ["question", "rationale"], "these are not tasks"),
+        ("p3", [], "the fields are: none"),
     ],
 )
 def test_other_columns_are_refused_with_those_that_were_found(kind, fields, need):

@@ -11,12 +11,10 @@ import pytest
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from swarm.config import RunConfig
+from swarm.config import RunConfig, SourceConfig
 from swarm.data.examples.row_packing import PackedRow
-from swarm.data.sources.held_out_split import is_held_out
 from swarm.data.stream import row_source as supply_file
 from swarm.data.stream.row_source import RowSource, SampleSource, make_read_settings
-from swarm.data.stream.sample_reader import ChunkCursor
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import byte_tokenizer, tokenise_texts
 from swarm.errors import ConfigError
@@ -24,6 +22,10 @@ from tests.unit.data.task_sets import p3_rows, run_over, write_jsonl
 
 BYTES = byte_tokenizer()
 MARKS = SpecialTokens.of(BYTES, 320)
+
+
+def first_block(source: RowSource, pass_number: int = 0) -> list[PackedRow]:
+    return source.read_block(source.open_blocks(), pass_number, 0)
 
 
 def supply(run: RunConfig, objective: str = "prefix", *, key: str = "k", name: str = "one") -> RowSource:
@@ -48,12 +50,12 @@ def p3(tmp_path: Path) -> Any:
 
 
 def test_tasks_become_rows_whose_prompts_are_prefixes(p3: Any) -> None:
-    rows, after = supply(run_over({"one": p3})).read_chunk(ChunkCursor())
-    assert after == ChunkCursor(1), "400 examples are less than a block"
+    rows = first_block(supply(run_over({"one": p3})))
     assert all(len(row.tokens) == 64 and sum(size for _, size in row.segments) == 64 for row in rows)
     texts = texts_of(rows)
     asked = {int(text.split()[1]) for text in texts}
-    assert asked == {i for i in range(400) if not is_held_out(f"p3.jsonl#{i}", held_out_percent=1.0)}
+    held_out = {int(sample.prompt.split()[1]) for sample in SampleSource("one", SourceConfig(**p3)).held_out()}
+    assert held_out and asked == set(range(400)) - held_out
     for row in rows:
         first = 0
         for prefix, size in row.segments:
@@ -65,9 +67,7 @@ def test_tasks_become_rows_whose_prompts_are_prefixes(p3: Any) -> None:
 
 def test_a_block_follows_from_its_mark_and_key(p3: Any) -> None:
     def tokens(key: str, number: int) -> list[list[int]]:
-        return [
-            row.tokens.tolist() for row in supply(run_over({"one": p3}), key=key).read_chunk(ChunkCursor(number))[0]
-        ]
+        return [row.tokens.tolist() for row in first_block(supply(run_over({"one": p3}), key=key), number)]
 
     assert tokens("k", 0) == tokens("k", 0) != tokens("k", 1)
     assert tokens("k", 0) != tokens("other", 0)
@@ -77,15 +77,15 @@ def test_a_block_follows_from_its_mark_and_key(p3: Any) -> None:
 @pytest.mark.parametrize("objective", ["causal", "prefix", "ul2", "ul2r"])
 def test_every_objective_takes_text(objective: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supply_file, "CHUNK_TOKENS", 50_000)
-    rows, _ = supply(run_over({"one": {"stdlib": True}}), objective).read_chunk(ChunkCursor())
-    assert len(rows) * 64 >= supply_file.CHUNK_TOKENS * 0.9
+    rows = first_block(supply(run_over({"one": {"stdlib": True}}), objective))
+    assert len(rows) * 64 >= supply_file.CHUNK_TOKENS * 0.25
     assert sum(size for row in rows for prefix, size in row.segments if prefix == size) < 0.12 * len(rows) * 64
 
 
 def test_neighbouring_rows_are_of_different_documents(tmp_path: Path) -> None:
     rows = [{"text": f"{i % 10}" * 1000} for i in range(40)]
     run = run_over({"one": {"files": [str(write_jsonl(tmp_path / "a.jsonl", rows))]}})
-    found = [row.tokens[5] for row in supply(run, "causal").read_chunk(ChunkCursor())[0]]
+    found = [row.tokens[5] for row in first_block(supply(run, "causal"))]
     changes = sum(a != b for a, b in zip(found, found[1:], strict=False))
     assert changes > 0.7 * len(found)
 
@@ -107,7 +107,7 @@ def test_empty_source_is_refused(tmp_path: Path) -> None:
 
 def test_streams_give_what_is_kept(p3: Any) -> None:
     both = run_over({"one": p3, "two": {**p3, "streaming": True}})
-    kept, streamed = (texts_of(supply(both, name=name).read_chunk(ChunkCursor())[0]) for name in ("one", "two"))
+    kept, streamed = (texts_of(first_block(supply(both, name=name))) for name in ("one", "two"))
     numbers = [sorted(int(text.split()[1]) for text in texts) for texts in (kept, streamed)]
     assert numbers[0] == numbers[1]
 

@@ -10,7 +10,7 @@ import datasets
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.config.data import FORMATS, Format5Source, Format6Source, Format8Source, TextFormat, check_sources
+from swarm.config.data import FORMATS, TextFormat, check_sources
 from swarm.data.base.sample import Sample
 from swarm.data.sources import hub
 from swarm.data.sources.shards import find_shards
@@ -113,7 +113,7 @@ def local_hub(tmp_path: Path) -> str:
 
 
 def test_a_data_set_is_one_part_or_streamed_by_its_files(local_hub: str, tmp_path: Path) -> None:
-    kept = samples_of(Format6Source(format="p3", hub=local_hub), tmp_path / "cache")
+    kept = samples_of(SourceConfig(held_out_by="name", format="p3", hub=local_hub), tmp_path / "cache")
     [(name, samples)] = kept.items()
     assert name == f"{local_hub}/train" and len(samples) == 12
     assert samples[5] == Sample(f"{name}#5", "yes", "1.1?", name)
@@ -160,7 +160,7 @@ def test_lines_are_streamed_too(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("streaming", [False, True])
 def test_unknown_columns_are_listed(streaming: bool, local_hub: str, tmp_path: Path) -> None:
-    source = Format8Source(format="natural-instructions", hub=local_hub, streaming=streaming)
+    source = SourceConfig(text_field="nosuch", hub=local_hub, streaming=streaming)
     with pytest.raises(ConfigError) as caught:
         samples_of(source, tmp_path / "cache")
     assert "inputs, targets, more" in caught.value.why
@@ -169,7 +169,7 @@ def test_unknown_columns_are_listed(streaming: bool, local_hub: str, tmp_path: P
 @pytest.mark.parametrize("changes", [{"split": "nosuch"}, {"subset": "nosuch"}])
 def test_missing_dataset_is_refused(changes: dict[str, str], local_hub: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot load the data set") as caught:
-        find_shards(Format6Source(format="p3", hub=local_hub, **changes), cache=tmp_path / "cache")
+        find_shards(SourceConfig(held_out_by="name", format="p3", hub=local_hub, **changes), cache=tmp_path / "cache")
     assert caught.value.why and hub.PARQUET in caught.value.do
     with pytest.raises(ConfigError, match=r"it has train|its subsets are"):
         find_shards(SourceConfig(format="p3", hub=local_hub, **changes), cache=tmp_path / "cache")
@@ -234,20 +234,12 @@ def test_a_data_set_that_breaks_off_can_be_tried_again(local_hub: str, monkeypat
             raise EOFError("connection reset")
 
     monkeypatch.setattr(hub, "open_rows", lambda source, cache: [Broken()])
-    [shard] = find_shards(Format6Source(format="p3", hub="a/b"))
+    [shard] = find_shards(SourceConfig(held_out_by="name", format="p3", hub="a/b"))
     samples = shard.samples()
     assert next(samples).text == "y"
     with pytest.raises(NetworkError, match="could not be read to its end") as caught:
         next(samples)
     assert caught.value.why == "connection reset"
-
-
-def test_a_stream_begins_near_the_start_of_one_long_document(tmp_path, monkeypatch):
-    monkeypatch.setattr("swarm.data.files.text_documents.LONGEST", 100)
-    (tmp_path / "book.txt").write_text("word " * 100)
-    (tmp_path / "stories.txt").write_text("word\n<|endoftext|>\n" * 100)
-    found = find_shards(Format5Source(files=[str(tmp_path)], streaming=True))
-    assert [shard.first_rows for shard in found] == [16, 4096]
 
 
 def test_columns_of_a_spreadsheet_may_have_capitals(tmp_path):

@@ -11,13 +11,10 @@ import pyarrow
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.config.data import Format5Source
 from swarm.data.sources import hub
-from swarm.data.sources.held_out_split import HeldOutRule, is_held_out
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream import row_source
 from swarm.data.stream.mixture import Mixture, open_mixture
-from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings, StreamingReader
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from tests.unit.data.task_sets import run_over
@@ -48,7 +45,7 @@ def names(path: Path, warnings: list[str], **options: Any) -> list[str]:
         (CUT, "line 3 is not JSON"),
         (b'{"text": 3}', "line 3: 'text' is not text"),
         (b'{"text": ["x", 1]}', "it is a list"),
-        (b'{"text": "caf\xe9"}', "line 3 is not UTF-8"),
+        (b'{"text": "na\xc3\xafve caf\xe9"}', "line 3 is not UTF-8"),
         (b'{"words": "x"}', "line 3: no field 'text'"),
         (b"3", "line 3: no field 'text'"),
     ],
@@ -70,17 +67,15 @@ def test_invalid_task_rows_are_skipped(tmp_path: Path) -> None:
     assert names(path, [], format="p3") == ["a.jsonl#0", "a.jsonl#3"]
 
 
-def test_invalid_hub_rows_are_skipped_only_when_streaming(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_invalid_hub_rows_are_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub, "open_rows", lambda source, cache: [[{"text": "a"}, {"text": 3}, {"text": "b"}]])
-    [shard] = find_shards(Format5Source(hub="a/b", streaming=True))
-    assert [sample.name for sample in shard.samples()] == ["a/b/train#0", "a/b/train#2"]
-    [shard] = find_shards(Format5Source(hub="a/b"))
+    [shard] = find_shards(SourceConfig(hub="a/b", held_out_by="name"))
     with pytest.raises(ConfigError, match="row 1"):
         list(shard.samples())
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("first", [CUT, b'{"words": "x"}', b'{"text": 3}', b'{"text": "\xff"}'])
+@pytest.mark.parametrize("first", [CUT, b'{"words": "x"}', b'{"text": 3}', b'{"text": "\xc3\xa9\xff"}'])
 def test_the_first_row_may_be_bad_but_not_all(first: bytes, tmp_path: Path) -> None:
     assert names(write(tmp_path / "a.jsonl", [b"", first, good(2)]), []) == ["a.jsonl#2"]
     for count in (1, 500):
@@ -139,19 +134,6 @@ def test_files_that_come_back_are_read_again(tmp_path: Path) -> None:
     assert len(list(shard.samples())) == 1
 
 
-def test_a_pass_shows_each_good_row_once_wherever_it_is_taken_up_again(tmp_path: Path) -> None:
-    lines = [CUT if number % 20 == 7 else good(number) for number in range(300)]
-    source = SourceConfig(files=[str(write(tmp_path / "a.jsonl", lines))], streaming=True)
-    layout = ReadSettings(chunk_chars=1000, room_chars=100, shots=0)
-    mark, found = ChunkCursor(), []
-    while mark.pass_number == 0:
-        restarted = StreamingReader(find_shards(source), HeldOutRule(1.0, by_name=True), key="k", settings=layout)
-        packs, mark = restarted.read(mark)
-        found += [sample.name for pack in packs for sample in pack.samples]
-    there = [f"a.jsonl#{number}" for number in range(300) if number % 20 != 7]
-    assert sorted(found) == sorted(name for name in there if not is_held_out(name, held_out_percent=1.0))
-
-
 def test_training_passes_by_a_bad_line_and_can_be_started_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,7 +155,7 @@ def test_training_passes_by_a_bad_line_and_can_be_started_again(
     for _ in range(40):  # 320 rows of 64: more than a pass, so the bad line is behind it
         one.next_batch(8)
     [warning] = warnings
-    assert warning.startswith("the source 'web': ") and "line 151 is not JSON" in warning
+    assert warning.startswith("the source 'web': ") and "left out 1 of 151 rows" in warning and "not JSON" in warning
     again = opened(one.state())
     for _ in range(40):
         assert one.next_batch(8).tokens.equal(again.next_batch(8).tokens)

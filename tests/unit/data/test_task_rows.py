@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.config.data import Format8Source
 from swarm.data.base.sample import Sample
 from swarm.data.examples.few_shot import MAX_LABELS
 from swarm.data.examples.objectives import make_objective
@@ -48,7 +47,7 @@ def text_of(ids):
 
 
 def filled_run(sources, **phase):
-    run = dataclasses.replace(run_over(sources, phases=[phase], length=LENGTH), format=9)
+    run = run_over(sources, phases=[phase], length=LENGTH)
     filled = {name: dataclasses.replace(one, fill_rows=one.format != "text") for name, one in run.sources.items()}
     return dataclasses.replace(run, sources=filled)
 
@@ -149,18 +148,17 @@ def test_a_chunk_of_shared_text_has_enough_of_a_task_to_fill_rows(tmp_path, monk
 
 
 @pytest.mark.parametrize(
-    ("keys", "run_format", "message"),
+    ("keys", "message"),
     [
-        ({"format": "p3", "fill_rows": True}, 8, "needs format 9"),
-        ({"fill_rows": True}, 9, "needs a format of tasks"),
-        ({"format": "p3", "classification_share": 0.5}, 9, "needs fill_rows"),
-        ({"format": "p3", "fill_rows": True, "classification_share": 2.0}, 9, "must be 0 to 1"),
+        ({"fill_rows": True}, "needs a format of tasks"),
+        ({"format": "p3", "classification_share": 0.5}, "needs fill_rows"),
+        ({"format": "p3", "fill_rows": True, "classification_share": 2.0}, "must be 0 to 1"),
     ],
 )
-def test_keys_that_cannot_apply_are_refused(keys, run_format, message):
+def test_keys_that_cannot_apply_are_refused(keys, message):
     run = run_over({"one": {"files": ["a"]}})
     with pytest.raises(ConfigError, match=message):
-        dataclasses.replace(run, format=run_format, sources={"one": SourceConfig(files=["a"], **keys)})
+        dataclasses.replace(run, sources={"one": SourceConfig(files=["a"], **keys)})
 
 
 LAYOUTS = [
@@ -181,9 +179,8 @@ def test_tasks_are_read_in_the_layouts_of_chats_and_with_labels(tmp_path, name, 
     assert [(one.prompt, one.text, one.task) for one in shard.samples()] == [("Is 2 even?", "yes", "parity")]
 
 
-@pytest.mark.parametrize(("kind", "message"), [(SourceConfig, "text and label"), (Format8Source, "inputs and targets")])
-def test_other_columns_are_refused_with_those_that_the_format_reads(tmp_path, kind, message):
-    row = {"a": "b", "c": "d"} if kind is SourceConfig else LAYOUTS[0]
-    [shard] = find_shards(kind("p3", files=[str(write_jsonl(tmp_path / "tasks.jsonl", [row]))]))
-    with pytest.raises(ConfigError, match=message):
+def test_other_columns_are_refused_with_those_that_the_format_reads(tmp_path):
+    row = {"a": "b", "c": "d"}
+    [shard] = find_shards(SourceConfig("p3", files=[str(write_jsonl(tmp_path / "tasks.jsonl", [row]))]))
+    with pytest.raises(ConfigError, match="text and label"):
         list(shard.samples())

@@ -42,7 +42,7 @@ def test_end_of_text_separates_the_documents_of_a_txt(tmp_path: Path) -> None:
         ("a.txt", "Dear Zoe".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         ("a.txt", b"a text with \0 in it", "NUL bytes"),
         ("a.txt", b"version https://git-lfs.github.com/spec/v1\noid sha256:12\n", "run: git lfs pull"),
-        ("a.txt", "caf\u00e9".encode("latin-1"), "iconv"),
+        ("a.txt", "caf\u00e9".encode() + b"\xff", "iconv"),
         ("a.png", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", "is not text"),
         ("a.pdf", b"%PDF-1.4", "is damaged"),
         ("a.docx", b"PK", "is damaged"),

@@ -1,4 +1,4 @@
-"""What a run of format 4 holds out: by content, or the validation files."""
+"""What a run holds out: by content, or the validation files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.config import SPOKEN_FORMATS, DataConfig, ModelConfig, RunConfig, SourceConfig, canonical_json
+from swarm.config import DataConfig, ModelConfig, RunConfig, SourceConfig, canonical_json
 from swarm.data.base.sample import CHAT, Sample
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.files.named_splits import divide_files
@@ -22,7 +22,7 @@ from swarm.data.sources.shards import find_shards
 from swarm.data.sources.text_size import measure_text
 from swarm.data.stream.held_out_data import held_out_chats, sample_held_out
 from swarm.data.stream.row_source import SampleSource
-from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings
+from swarm.data.stream.sample_reader import ReadSettings
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from tests.hub_support import small_hub
@@ -47,14 +47,14 @@ def numbers_in(samples):
     return {int((sample.prompt + sample.text).split("<")[1].split(">")[0]) for sample in samples}
 
 
-def run_of(source, run_format=SPOKEN_FORMATS[1], **more):
-    return RunConfig("a", ModelConfig(config={"model_type": "llama"}), sources={"a": source}, format=run_format, **more)
+def run_of(source, **more):
+    return RunConfig("a", ModelConfig(config={"model_type": "llama"}), sources={"a": source}, **more)
 
 
 def sides(source, **options):
     """The numbers of the prompts that are trained on, and of those that are measured."""
     samples = SampleSource("a", source, **options)
-    groups, _ = samples.open_reader("key", ReadSettings(chunk_chars=10**9, room_chars=50, shots=0)).read(ChunkCursor())
+    groups = samples.open_blocks("key", ReadSettings(chunk_chars=10**9, room_chars=50, shots=0)).read(0, 0)
     held = [found.sample for found in sample_held_out(samples, count=10**6)]
     return numbers_in(sample for group in groups for sample in group.samples), numbers_in(held)
 
@@ -108,10 +108,10 @@ def test_a_held_out_prompt_with_many_rows_is_reported(tmp_path):
     assert "of 200 rows are held out, because many have the same prompt" in warnings[0]
 
 
-def test_a_run_of_format_3_keeps_its_split(tmp_path):
+def test_rows_that_are_held_out_by_name_come_from_all_splits(tmp_path):
     write(tmp_path / "validation.jsonl", range(60, 70))
     write(tmp_path / "train.jsonl", range(60))
-    source = run_of(SourceConfig("chat", files=[str(tmp_path)], held_out_percent=10), 3).named_sources()["a"]
+    source = SourceConfig("chat", files=[str(tmp_path)], held_out_percent=10, held_out_by="name")
     train, held_out = sides(source)
     assert held_out == {0, 33, 65, 3, 67, 5, 18, 20, 53, 28} and train == set(range(70)) - held_out
 
@@ -142,12 +142,10 @@ def test_eval_files_replace_the_held_out_share_and_their_prompts_are_not_trained
     assert streaming or "left out 3 of 100 training rows" in warnings[0]
 
 
-def test_eval_files_must_differ_from_the_training_files_and_need_format_4(tmp_path):
+def test_eval_files_must_differ_from_the_training_files(tmp_path):
     files = [write(tmp_path / "a.jsonl", range(9))]
     with pytest.raises(ConfigError, match="all training files are validation files"):
         find_shards(SourceConfig("chat", files=files, eval_files=files))
-    with pytest.raises(ConfigError, match="eval_files of a needs format 4"):
-        run_of(SourceConfig("chat", files=files, eval_files=files), 3)
     plain = RunConfig("a", ModelConfig(source="a/b"), data=DataConfig(stdlib=True))
     assert b"eval_files" not in canonical_json(plain)
 
@@ -209,7 +207,8 @@ def test_shared_own_and_added_text_have_no_held_out_prompt(tmp_path, has_eval_fi
         held_out_percent=20,
         eval_files=[write(tmp_path / "b.jsonl", range(70, 90))] if has_eval_files else [],
     )
-    run = run_of(source, 4, share_text=True)  # in later formats, own text has held-out rows of its own
+    source = replace(source, ignored_marks=["inner_splits"])  # or own text has held-out rows of its own
+    run = run_of(source, share_text=True)
     run = replace(run, text_digest=write_shared_text(run, tmp_path / "shared"))
     store = ChunkStore.open(tmp_path / "shared", run.text_digest)
     held_out = numbers_in(SharedFiles(run, tmp_path / "shared").held_out("a"))
@@ -233,8 +232,8 @@ def test_task_with_the_prompt_chat_stays_a_task():
 SPLITS = {"train": range(6), "dev": range(6, 9), "test": range(9, 12)}
 
 
-def check_splits_count_from_format_5_on(source, before, **options):
-    new, old = (run_of(source, number).named_sources()["a"] for number in (5, 4))
+def check_splits_count_unless_ignored(source, before, **options):
+    new, old = source, replace(source, ignored_marks=["inner_splits"])
     assert sides(new, **options) == ({*SPLITS["train"]}, {*SPLITS["dev"]})
     assert set.union(*sides(old, **options)) == {*before}
 
@@ -243,7 +242,7 @@ def check_splits_count_from_format_5_on(source, before, **options):
 def test_the_name_of_a_split_may_be_joined_to_another_word(tmp_path, spell):
     for name, numbers in SPLITS.items():
         write(tmp_path / spell(name), numbers)
-    check_splits_count_from_format_5_on(SourceConfig("chat", files=[str(tmp_path)]), range(12))
+    check_splits_count_unless_ignored(SourceConfig("chat", files=[str(tmp_path)]), range(12))
 
 
 @pytest.mark.parametrize("streaming", [False, True])
@@ -251,7 +250,7 @@ def test_a_column_may_name_the_split_of_each_row(tmp_path, streaming):
     lines = [f"<{number}>,Here.,{name}" for name, numbers in SPLITS.items() for number in numbers]
     (file := tmp_path / "all.csv").write_text("\n".join(["question,answer,Split", *lines]))
     source = SourceConfig("chat", files=[str(file)], streaming=streaming)
-    check_splits_count_from_format_5_on(source, range(12))
+    check_splits_count_unless_ignored(source, range(12))
     file.write_text("\n".join(["question,answer,Split", *lines[6:]]))
     assert set.union(*sides(source)) == {*range(6, 12)}, "without a training split, all rows are meant"
 
@@ -261,7 +260,7 @@ def test_a_json_file_may_have_a_list_for_each_split(tmp_path):
     (file := tmp_path / "all.json").write_text(json.dumps(lists, indent=1))
     source, warnings = SourceConfig("chat", files=[str(file)], prompt_field="0", text_field="1"), []
     assert sides(source, warn=warnings.append) == ({*SPLITS["train"]}, {*SPLITS["dev"]})
-    assert measure_text(run_of(source, 5), byte_tokenizer(), LocalFiles()).documents == 6
+    assert measure_text(run_of(source), byte_tokenizer(), LocalFiles()).documents == 6
     assert any("outside the train split are left out (6 times in 12 rows)" in warning for warning in warnings)
 
 
@@ -273,4 +272,4 @@ def test_a_data_set_on_the_hub_is_validated_on_its_validation_split(tmp_path, mo
         for name, numbers in SPLITS.items():
             write(folder / f"{name}.jsonl", numbers)
         source = SourceConfig("chat", hub="ada/shelves", streaming=streaming)
-        check_splits_count_from_format_5_on(source, SPLITS["train"], cache=tmp_path / "own")
+        check_splits_count_unless_ignored(source, SPLITS["train"], cache=tmp_path / "own")

@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -113,33 +114,34 @@ def test_short_documents_stay_whole():
         assert set(held_out(texts, 5)) < set(texts)
 
 
-@pytest.mark.parametrize(("run_format", "share"), [(5, 1.0), (6, 0.04)])
-def test_book_is_held_out_whole_only_in_a_stored_run(tmp_path, run_format, share):
+@pytest.mark.parametrize(("by", "share"), [("document", 1.0), ("size", 0.04)])
+def test_book_is_held_out_whole_only_by_document(tmp_path, by, share):
     editions = (Sample("", f"{number} " + "river " * 20_000) for number in range(999))
     book = next(filter(HeldOutRule(4).excludes, editions)).text
-    source = run_on(tmp_path, [book, "Buy milk.", "Call."], format=run_format).named_sources()["data"]
+    source = run_on(tmp_path, [book, "Buy milk.", "Call."]).named_sources()["data"]
+    source = replace(source, held_out_by=by)
     said = []
     held = sum(len(sample.text) for sample in SampleSource("data", source, warn=said.append).held_out())
     assert held / len(book) == pytest.approx(share, rel=0.05)
-    assert any("99 % of the text is held out" in text for text in said) == (run_format == 5)
+    assert any("99 % of the text is held out" in text for text in said) == (by == "document")
 
 
 def test_split_document_is_not_added_again(tmp_path):
     book = " ".join(map(str, range(30_000)))
-    run = run_on(tmp_path / "text", [book], format=6)
+    run = run_on(tmp_path / "text", [book])
     store = ChunkStore.open(tmp_path / "shared", write_shared_text(run, tmp_path / "shared"))
     (tmp_path / "more.json").write_text(json.dumps([{"text": book}, {"text": "New."}]))
     shards = find_shards(SourceConfig(files=[str(tmp_path / "more.json")]))
     assert write_new_text(tmp_path / "new", shards, store, source="data", key="", held_out_percent=4).text.samples == 1
 
 
-@pytest.mark.parametrize(("run_format", "separator"), [(5, 2), (6, 1)])
-def test_documents_end_with_the_separator_of_pretraining(tmp_path, run_format, separator):
+def test_documents_end_with_the_separator_of_pretraining(tmp_path):
+    separator = 1
     tokenizer = word_tokenizer()
-    source = source_to_read(DataConfig(), run_format=run_format, is_concatenated=True)
+    source = source_to_read(DataConfig(), is_concatenated=True)
     parts = [("a", True), ("b" + tokenizer.decode([separator]), True)]
     assert np.concatenate([*tokenise_parts(parts, tokenizer, source)]).tolist() == [0, separator] * 2
-    run = run_on(tmp_path, [f"note {number}" for number in range(100)], format=run_format, phases=[PhaseConfig()])
+    run = run_on(tmp_path, [f"note {number}" for number in range(100)], phases=[PhaseConfig()])
     assert held_out_rows(run, tokenizer, vocabulary=3)["data"].tokens[0, :3].tolist() == [0, 0, separator]
 
 
@@ -148,10 +150,10 @@ def chat_row(question, words):
     return {"messages": messages}
 
 
-def held_out_questions(folder, rows, run_format=6):
+def held_out_questions(folder, rows, by="size"):
     (folder / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    source = SourceConfig(format="chat", files=[str(folder / "chats.jsonl")], held_out_percent=5)
-    run = RunConfig(name="a", model=ModelConfig(source="a/b"), sources={"data": source}, format=run_format)
+    source = SourceConfig(format="chat", files=[str(folder / "chats.jsonl")], held_out_percent=5, held_out_by=by)
+    run = RunConfig(name="a", model=ModelConfig(source="a/b"), sources={"data": source})
     samples = SampleSource("data", run.named_sources()["data"])
     held = sorted(json.loads(sample.text)["messages"][0]["content"] for sample in samples.held_out())
     assert len(held) + len(samples.train()) == len(rows)
@@ -164,6 +166,6 @@ def test_long_chat_is_trained_on_if_it_exceeds_the_held_out_share(tmp_path):
     first, *others = held_out_questions(tmp_path, [chat_row(one, 5) for one in questions])
     rows = [chat_row(one, 50_000 if one == first else 5) for one in questions]
     assert held_out_questions(tmp_path, rows) == held_out_questions(tmp_path, rows[::-1]) == others
-    assert held_out_questions(tmp_path, rows, run_format=5) == [first, *others]
+    assert held_out_questions(tmp_path, rows, by="document") == [first, *others]
     assert held_out_questions(tmp_path, [*rows, chat_row(first, 5)]) == [first, first, *others]
     assert held_out_questions(tmp_path, [chat_row(one, 6_000) for one in questions]) == [first, *others]

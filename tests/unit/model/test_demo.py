@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from benches.documents import load_documents, tokenise_documents
 
 from swarm.cli.export import sample
 from swarm.config import canonical_json, load_run
@@ -16,6 +15,7 @@ from swarm.model.loss import held_out_loss
 from swarm.model.model_builder import build_model, embed_local_config
 from swarm.model.stage import Stage
 from swarm.train.step.training_step import TrainingStep
+from tests.unit.data.documents import load_documents, tokenise_documents
 
 DEMO = Path(__file__).parents[3] / "peers" / "runs" / "demo.yaml"
 

@@ -79,8 +79,6 @@ def test_long_answers_that_differ_only_at_their_end_keep_the_difference():
     groups, warnings = [SampleGroup((sample_of("pairs", row),))], []
     (packed,) = PairRows(TOKENIZER, length=64, end=END, warn=warnings.append).make(groups, None)
     assert "xxgood<eos>xbad<eos>" in TOKENIZER.decode(packed.tokens.tolist())
-    list(PairRows(TOKENIZER, length=64, end=END, warn=warnings.append, is_legacy=True).make(groups, None))
-    assert "leaves 1 with equal answers" in warnings[-1]
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,6 @@
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.config.data import Format6Source
 from swarm.data.files import corpus_text, file_content
 from swarm.data.files.office import restore_hyphens
 from swarm.data.files.text_encoding import find_encoding
@@ -18,11 +17,11 @@ BOOK = "\n".join(TEXTS)
 
 @pytest.fixture
 def source(tmp_path):
-    def with_files(files, kind=SourceConfig):
+    def with_files(files):
         for name, content in files.items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_bytes(content.encode() if isinstance(content, str) else content)
-        return kind(files=[str(tmp_path)])
+        return SourceConfig(files=[str(tmp_path)])
 
     return with_files
 
@@ -32,7 +31,6 @@ def source(tmp_path):
 def test_compression_is_recognized_by_content(source, name, suffix):
     files = {name: COMPRESSIONS[suffix](b'{"text": "One."}\n') * 2, "b.md": "Two."}
     assert texts_of(source(files)) == ["One.", "One.", "Two."]
-    assert len(texts_of(source(files, Format6Source))) == (3 if name == f"a.jsonl{suffix}" else 1)
 
 
 @pytest.mark.parametrize("suffix", [".xz", ".bz2", ".zstd"])
@@ -54,7 +52,6 @@ def test_documents_end_at_a_separator(source, monkeypatch, mark):
     warnings = []
     assert texts_of(found, warnings.append) == texts and not warnings
     assert "end-of-text token" in find_shards(found)[0].findings()[0]
-    assert len(texts_of(source({}, Format6Source))) == 1
 
 
 def test_titles_begin_documents_and_a_mention_ends_none(source):
@@ -68,7 +65,7 @@ def test_titles_begin_documents_and_a_mention_ends_none(source):
 def test_a_bad_byte_costs_its_line(source, byte, end):
     lines = BOOK.encode().split(b"\n")
     warnings = []
-    found = source({"a.txt": end.join([*lines[:9], b"cut " + byte, *lines[9:]])})
+    found = source({"a.txt": end.join([*lines[:9], "c\u00fct ".encode() + byte, *lines[9:]])})
     assert texts_of(found, warnings.append) == [end.join(lines).decode()]
     assert warnings == ["a line of a.txt is left out, because it has a byte that is not UTF-8 text"]
 
@@ -84,7 +81,6 @@ def test_rows_may_end_in_cr(source):
 def test_names_that_differ_only_in_the_split_are_splits(source, train, valid):
     files = {train: BOOK, valid: "Another text.", "README.md": BOOK * 2}
     assert [shard.name for shard in find_eval_shards(source(files))] == [valid]
-    assert find_eval_shards(source(files, Format6Source)) is None
 
 
 @pytest.mark.parametrize("name", ["requirements/{}.txt", "requirements-{}.txt", "tests/fixtures/{}.jsonl"])
@@ -105,7 +101,6 @@ def test_a_passage_of_the_validation_file_is_not_trained_on(source, book):
     before, after = (sample.text for sample in trained)
     assert book.startswith(before) and book.endswith(after) and 4000 < len(book) - len(before + after) < 5200
     assert "also in the validation data" in warnings[0]
-    assert [sample.text for sample in SampleSource("a", source(files, Format6Source)).train()] == [book]
 
 
 def test_validation_lines_from_all_over_the_training_file_are_reported(source):

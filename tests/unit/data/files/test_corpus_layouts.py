@@ -1,6 +1,7 @@
-"""Layouts that format 8 reads, and that runs of format 7 must go on reading as their release did."""
+"""Compressed streams, splits in folders, and layouts of JSON."""
 
 import bz2
+import gzip
 import json
 import lzma
 import random
@@ -9,14 +10,14 @@ import pytest
 import zstandard
 
 from swarm.config import SourceConfig
-from swarm.config.data import Format7Source
 from swarm.data.files.file_content import read_whole
 from swarm.data.sources.found_format import with_found_format
-from swarm.data.sources.shards import cache_settings, find_eval_shards, find_shards
+from swarm.data.sources.shards import find_eval_shards, find_shards
 from swarm.errors import ConfigError
 
 CODECS = {
     "xz": lambda data: lzma.compress(data, preset=0),
+    "gz": gzip.compress,
     "bz2": bz2.compress,
     "zst": zstandard.ZstdCompressor(write_checksum=True).compress,
 }
@@ -33,9 +34,9 @@ def lines(values):
 PARTS = [lines({"text": text} for text in TEXTS[start : start + 100]).encode() for start in (0, 100, 200)]
 
 
-def read(path, kind=SourceConfig, **options):
+def read(path, **options):
     warnings = []
-    shards = find_shards(with_found_format(kind(files=[str(path)], **options)), warn=warnings.append)
+    shards = find_shards(with_found_format(SourceConfig(files=[str(path)], **options)), warn=warnings.append)
     return [sample.text for shard in shards for sample in shard.samples()], " ".join(warnings)
 
 
@@ -60,22 +61,11 @@ def test_padding_is_skipped_and_truncation_is_not(tmp_path, codec):
         read_whole(file)
 
 
-@pytest.mark.parametrize("codec", ["xz", "bz2"])
-def test_format_7_still_stops_at_padding_but_warns(tmp_path, codec):
-    (file := tmp_path / f"a.jsonl.{codec}").write_bytes(bytes(4).join(map(CODECS[codec], PARTS)))
-    texts, warnings = read(file, Format7Source)
-    assert texts == TEXTS[:100] and f"the rest of {file.name} is left out" in warnings
-    file.write_bytes(b"".join(map(CODECS[codec], PARTS)))
-    assert read(file, Format7Source) == (TEXTS, "")
-
-
 def test_zstd_with_the_longest_window_is_read(tmp_path):
     frame = bytearray(zstandard.ZstdCompressor(write_content_size=False).compress(PARTS[0]))
     frame[5] = (31 - 10) << 3  # the window descriptor that --long=31 writes
     (file := tmp_path / "a.jsonl.zst").write_bytes(frame)
     assert read(file) == (TEXTS[:100], "")
-    with pytest.raises(ConfigError):
-        read(file, Format7Source)
 
 
 def write_names(folder, names):
@@ -98,8 +88,6 @@ def test_folders_and_extensions_name_splits(tmp_path, names):
     texts, warnings = read(tmp_path)
     assert texts == [names[0]] and names[2] in warnings
     assert [shard.name for shard in find_eval_shards(SourceConfig(files=[str(tmp_path)]))] == [names[1]]
-    texts, warnings = read(tmp_path, Format7Source)
-    assert sorted(texts) == sorted(names) and "named like a split" in warnings
 
 
 @pytest.mark.parametrize(
@@ -119,7 +107,7 @@ def test_other_folders_with_such_names_are_trained_on(tmp_path, names, warns):
 
 def test_a_file_with_a_split_as_extension_can_have_several_documents(tmp_path):
     (tmp_path / "a.train").write_text("one\n<|endoftext|>\ntwo\n")
-    assert read(tmp_path)[0] == ["one", "two"] and len(read(tmp_path, Format7Source)[0]) == 1
+    assert read(tmp_path)[0] == ["one", "two"]
 
 
 @pytest.mark.slow_repeats
@@ -128,7 +116,7 @@ def test_articles_of_wikiextractor_lose_their_tags(tmp_path, name, end):
     articles = [f"About <doc> and </doc>: {text}" for text in TEXTS]
     content = "".join(f'<doc id="1" url="u" title="a > b">{end}{text}{end}{end}</doc>{end}' for text in articles)
     (tmp_path / name).write_bytes(bz2.compress(content.encode()) if "bz2" in name else content.encode())
-    assert read(tmp_path) == (articles, "") and read(tmp_path, Format7Source)[0] == [content]
+    assert read(tmp_path) == (articles, "")
 
 
 @pytest.mark.parametrize(
@@ -147,8 +135,6 @@ def test_a_list_of_messages_is_a_chat(tmp_path, files):
         (tmp_path / f"{number}.jsonl").write_bytes(content.encode())
     texts, warnings = read(tmp_path)
     assert [json.loads(text)["messages"] for text in texts] == CHATS and not warnings
-    with pytest.raises(ConfigError):
-        read(tmp_path, Format7Source)
 
 
 @pytest.mark.parametrize(
@@ -177,7 +163,3 @@ def test_rows_with_many_long_columns_are_not_documents(tmp_path):
     (tmp_path / "a.jsonl").write_text(lines([{f"part {number}": TEXTS[number] for number in range(9)}] * 2))
     with pytest.raises(ConfigError, match="--text-field"):
         read(tmp_path)
-
-
-def test_the_formats_do_not_share_caches():
-    assert [cache_settings(kind())["run_format"] for kind in (Format7Source, SourceConfig)] == [7, 8]

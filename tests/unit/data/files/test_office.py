@@ -5,8 +5,6 @@ import json
 import zipfile
 
 import pytest
-from pypdf import PdfWriter
-from pypdf.generic import DictionaryObject, NameObject, StreamObject
 
 from swarm.config import SourceConfig
 from swarm.data.files import office
@@ -29,13 +27,16 @@ def write_docx(path, texts=("One.", "Caf\u00e9.")):
 
 
 def write_pdf(path, drawn):
-    writer, content = PdfWriter(), StreamObject()
-    page = writer.add_blank_page(200, 200)
-    content.set_data(drawn)
-    page.replace_contents(content)
-    font = DictionaryObject({NameObject("/Subtype"): NameObject("/Type1")})
-    page[NameObject("/Resources")] = DictionaryObject({NameObject("/Font"): DictionaryObject({NameObject("/F"): font})})
-    writer.write(path)
+    """PDFium finds the objects without a table of their offsets."""
+    objects = [
+        b"<< /Type /Catalog /Pages 2 0 R >>",
+        b"<< /Type /Pages /Kids [3 0 R] /Count 1 >>",
+        b"<< /Type /Page /MediaBox [0 0 200 200] /Contents 4 0 R /Resources << /Font << /F 5 0 R >> >> >>",
+        b"<< /Length %d >> stream\n%s\nendstream" % (len(drawn), drawn),
+        b"<< /Type /Font /Subtype /Type1 /BaseFont /Helvetica >>",
+    ]
+    body = b"".join(b"%d 0 obj %s endobj\n" % pair for pair in enumerate(objects, 1))
+    path.write_bytes(b"%PDF-1.4\n" + body + b"trailer << /Root 1 0 R >>\n%%EOF")
     return path
 
 
@@ -72,14 +73,11 @@ def test_formulas_and_footnotes_are_text_and_the_rest_is_reported(tmp_path):
     notes = []
     assert office.extract_text(path, notes.append) == "It is (x^2+1)/(sqrt(y)).\n\nA note."
     assert notes == ["the pictures, charts and embedded objects of Word documents are left out"]
-    assert office.extract_text(path, notes.append, is_legacy=True) == "It is ."
-    assert "the formulas of Word documents are left out" in notes
 
 
 def test_a_line_break_within_a_paragraph_separates_words(tmp_path):
     path = write_docx(tmp_path / "a.docx", texts=["Dear Zoe,</w:t><w:br/><w:t>thanks</w:t><w:cr/><w:t>Ada"])
     assert office.extract_text(path) == "Dear Zoe,\nthanks\nAda"
-    assert office.extract_text(path, is_legacy=True) == "Dear Zoe,thanksAda"
 
 
 def test_a_pdf_is_its_text_and_a_scan_is_named(tmp_path):
@@ -88,7 +86,7 @@ def test_a_pdf_is_its_text_and_a_scan_is_named(tmp_path):
         text_of(write_pdf(tmp_path / "scan.pdf", b""))
 
 
-@pytest.mark.parametrize(("name", "package"), [("a.pdf", "pypdf"), ("a.docx", "mammoth"), ("a.xlsx", "openpyxl")])
+@pytest.mark.parametrize(("name", "package"), [("a.pdf", "pypdfium2"), ("a.docx", "mammoth"), ("a.xlsx", "openpyxl")])
 def test_a_missing_library_is_named_with_its_command(name, package, tmp_path, monkeypatch):
     (tmp_path / name).write_bytes(b"x")
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)

@@ -6,7 +6,6 @@ import dataclasses
 import re
 from collections import Counter, deque
 
-from swarm.config import SPOKEN_FORMATS
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.stream.shared_stream import SharedStream, TextRows
@@ -23,7 +22,7 @@ def numbered(count, mark="#"):
 
 
 def share(run, folder):
-    run = dataclasses.replace(run, format=SPOKEN_FORMATS[1], share_text=True)
+    run = dataclasses.replace(run, share_text=True)
     run = dataclasses.replace(run, text_digest=write_shared_text(run, folder))
     return run, ChunkStore.open(folder, run.text_digest)
 

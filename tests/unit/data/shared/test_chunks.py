@@ -41,7 +41,7 @@ def test_each_sample_is_in_one_chunk_and_each_chunk_is_from_all_over_a_sorted_fi
 def test_a_long_run_shuffles_more_plain_text_at_a_time(tmp_path):
     (tmp_path / "a.jsonl").write_text("".join(json.dumps({"text": f"document {n}"}) + "\n" for n in range(3000)))
     data = DataConfig(files=[str(tmp_path / "a.jsonl")])
-    short = dataclasses.replace(run_over({"a": {"stdlib": True}}), data=data, sources={}, format=6)
+    short = dataclasses.replace(run_over({"a": {"stdlib": True}}), data=data, sources={})
     long = dataclasses.replace(short, averaging=AveragingConfig(long_run=True))
     counts = []
     for run, folder in ((short, tmp_path / "short"), (long, tmp_path / "long")):

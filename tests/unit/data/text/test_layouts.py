@@ -25,7 +25,7 @@ ASKED = Q["content"]
 def read(tmp_path):
     """`read(rows)` returns the records; `read.source` and `read.warnings` are those of the last call."""
 
-    def read(rows, format_name="text", *, name="a.jsonl", run_format=4, **keys):
+    def read(rows, format_name="text", *, name="a.jsonl", **keys):
         path = tmp_path / name
         if isinstance(rows, str):
             path.write_text(rows)
@@ -34,7 +34,7 @@ def read(tmp_path):
         else:
             path.write_text("".join(json.dumps(row) + "\n" for row in rows))
         sources = {"a": SourceConfig(format_name, files=[str(path)], **keys)}
-        run = with_found_formats(RunConfig("a", ModelConfig(source="a/b"), sources=sources, format=run_format))
+        run = with_found_formats(RunConfig("a", ModelConfig(source="a/b"), sources=sources))
         read.source, read.warnings = run.named_sources()["a"], []
         texts = [one.text for shard in find_shards(read.source, warn=read.warnings.append) for one in shard.samples()]
         return [text if read.source.format == "text" else json.loads(text) for text in texts if text]
@@ -265,13 +265,6 @@ def test_a_label_is_a_verdict_only_if_all_its_values_are(read, labels, kept):
     assert len(read(rows, "chat", columns={"label": ""})) == len(rows)
 
 
-def test_a_run_of_format_3_reads_its_rows_as_before(read):
-    rows = [{"question": ASKED, "answer": "A", "prompt": [SYSTEM, Q], "label": label} for label in (0, 1, 2)]
-    assert [*map(said, read(rows, run_format=3))] == [[ASKED, "A"]] * 2
-    assert read([TREE], run_format=3) == [ASKED]
-    assert read('id\ttext\n1\t"Hi."\n', name="a.tsv", run_format=3) == ["Hi."]
-
-
 @pytest.mark.parametrize(
     "texts",
     [
@@ -304,20 +297,20 @@ def test_quoted_tsv_is_unquoted(read, tmp_path, texts, quoting, width):
         ({"question": "Q", "context": "C", "article": "P", "b": 1, "d": 2, "answer": "B"}, "Q\nC", "Q\nC"),
     ],
 )
-def test_instructions_choices_and_passages_are_asked_from_format_5_on(read, row, before, now):
-    assert [said(one) for one in read([row], run_format=4)] == [[before, "B"]]
-    assert [said(one) for one in read([row], run_format=5)] == [[now, "B"]]
+def test_instructions_choices_and_passages_are_asked_unless_ignored(read, row, before, now):
+    assert [said(one) for one in read([row], ignored_marks=["prompt_parts"])] == [[before, "B"]]
+    assert [said(one) for one in read([row])] == [[now, "B"]]
     assert bool(read.warnings) == (before == now)
 
 
 def test_unused_keys_beside_a_list_of_rows_are_reported(read):
-    assert len(read([{"hint": [["H"]], "data": [{"input": "Q", "output": "A"}]}], run_format=5)) == 1
+    assert len(read([{"hint": [["H"]], "data": [{"input": "Q", "output": "A"}]}])) == 1
     assert read.warnings == ["the column 'hint' is ignored"]
 
 
 @pytest.mark.parametrize("names", [("response_chosen", "response_rejected"), ("Good Answer", "Bad Answer")])
 def test_opposite_names_are_a_pair(read, names):
     rows = [{"question": "Q", "score_chosen": 2, "score_rejected": 1, names[0]: "A", names[1]: "B"}]
-    assert read(rows, run_format=5) and holds_pairs(read.source)
-    (pair,) = read(rows, "pairs", run_format=5)
+    assert read(rows) and holds_pairs(read.source)
+    (pair,) = read(rows, "pairs")
     assert (said(pair), said(pair["rejected"])) == (["Q", "A"], ["Q", "B"])

@@ -9,7 +9,6 @@ import pytest
 import torch
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from swarm.config.data import LegacySource
 from swarm.data.base.sample import Sample
 from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.few_shot import SampleGroup
@@ -39,12 +38,6 @@ def made(sample, format_name="text", **options):
 def test_a_document_has_one_start_and_one_end_token(text):
     assert made(Sample("a", text)) == ["<s>a</s>"]
     assert TOKENIZER.decode(np.concatenate([*tokenise_parts([(text, True)] * 2, TOKENIZER)])) == "<s>a</s>" * 2
-
-
-def test_a_run_of_format_3_keeps_its_tokens():
-    assert made(Sample("a", "<s>a</s>"), is_legacy=True) == ["<s><s>a</s></s>"]
-    ids = np.concatenate([*tokenise_parts([("<s>a</s>", True)], TOKENIZER, LegacySource())])
-    assert TOKENIZER.decode(ids) == "<s><s>a</s></s>"
 
 
 @pytest.mark.parametrize(

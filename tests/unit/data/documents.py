@@ -1,4 +1,4 @@
-"""The whole text of a run in memory, for simulations and tests."""
+"""The whole text of a run in memory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import DataConfig
-from swarm.config.data import LegacyConcatenatedSource
+from swarm.config.data import ConcatenatedSource
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream.concatenated_stream import join_tokens, read_split, tokenise_parts
 from swarm.data.stream.row_source import SampleSource
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 def load_documents(
     data: DataConfig | None, *, cache: Path | None = None, files: LocalFiles | None = None
 ) -> tuple[Dataset, Dataset]:
-    """(train, held_out) in memory, with the columns `name` and `text`. Documents are held out by their names, as in
-    runs before format 4. Raises the errors of `read_split`."""
+    """(train, held_out) in memory, with the columns `name` and `text`. Documents are held out by their names.
+    Raises the errors of `read_split`."""
     from datasets import Dataset, Features, Value
 
     if data is None:
         raise ConfigError("this run has `sources` instead of `data`", do="use a run with `data` here")
     sides: tuple[list[list[str]], list[list[str]]] = ([], [])
-    samples = SampleSource("data", LegacyConcatenatedSource(**vars(data)), cache=cache, files=files)
+    samples = SampleSource("data", ConcatenatedSource(**vars(data) | {"held_out_by": "name"}), cache=cache, files=files)
     for sample, is_held_out, is_first in read_split(samples):
         if is_first:
             sides[is_held_out].append([sample.name])
