@@ -97,8 +97,8 @@ class DataConfig:
     """Percent of the documents that no peer trains on, so that they can measure the model. Chosen by the hash of their
     content"""
     all_files: bool = False
-    """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
-    that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
+    """Also read what folders and patterns leave out: files of credentials, files named in `.gitignore`, dependencies,
+    and links that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
     eval_files: list[str] = field(default_factory=list)
     """Files, folders or glob patterns to [validate on](data.md#validation-data), in place of `held_out_percent`"""
     commit: str = ""
@@ -154,8 +154,8 @@ class SourceConfig:
     """Percent of the documents or examples that no peer trains on, so that they can measure the model. Chosen by the
     hash of their text or prompt"""
     all_files: bool = False
-    """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
-    that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
+    """Also read what folders and patterns leave out: files of credentials, files named in `.gitignore`, dependencies,
+    and links that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
     eval_files: list[str] = field(default_factory=list)
     """Files, folders or glob patterns to [validate on](data.md#validation-data), in place of `held_out_percent`"""
     columns: dict[str, str] = field(default_factory=dict)

@@ -189,7 +189,7 @@ class PeerConfig:
     prompt_field: str | None = option(None, MODEL, _FIELD)
     """column or key that holds the prompt, which is excluded from the loss"""
     all_files: bool = option(False, SHARING)
-    """also read credentials, files in .gitignore, dependencies, and symlinks that lead outside"""
+    """also read files of credentials, files in .gitignore, dependencies, and symlinks that lead outside"""
     report_to: list[str] = option([], OUTPUT, matching("NAME", "|".join(TRACKERS), " or ".join(TRACKERS)))
     """also write loss and speed to tensorboard (in the run's folder) or wandb"""
     rendezvous: list[str] = option([], MACHINE, Value("MADDR"))

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     import pyarrow
 
 PARQUET_ENDING = ".parquet"
+ALL_ROWS = range(2**62)
 ROWS_AT_ONCE, BUFFER = 1_000, 2**20
 COLUMN_BUFFER = 2**22
 """The column of a usual row group fits, and so takes one request."""
@@ -48,9 +49,8 @@ def read_tables(path: Path, pick: Pick) -> Iterator[Row]:
     require("pyarrow", path.name)
     from pyarrow import ArrowException
 
-    span = range(2**62)
     try:
-        yield from _numbered_rows(_batches(path, pick, span), path, span)
+        yield from _numbered_rows(_batches(path, pick), path, ALL_ROWS)
     except ArrowException as error:
         raise explain(path, error) from None
 
@@ -130,8 +130,8 @@ def _rows_at_once(group: Any, wanted: Sequence[str], path: Path) -> int:
     return int(max(1, min(ROWS_AT_ONCE, BATCH_BYTES // max(1, unpacked // rows, dictionaries))))
 
 
-def _batches(path: Path, pick: Pick, span: range) -> Iterator[tuple[int, pyarrow.RecordBatch]]:
-    """Yield (number of the first row, batch), at least for the rows of `span`."""
+def _batches(path: Path, pick: Pick) -> Iterator[tuple[int, pyarrow.RecordBatch]]:
+    """Yield (number of the first row, batch)."""
     import pyarrow.parquet
 
     start = 0
@@ -142,7 +142,7 @@ def _batches(path: Path, pick: Pick, span: range) -> Iterator[tuple[int, pyarrow
         source = path.open("rb") if isinstance(path, RangedFile) else pyarrow.OSFile(bytes(path))
     if ending(path) == PARQUET_ENDING:
         with pyarrow.parquet.ParquetFile(source, buffer_size=BUFFER, pre_buffer=False) as file:
-            yield from _parquet_batches(file, path, pick, span)
+            yield from _parquet_batches(file, path, pick, ALL_ROWS)
     else:
         with pyarrow.ipc.open_stream(source) as table:
             wanted = list(pick(table.schema.names, str(path)))

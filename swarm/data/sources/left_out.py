@@ -64,7 +64,7 @@ class LeftOut:
         is_streamed: bool,
         warn: Callable[[str], None],
         max_tried: int | None = None,
-        weights: Sequence[Weight] = (),
+        weights: Sequence[Weight],
     ) -> None:
         """`names`: of all files. `warn` is called once after all are read; for a streamed source, at the first problem
         and rarely afterwards. `max_tried`: give up if this many files are bad and none is good. `weights`: of all
@@ -169,7 +169,7 @@ class LeftOut:
                     raise error
                 what = f"none of {len(self._failed)} files can be read"
                 raise ConfigError(what, why=f"the first: {error.summary}", do=error.do)
-            if self._weights and (self._has_read_all() or (self._is_streamed and file in self._failed)):
+            if self._has_read_all() or (self._is_streamed and file in self._failed):
                 self._check_has_data()
             if self._is_streamed or not self._has_read_all():
                 return
