@@ -3,6 +3,7 @@
 import collections
 import functools
 import gc
+import itertools
 import logging
 import os
 import signal
@@ -10,6 +11,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch is imported: several workers share the cores
@@ -28,10 +30,13 @@ from tests.warm_python import serving, warm_starts
 
 OURS = ("p2pd", "watchdog.py")
 GONE_S = 10.0
+TIMED_PRODUCT_S = 0.125
 
 # A commit has one outcome. `--hypothesis-profile search` draws new examples instead.
-hypothesis.settings.register_profile("search", derandomize=False)
-hypothesis.settings.register_profile("repeatable", derandomize=True)
+# Neither profile judges speed, which depends on what else the machine does.
+UNTIMED = {"deadline": None, "suppress_health_check": [hypothesis.HealthCheck.too_slow]}
+hypothesis.settings.register_profile("search", derandomize=False, **UNTIMED)
+hypothesis.settings.register_profile("repeatable", derandomize=True, **UNTIMED)
 hypothesis.settings.load_profile("repeatable")
 # It would also draw the constants of all imported modules, which depend on the tests that a worker has run before.
 mock.patch.object(providers, "_get_local_constants", lambda: providers._local_constants).start()
@@ -144,6 +149,14 @@ def slow_bfloat16():
     """Memory plans and losses must not depend on whether the CPU that runs the tests has AMX."""
     if module := sys.modules.get("swarm.train.holding.checks.cpu_precision"):
         module.cpu_bf16_slowdown = lambda: 1.0
+
+
+@pytest.fixture(autouse=True, scope="session")
+def steady_device():
+    """Plans and seats must not depend on the speed of this machine, or on what else it does."""
+    if module := sys.modules.get("swarm.host.hardware.device_timing"):
+        module.time = SimpleNamespace(perf_counter=itertools.count(step=TIMED_PRODUCT_S).__next__)
+        module.REPETITIONS = 1
 
 
 @pytest.fixture(autouse=True, scope="session")

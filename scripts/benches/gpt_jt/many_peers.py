@@ -19,8 +19,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benches import options as common
 from benches.simulation import Line, PeerPlan, Simulation, Trainer
-from swarm.config import DataConfig, ModelConfig, RunConfig, load_run
-from swarm.config.gpt_jt import as_published
+from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig, load_run
 from swarm.data.base.batch import Batch
 from swarm.host.presets import run_file
 from swarm.train.holding.held_model import build_held_model
@@ -30,6 +29,8 @@ ROW_TOKENS = 64
 TEST_ROWS = 200
 STEP_S = 1.0
 PUBLISHED_PEERS = 4
+PUBLISHED_WARMUP_SHARE = 13_107_200 / 3_540_000_000
+"""100 steps, as in the code that was published with CocktailSGD"""
 LINE_SHARE = 0.5
 """Of the time between two rounds, for sending one"""
 
@@ -41,6 +42,20 @@ class RowSimulation(Simulation):
 
     def open_stream(self, trainer: Trainer, **options: Any) -> Any:
         return SimpleNamespace(next_batch=lambda rows: Batch(next(self.batches)), reports=dict)
+
+
+def as_published(run: RunConfig) -> RunConfig:
+    """The run with GPT-JT's own schedule and its plain averages."""
+    train = replace(
+        run.train,
+        warmup_tokens=round(PUBLISHED_WARMUP_SHARE * run.train.total_tokens),
+        plateau=TrainConfig.plateau,
+        final_learning_rate=1.0,
+        betas=(0.9, 0.999),
+        vector_rate=TrainConfig.vector_rate,
+    )
+    averaging = AveragingConfig(max_round_s=7200.0, outer_learning_rate=1.0, outer_momentum=0.0)
+    return replace(run, train=train, averaging=averaging)
 
 
 def write_small_model(name: str, text: str, folder: Path) -> torch.Tensor:
@@ -102,7 +117,6 @@ def main() -> None:
             model=ModelConfig(source=str(folder)),
             data=DataConfig(stdlib=True),
             fragments=2,
-            format=preset.format,
             train=schedule,
             averaging=preset.averaging,
         )

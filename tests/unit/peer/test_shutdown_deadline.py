@@ -17,7 +17,7 @@ def exits(monkeypatch):
     exits = []
     monkeypatch.setattr(operations, "time", SimpleNamespace(monotonic=itertools.count().__next__))
     monkeypatch.setattr(shutdown_deadline, "SHUTDOWN_DEADLINE_S", 10)
-    monkeypatch.setattr(shutdown_deadline, "POLLS", 10_000)
+    monkeypatch.setattr(shutdown_deadline, "POLLS", 100_000)
     monkeypatch.setattr(shutdown_deadline, "os", SimpleNamespace(_exit=exits.append))
     monkeypatch.setattr(shutdown_deadline, "faulthandler", SimpleNamespace(dump_traceback=lambda file: None))
     return exits
