@@ -1,6 +1,5 @@
 """The shutdown of a large model is slow, which must not be taken for being stuck."""
 
-import itertools
 import threading
 from types import SimpleNamespace
 
@@ -13,9 +12,10 @@ from swarm.train.loop.boundary import Boundary
 
 @pytest.fixture
 def exits(monkeypatch):
-    """Each look at the count takes a second, and the deadline is ten of them."""
+    """The deadline is ten seconds of a clock that only the test moves."""
     exits = []
-    monkeypatch.setattr(operations, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(operations, "time", clock)
     monkeypatch.setattr(shutdown_deadline, "SHUTDOWN_DEADLINE_S", 10)
     monkeypatch.setattr(shutdown_deadline, "POLLS", 100_000)
     monkeypatch.setattr(shutdown_deadline, "os", SimpleNamespace(_exit=exits.append))
@@ -23,8 +23,8 @@ def exits(monkeypatch):
     return exits
 
 
-def work_slowly(monkeypatch, looks=200):
-    """Advance once for each look at the count."""
+def work_slowly(monkeypatch, looks=200, advance=operations.advance):
+    """Let a second pass, and advance once, for each look at the count."""
     count = operations.count
     has_looked = threading.Semaphore(0)
     has_advanced = threading.Semaphore(0)
@@ -38,7 +38,8 @@ def work_slowly(monkeypatch, looks=200):
         patch.setattr(operations, "count", look)
         for _ in range(looks):
             assert has_looked.acquire(timeout=30)
-            operations.advance()
+            operations.time.now_s += 1
+            advance()
             has_advanced.release()
     has_advanced.release()
 
@@ -55,6 +56,8 @@ def test_a_stuck_peer_names_its_work_and_exits_only_after_its_slow_checkpoint(ex
 
     def step():
         with operations.track("taking a step"):
+            work_slowly(monkeypatch, looks=2, advance=lambda: None)
+            operations.time.now_s += 10
             assert has_exited.wait(60)
 
     def save():
