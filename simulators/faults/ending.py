@@ -130,7 +130,7 @@ class EndingPeer(EndingEffects):
         self.result = result
         self.held = held
         self.progress_at = self._swarm.now
-        self.status = self._swarm.leaving_status.model_copy(update={"heads": result.final})
+        self.status = self._swarm.leaving_status.model_copy(update={"tips": result.final})
 
 
 class EndingSwarm:

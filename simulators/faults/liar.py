@@ -111,7 +111,7 @@ class Liar(Endpoint):
                 run_id=self._around.run.run_id,
                 name="liar",
                 role="trainer",
-                heads=tips,
+                tips=tips,
                 pending=[0] * count,
             )
         link = self.network.try_link(self, peer_id)

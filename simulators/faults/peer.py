@@ -342,7 +342,7 @@ class Peer(Endpoint):
             run_id=self.around.run.run_id,
             name=self.name,
             role="trainer",
-            heads=self.averager.tips(),
+            tips=self.averager.tips(),
             pending=self.averager.pending(),
             leaving=self.averager.leaving,
             stalled=self.averager.is_stalled,

@@ -220,7 +220,7 @@ class LargeSwarm:
                 duty="waiting",
                 notices=[version],
                 pending=[0],
-                heads=[Tip(version=state.version, digest=state.digest, tokens=state.tokens)],
+                tips=[Tip(version=state.version, digest=state.digest, tokens=state.tokens)],
             )
         return self._statuses[version]
 

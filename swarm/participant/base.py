@@ -261,7 +261,7 @@ class BaseParticipant(ABC):
             collects=self.collects,
             maddrs=connection.dialable_maddrs()[:MAX_OWN_MADDRS],
             reach=connection.reachability.reach,
-            heads=averager.tips() if averager else [],
+            tips=averager.tips() if averager else [],
             pending=averager.pending() if averager else [],
             spares=spares.announced() if spares else [],
             spare_room_bytes=spares.room_bytes if spares else 0,

@@ -371,7 +371,7 @@ def test_in_a_crowd_those_who_hold_a_fragment_find_each_other_by_it(nets, monkey
     async def start(network):
         network.dht.peer_records(RUN.run_id).depth = 1
         network.start_directory(
-            run_id=RUN.run_id, my_status=lambda: status(maddrs=network.maddrs[:8], heads=tips[network])
+            run_id=RUN.run_id, my_status=lambda: status(maddrs=network.maddrs[:8], tips=tips[network])
         )
 
     for network in (a, b):

@@ -166,7 +166,7 @@ def tip(tokens, letter):
 
 
 def seen(name="a", role="trainer", tips=(), alive=True, **more):
-    status = Status(run_id="demo-0123456789ab", name=name, role=role, heads=list(tips), **more)
+    status = Status(run_id="demo-0123456789ab", name=name, role=role, tips=list(tips), **more)
     return Seen(peer_id=f"id-{name}", status=status, heard_s_ago=0.5, alive=alive)
 
 

@@ -68,7 +68,7 @@ class SpareCopies:
         """The copies that this peer's status names."""
         held = set(self._held())
         tips = sorted(self._store.tips().items())
-        return [Spare(fragment=index, head=tip) for index, tip in tips if index not in held][:MAX_SPARES]
+        return [Spare(fragment=index, tip=tip) for index, tip in tips if index not in held][:MAX_SPARES]
 
     def has(self, fragment: int) -> bool:
         return fragment in self._store.tips()

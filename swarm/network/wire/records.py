@@ -103,7 +103,7 @@ class StageClaim(Strict):
 
 
 class Tip(Strict):
-    """A fragment's newest committed version at one peer. Message fields call it `head`."""
+    """A fragment's newest committed version at one peer."""
 
     version: Annotated[int, Field(ge=0, le=2**40)]
     digest: Digest
@@ -115,11 +115,7 @@ class Spare(Strict):
     """A copy, on a peer's disk, of a fragment that it does not hold."""
 
     fragment: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
-    head: Tip
-
-    @property
-    def tip(self) -> Tip:
-        return self.head
+    tip: Tip
 
 
 MAX_TEXT_READINGS, MAX_READ_RANGES = 16, 32
@@ -277,7 +273,7 @@ class Status(Strict):
     maddrs: Annotated[list[Maddr], Field(max_length=8)] = []
     reach: Reach = ""
     """whether others can dial it (reachability.py); empty if unknown"""
-    heads: Annotated[list[Tip | None], Field(max_length=MAX_FRAGMENTS)] = []
+    tips: Annotated[list[Tip | None], Field(max_length=MAX_FRAGMENTS)] = []
     """the tip of each fragment of the run, None for those that it does not hold; empty if it holds none"""
     pending: Annotated[list[TokenCount], Field(max_length=MAX_FRAGMENTS)] = []
     """tokens in its drift, by fragment; 0 for those that it does not hold"""
@@ -333,11 +329,6 @@ class Status(Strict):
     def is_dormant(self) -> bool:
         """Whether it does not even follow the rounds. Its tips are old states that it can still serve."""
         return self.duty in DORMANT_DUTIES
-
-    @property
-    def tips(self) -> list[Tip | None]:
-        """The tip of each fragment, or None. `heads` is its name on the wire."""
-        return self.heads
 
     def tip(self, fragment: int) -> Tip | None:
         """The tip of a fragment; None if this peer does not hold it."""

@@ -62,13 +62,12 @@ def describe_run(run: RunConfig, parameters: int) -> str:
     """The model and its data, such as `EleutherAI/pythia-14m on bank.csv`. A model that friends cannot look up on the
     hub is described by the run's name and its size."""
     names = data_names(run)
-    data = f" on {printable(', '.join(names), max_chars=100)}" if names else ""
+    data = f" on {printable(', '.join(names), max_chars=100)}" if names not in ([], ["data"]) else ""
     if run.model.source is None and run.loop is None:
         if model_name(run) == run.name:  # a new model is named after its text
             size = f" of {format_count(parameters)} parameters" if parameters else ""
             return f"a model{size}{data}"
-        description = f"{run.name} ({describe_model(run, parameters)})"
-        return description if names == [run.name] else description + data
+        return f"{run.name} ({describe_model(run, parameters)}){data}"
     return printable(model_name(run)) + data
 
 

@@ -128,7 +128,7 @@ def test_a_slow_line_causes_no_pause_however_many_tokens_its_rounds_have():
 
 def test_the_first_stage_pauses_only_if_all_holders_of_a_later_one_are_stalled():
     tip = Tip(version=0, digest="0" * 64, tokens=0)
-    well = Status(run_id="run-0123456789ab", name="x", role="trainer", heads=[None, tip])
+    well = Status(run_id="run-0123456789ab", name="x", role="trainer", tips=[None, tip])
     stalled = well.model_copy(update={"stalled": True})
     assert stalled_stages({"a": stalled, "b": stalled}, held=[0]) == {"a", "b"}
     assert not stalled_stages({"a": stalled, "b": well}, held=[0])

@@ -22,7 +22,7 @@ def run(tmp_path):
 
 def status(first=0, end=4, **fields):
     heads = [TIP if first <= index < end else None for index in range(4)]
-    return Status.model_construct(heads=heads, **{"tokens_per_s": 100.0} | fields)
+    return Status.model_construct(tips=heads, **{"tokens_per_s": 100.0} | fields)
 
 
 @pytest.mark.parametrize(

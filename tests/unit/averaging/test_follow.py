@@ -182,7 +182,7 @@ def test_peer_that_withholds_its_claimed_version_is_excluded_for_a_while(run_sce
         liar, me = peers[1], peers[0]
         status = liar.status()
         claimed = Tip(version=9, digest="f" * 64, tokens=10**6)
-        me.hear(liar.id, status.model_copy(update={"heads": [claimed]}))
+        me.hear(liar.id, status.model_copy(update={"tips": [claimed]}))
         await me.averager._follower.follow_or_exclude(held(me), liar.id)
         assert me.tip[0] == 0
         level, others = me.averager._scheduler.holders(held(me), me.alive())

@@ -202,7 +202,7 @@ def test_a_status_of_another_number_of_fragments_says_nothing(
     async def scenario(peers: list[Peer]) -> None:
         fragment, other = fragment_of(peers[0], 0), peers[1]
         tips = ([tip_in(other, 0)] * 4)[:length]
-        status = other.status().model_copy(update={"heads": tips, "pending": [10**6] * length})
+        status = other.status().model_copy(update={"tips": tips, "pending": [10**6] * length})
         progress = peers[0].averager._scheduler._schedule(fragment).progress
         progress.forget(other.id)
         peers[0].averager._on_status(other.id, status)

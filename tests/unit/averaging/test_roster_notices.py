@@ -18,7 +18,7 @@ NEIGHBOURS, INTERVALS = 32, 200
 
 def status(notice):
     tip = Tip(version=1, digest="1" * 64, tokens=1)
-    return Status(run_id="run-0123456789ab", name="a", role="trainer", heads=[tip], notices=[notice])
+    return Status(run_id="run-0123456789ab", name="a", role="trainer", tips=[tip], notices=[notice])
 
 
 def requests_per_interval(*, ahead, duty):

@@ -55,7 +55,7 @@ class Stranger(Peer):
             run_id=self.world.run.run_id,
             name="stranger",
             role="trainer",
-            heads=[tip],
+            tips=[tip],
             pending=[0],
         )
 

@@ -13,6 +13,7 @@ import pytest
 from swarm.cli import identity, invite
 from swarm.config import AccessConfig, DataConfig, ModelConfig, PeerConfig
 from swarm.errors import ConfigError
+from swarm.host.address_key import key_in, with_key
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.host.store.run_store import RunStore
@@ -70,11 +71,8 @@ def test_an_invitation_is_a_whole_command(tmp_path, capsys):
     assert invited(capsys, folder)[2] != secret
 
 
-def test_an_invitation_for_a_crowd_needs_a_run_without_released_peers(tmp_path, capsys):
-    folder, run = make_home(tmp_path)
-    assert "at most 1000 people" in refused(capsys, invite, "--home", folder, "--uses", 1001)
-    with Home.open(folder) as home:
-        save_run(run, home)
+def test_an_invitation_for_a_crowd_has_all_its_uses(tmp_path, capsys):
+    folder, _ = make_home(tmp_path)
     assert invited(capsys, folder, "--uses", str(MAX_USES))[1].grants[0].uses == MAX_USES == invite.MAX_INVITED
 
 
@@ -136,10 +134,13 @@ def test_a_friend_s_peer_makes_its_ticket_once(tmp_path, capsys):
     assert secret and run.run_id == ticket.run_id
 
 
-def test_the_line_for_an_open_run_has_no_ticket(tmp_path, capsys):
+def test_the_line_for_an_open_run_has_its_key_and_no_ticket(tmp_path, capsys):
     folder, _ = make_home(tmp_path, join="open")
     assert invite.main(["--home", str(folder)]) == 0
-    assert capsys.readouterr().out.split()[-2:] == [ADDRESS, OTHER]
+    words = capsys.readouterr().out.split()
+    assert key_in(words) and words[-2:] == [with_key(maddr, key_in(words)) for maddr in (ADDRESS, OTHER)]
+    assert invite.main(["--home", str(folder)]) == 0
+    assert capsys.readouterr().out.split() == words
 
 
 @pytest.mark.parametrize("wrong", [
@@ -260,15 +261,15 @@ def test_an_installed_wheel_does_not_point_to_a_script_that_it_lacks(tmp_path, c
 @pytest.mark.parametrize(
     ("files", "names"),
     [
-        (["~/litbank/*.txt", "grimm/**/*.txt"], "litbank, grimm"),
-        (["a/*.txt", "a/*.md", "b/c.csv"], "a, c.csv"),
-        (["~/*"], "data"),
+        (["~/litbank/*.txt", "grimm/**/*.txt"], ""),
+        (["a/*.txt", "a/*.md", "b/c.csv"], " on data, c.csv"),
+        (["~/*"], ""),
     ],
 )
 def test_a_new_model_is_described_by_its_name_size_and_sources(files, names):
     model = ModelConfig(config={"model_type": "llama"})
     run = dataclasses.replace(RUN, name="novels", model=model, data=DataConfig(files=files))
-    assert describe_run(run, 230_000) == f"novels (llama, 230k parameters) on {names}"
+    assert describe_run(run, 230_000) == f"novels (llama, 230k parameters){names}"
 
 
 def test_a_model_that_is_named_after_its_text_has_that_name_once():
@@ -276,7 +277,7 @@ def test_a_model_that_is_named_after_its_text_has_that_name_once():
     run = dataclasses.replace(RUN, name="novels", model=model, data=DataConfig(files=["~/novels"]))
     assert describe_run(run, 230_000) == "novels (llama, 230k parameters)"
     run = dataclasses.replace(run, tokenizer="~/.swarm/models/new-1/novels")
-    assert describe_run(run, 230_000) == "a model of 230k parameters on novels"
+    assert describe_run(run, 230_000) == "a model of 230k parameters"
 
 
 @pytest.mark.parametrize(

@@ -144,7 +144,7 @@ def test_a_disk_that_fills_pauses_a_large_download(tmp_path, refusals, is_comple
 
 @pytest.mark.parametrize(("advances_until", "ends_at"), [(1000, 1100), (0, 100), (None, 100)])
 def test_another_peer_is_awaited_while_its_count_changes(monkeypatch, advances_until, ends_at):
-    """None stands for a released peer."""
+    """None stands for a peer that is still starting."""
     now = [0]
     for module in operations, progress_exchange:
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))

@@ -28,7 +28,7 @@ def status(**more: Any) -> Status:
             "name": "quick otter",
             "role": "trainer",
             "maddrs": ["/ip4/10.0.0.1/tcp/31337/p2p/" + A],
-            "heads": tips,
+            "tips": tips,
             "pending": [1, 2, 3, 4],
             "tokens": 100,
             **more,
@@ -187,9 +187,9 @@ def test_malformed_heartbeat_is_refused(document: dict[str, Any]) -> None:
     [
         {"changed": {"tokens": -1}},
         {"changed": {"tokens": "many"}},
-        {"changed": {"formats": 1}},
+        {"changed": {"pending": 1}},
         {"gone": ["run_id"]},
-        {"changed": {"heads": [{"version": 1}]}},
+        {"changed": {"tips": [{"version": 1}]}},
     ],
 )
 def test_a_difference_that_makes_no_status_is_refused_and_spoils_nothing(change: dict[str, Any]) -> None:

@@ -177,12 +177,12 @@ def test_with_kept_peers_heartbeats_go_to_those_and_a_few_others() -> None:
         endpoint.is_linked, endpoint.close_unused = lambda peer_id: False, lambda peer_id, since: closed.append(peer_id)
         endpoint.link_maddrs = list
         directory = PeerDirectory(
-            endpoint, endpoint, run_id=RUN, my_status=lambda: status(heads=tips), rng=random.Random(0)
+            endpoint, endpoint, run_id=RUN, my_status=lambda: status(tips=tips), rng=random.Random(0)
         )
         crowd = [f"{number:040}" for number in range(100)]
         holders, kept = crowd[:5], crowd[90:]
         for peer_id in crowd:
-            beat = Heartbeat(status=status(heads=tips if peer_id in holders else []).model_dump())
+            beat = Heartbeat(status=status(tips=tips if peer_id in holders else []).model_dump())
             directory._hear(peer_id, beat)
             directory._known[peer_id].heard_at -= 1000
         endpoint.heard = dict.fromkeys(crowd, float("-inf"))
@@ -227,11 +227,11 @@ def test_only_a_peer_that_stands_by_prefers_waiting_holders_of_its_fragments(dut
         endpoint.link_maddrs = list
         tips = [{"version": 1, "digest": "1" * 64, "tokens": 1}]
         directory = PeerDirectory(
-            endpoint, endpoint, run_id=RUN, my_status=lambda: status(heads=tips, duty=duty), rng=random.Random(0)
+            endpoint, endpoint, run_id=RUN, my_status=lambda: status(tips=tips, duty=duty), rng=random.Random(0)
         )
         crowd = [f"{number:040}" for number in range(100)]
         for peer_id in crowd:
-            theirs = status(heads=tips if peer_id in crowd[:5] else [], duty="waiting")
+            theirs = status(tips=tips if peer_id in crowd[:5] else [], duty="waiting")
             directory._hear(peer_id, Heartbeat(status=theirs.model_dump()))
         directory.keep_linked([])
         directory._choose_peers()

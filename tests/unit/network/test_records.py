@@ -99,13 +99,13 @@ def test_the_smallest_status_fits_and_travels_without_its_defaults():
     "change",
     [
         {"run_id": "demo"}, {"run_id": "demo-0123456789ab\n"}, {"run_id": "../x-0123456789ab"}, {"run_id": 7},
-        {"name": "x" * 41}, {"name": 7}, {"name": "\ud800"}, {"role": "boss"}, {"role": "trainer\n"}, {"formats": [2]},
+        {"name": "x" * 41}, {"name": 7}, {"name": "\ud800"}, {"role": "boss"}, {"role": "trainer\n"},
         {"maddrs": ["x"]}, {"maddrs": ["/x\n"]}, {"maddrs": ["/\x1b[2J"]}, {"maddrs": ["/" + "x" * 200]},
         {"maddrs": ["/ip4"] * 9}, {"maddrs": "/ip4"}, {"maddrs": [b"/ip4"]},
         {"tokens": -1}, {"tokens": 10**16}, {"tokens": 1.5}, {"tokens": "1"}, {"tokens": True}, {"tokens": 10**400},
         {"tokens_per_s": math.nan}, {"tokens_per_s": math.inf}, {"tokens_per_s": -1.0}, {"loss": math.nan},
         {"loss": "low"}, {"leaving": 1}, {"leaving": "no"}, {"pending": [-1]}, {"pending": [0] * 257},
-        {"heads": [{"version": 0, "digest": "0" * 64, "tokens": 0}] * 257}, {"heads": [{}]}, {"heads": {}},
+        {"tips": [{"version": 0, "digest": "0" * 64, "tokens": 0}] * 257}, {"tips": [{}]}, {"tips": {}},
     ],
     ids=str,
 )  # fmt: skip
@@ -151,30 +151,30 @@ def test_messages_cannot_be_changed_once_checked():
 
 def test_a_status_has_none_for_the_fragments_that_its_peer_does_not_hold():
     tip = {"version": 3, "digest": "a" * 64, "tokens": 7}
-    status = parse(Status, {**SMALLEST, "heads": [None, tip, tip, None], "pending": [0, 5, 0, 0]})
+    status = parse(Status, {**SMALLEST, "tips": [None, tip, tip, None], "pending": [0, 5, 0, 0]})
     assert set(status.held()) == {1, 2} and status.held()[1] == status.tip(1) == parse(Tip, tip)
     assert [status.tip(index) for index in (0, 3, 4, 10**6)] == [None] * 4
     again = parse(Status, json.loads(json.dumps(status.model_dump(exclude_defaults=True))))
     assert again == status and again.tips[0] is None, "as it travels"
-    assert parse(Status, SMALLEST).held() == parse(Status, {**SMALLEST, "heads": [None] * 4}).held() == {}
+    assert parse(Status, SMALLEST).held() == parse(Status, {**SMALLEST, "tips": [None] * 4}).held() == {}
 
 
 @pytest.mark.parametrize("entry", [0, False, "", [], {}, "none"])
 def test_only_none_marks_a_fragment_that_is_not_held(entry):
     with pytest.raises(BadMessage, match="malformed Status"):
-        parse(Status, {**SMALLEST, "heads": [entry]})
+        parse(Status, {**SMALLEST, "tips": [entry]})
 
 
 def test_the_largest_status_fits_into_what_is_bounded():
     """Status of a peer that holds 256 fragments: told directly, in one tip."""
     tip = Tip(version=2**40, digest="f" * 64, tokens=records.MAX_TOKENS)
-    status = Status(**SMALLEST, heads=[tip] * 256, pending=[records.MAX_TOKENS] * 256, maddrs=["/" + "x" * 199] * 8)
+    status = Status(**SMALLEST, tips=[tip] * 256, pending=[records.MAX_TOKENS] * 256, maddrs=["/" + "x" * 199] * 8)
     assert len(Heartbeat(status=status.model_dump()).model_dump_json()) < 60_000
 
 
 def test_a_status_names_spare_copies_and_the_room_for_them():
     tip = {"version": 3, "digest": "a" * 64, "tokens": 7}
-    status = parse(Status, {**SMALLEST, "spares": [{"fragment": 2, "head": tip}], "spare_room_bytes": 10**9})
+    status = parse(Status, {**SMALLEST, "spares": [{"fragment": 2, "tip": tip}], "spare_room_bytes": 10**9})
     assert status.spare(2) == parse(Tip, tip) and status.spare(1) is None and status.held() == {}
     again = parse(Status, json.loads(json.dumps(status.model_dump(exclude_defaults=True))))
     assert again == status, "as it travels"
@@ -184,13 +184,13 @@ def test_a_status_names_spare_copies_and_the_room_for_them():
 @pytest.mark.parametrize(
     "spare",
     [
-        {"fragment": 256, "head": None},
+        {"fragment": 256, "tip": None},
         {"fragment": -1},
         {"fragment": 1},
-        {"head": {}},
+        {"tip": {}},
         None,
         3,
-        {"fragment": 1, "head": {"version": 1, "digest": "x", "tokens": 1}},
+        {"fragment": 1, "tip": {"version": 1, "digest": "x", "tokens": 1}},
     ],
 )
 def test_malformed_spare_is_refused(spare):
@@ -205,12 +205,12 @@ def test_a_status_with_as_many_spares_as_fragments_that_it_does_not_hold_fits_in
     half = records.MAX_SPARES
     status = Status(
         **SMALLEST,
-        heads=[tip] * (256 - half) + [None] * half,
+        tips=[tip] * (256 - half) + [None] * half,
         pending=[records.MAX_TOKENS] * 256,
         maddrs=["/" + "x" * 199] * 8,
-        spares=[records.Spare(fragment=255, head=tip)] * half,
+        spares=[records.Spare(fragment=255, tip=tip)] * half,
         spare_room_bytes=2**50,
     )
     assert len(Heartbeat(status=status.model_dump()).model_dump_json()) < 60_000
     with pytest.raises(BadMessage):
-        parse(Status, {**SMALLEST, "spares": [{"fragment": 0, "head": tip.model_dump()}] * (half + 1)})
+        parse(Status, {**SMALLEST, "spares": [{"fragment": 0, "tip": tip.model_dump()}] * (half + 1)})

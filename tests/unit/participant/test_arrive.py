@@ -91,7 +91,7 @@ class Endpoint:
 def holder(serving: list[int], maddrs: list[str] | None = None) -> Status:
     tip = Tip(version=1, digest="0" * 64, tokens=0)
     tips = [tip if serving[0] <= fragment < serving[1] else None for fragment in range(2)]
-    return Status(run_id="toy-0123456789ab", name="n", role="trainer", heads=tips, serving=serving, maddrs=maddrs or [])
+    return Status(run_id="toy-0123456789ab", name="n", role="trainer", tips=tips, serving=serving, maddrs=maddrs or [])
 
 
 class Dht:

@@ -24,7 +24,7 @@ def holding(*fragments: int, loss: float | None = None, tokens_per_s: float = 0.
         run_id="run-" + "0" * 12,
         name="x",
         role="trainer",
-        heads=tips,
+        tips=tips,
         pending=[0] * 4,
         loss=loss,
         tokens_per_s=tokens_per_s,
@@ -130,7 +130,7 @@ def run_of(total, **averaging):
 
 def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:
     tip = Tip(version=1, tokens=1000, digest="a" * 64)
-    statuses = [Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=[tip], pending=[100], tokens_per_s=10)]
+    statuses = [Status(run_id="run-" + "0" * 12, name="", role="trainer", tips=[tip], pending=[100], tokens_per_s=10)]
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=80.0, peers=8)
     found = report.with_outlook(now, 8 * statuses, run_of(9000, adaptive=True), is_stuck=False)
     gain = FORMAT_3_LIMITS.speed_up(8)
@@ -141,7 +141,7 @@ def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:
 def test_tokens_that_wait_for_a_round_count_towards_the_end() -> None:
     tip = Tip(version=1, tokens=1000, digest="a" * 64)
     statuses = [
-        Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=tips, pending=pending, tokens_per_s=50 / 3)
+        Status(run_id="run-" + "0" * 12, name="", role="trainer", tips=tips, pending=pending, tokens_per_s=50 / 3)
         for tips, pending in [([tip, tip], [300, 300]), ([None, tip], [0, 200]), ([tip, None], [200, 0])]
     ]
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=50.0, peers=3)
@@ -151,7 +151,7 @@ def test_tokens_that_wait_for_a_round_count_towards_the_end() -> None:
 
 def test_the_claims_of_a_stranger_change_neither_progress_nor_the_time_left():
     honest = holding(0, 1, 2, 3, tokens_per_s=5.0)
-    claims = {"heads": [Tip(version=99, digest="b" * 64, tokens=10**9)] * 4, "pending": [10**9] * 4}
+    claims = {"tips": [Tip(version=99, digest="b" * 64, tokens=10**9)] * 4, "pending": [10**9] * 4}
     stranger = honest.model_copy(update={**claims, "tokens_per_s": 1e9})
     run = SimpleNamespace(fragments=4, trusts=lambda peer_id: False)
     states = [SimpleNamespace(fragment=index, credit={"ada": 7}) for index in range(4)]

@@ -131,7 +131,7 @@ def test_statuses_say_who_trains_and_from_which_fragment_on() -> None:
     tip = Tip(version=1, digest="0" * 64, tokens=1)
 
     def status(role: str, *tips: Tip | None) -> Status:
-        return Status(run_id="run-0123456789ab", name="x", role=role, heads=list(tips))
+        return Status(run_id="run-0123456789ab", name="x", role=role, tips=list(tips))
 
     class Directory:
         def alive(self) -> dict[str, Status]:

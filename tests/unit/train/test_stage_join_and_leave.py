@@ -18,7 +18,7 @@ def status(*tokens: int | None, leaving: bool = False, pending: tuple[int, ...] 
         run_id="demo-0123456789ab",
         name="x",
         role="trainer",
-        heads=[tip(t) for t in tokens],
+        tips=[tip(t) for t in tokens],
         leaving=leaving,
         pending=list(pending or (0,) * len(tokens)),
     )
@@ -85,7 +85,7 @@ def with_spare(tokens: int, *tips: int | None, leaving: bool = False) -> Status:
     """Of fragment 0."""
     spare = tip(tokens)
     assert spare is not None
-    return status(*tips, leaving=leaving).model_copy(update={"spares": [Spare(fragment=0, head=spare)]})
+    return status(*tips, leaving=leaving).model_copy(update={"spares": [Spare(fragment=0, tip=spare)]})
 
 
 @pytest.mark.parametrize(

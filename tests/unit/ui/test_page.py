@@ -33,7 +33,7 @@ TIP = Tip(version=3, digest="a" * 64, tokens=5)
 
 
 def peer(name="amber", tips=(TIP, None), **more):
-    return PeerStatus(run_id="demo-0123456789ab", name=name, role="trainer", heads=list(tips), **more)
+    return PeerStatus(run_id="demo-0123456789ab", name=name, role="trainer", tips=list(tips), **more)
 
 
 def make_page(port=None, statuses=(), credit=({}, {}), on_command=print, phone=False, **more):

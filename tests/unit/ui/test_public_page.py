@@ -39,7 +39,7 @@ def write_page(path, names=("ada", "bob"), *, time_s=0.0, loss=2.5, run=RUN, ove
     seen = []
     for number, name in enumerate(names):
         tips = [tip if index // 2 == number % 2 else None for index in range(4)]
-        status = Status(run_id=run.run_id, name=name, role="trainer", heads=tips, loss=loss)
+        status = Status(run_id=run.run_id, name=name, role="trainer", tips=tips, loss=loss)
         seen.append(Seen(f"id-{number}", status, 0.0, True))
     credit = {"id-0": 1000, "id-1": 1000} if seen else {}
     view = monitor.summary(run.run_id, seen, num_fragments=4, credit=credit, overview=overview)

@@ -362,8 +362,8 @@ def test_earlier_wait_does_not_shorten_a_new_one(run_scenario: RunScenario) -> N
     [
         ({}, True),
         ({"leaving": True}, False),
-        ({"heads": [None, TIP]}, False),
-        ({"heads": [TIP, None]}, True),
+        ({"tips": [None, TIP]}, False),
+        ({"tips": [TIP, None]}, True),
     ],
 )
 def test_silent_peers_count_only_if_they_may_hold_the_fragment(last_word: dict[str, Any], may_know: bool) -> None:

@@ -132,7 +132,7 @@ def test_more_tokens_win_over_a_later_version(more: int) -> None:
 
 def peer(*tokens: int | None) -> Status:
     tips = [None if t is None else Tip(version=1, digest="a" * 64, tokens=t) for t in tokens]
-    return Status(run_id="demo-0123456789ab", name="x", role="trainer", heads=tips)
+    return Status(run_id="demo-0123456789ab", name="x", role="trainer", tips=tips)
 
 
 def test_token_count_is_the_highest_that_two_holders_report() -> None:

@@ -98,7 +98,7 @@ class Peer:
     def status(self) -> Status:
         state = self.ledger.state
         tip = Tip(version=state.version, digest=state.digest, tokens=state.tokens)
-        return Status(run_id=self.context.run.run_id, name="x", role="trainer", heads=[tip])
+        return Status(run_id=self.context.run.run_id, name="x", role="trainer", tips=[tip])
 
     def is_responsive(self, peer_id: str) -> bool:
         return False  # nobody pushes results here: they are fetched

@@ -39,7 +39,7 @@ def status(digest: str = HERE, *, tokens: int = 1000, abstains: Any = ()) -> Sta
         run_id="run-0123456789ab",
         name="x",
         role="trainer",
-        heads=[tip],
+        tips=[tip],
         abstains=list(abstains),
     )
 
@@ -226,7 +226,7 @@ def test_after_a_long_fork_more_tokens_win_unless_the_peers_are_few_or_unknown(
 def test_signers_that_have_passed_a_tip_count_only_for_a_lone_peer(company, unattested, moves) -> None:
     mine, own = state(me=100, ann=100, bob=100, cat=100), CommitHistory()
     own.saw(mine.version, HERE)
-    passed = status().model_copy(update={"heads": [Tip(version=401, digest="c" * 64, tokens=9000)]})
+    passed = status().model_copy(update={"tips": [Tip(version=401, digest="c" * 64, tokens=9000)]})
     here = voters({ANN: passed, BOB: passed, **dict.fromkeys(company, status())})
     found = Reconciliation(commits=(commit_of([ANN, BOB], version=400),), unattested=frozenset(unattested))
     assert prefers_history(here, own, mine, Tip(version=400, digest=THERE, tokens=8000), found) is moves
@@ -250,7 +250,7 @@ def test_peers_that_lag_behind_do_not_take_this_one_back() -> None:
     own.saw(4, THERE)
     own.saw(5, HERE)
     own.contributors_at = lambda version: {ME: 100, ANN: 100, BOB: 100}
-    lagging = status().model_copy(update={"heads": [before]})
+    lagging = status().model_copy(update={"tips": [before]})
     here = voters({ANN: lagging, BOB: lagging})
     assert not prefers_history(here, own, state(me=100, ann=100, bob=100), before, Reconciliation(common=4))
     own.saw(4, "c" * 64)  # a real fork
@@ -268,7 +268,7 @@ def test_peers_that_lag_behind_do_not_take_this_one_back() -> None:
 )
 def test_a_peer_goes_back_only_if_half_have_ended_their_training_without_its_commit(signers, said, goes_back) -> None:
     behind = Tip(version=4, digest=THERE, tokens=900)
-    here = voters(dict.fromkeys((ANN, BOB), status().model_copy(update={"heads": [behind], **said})))
+    here = voters(dict.fromkeys((ANN, BOB), status().model_copy(update={"tips": [behind], **said})))
     own: Any = SimpleNamespace(
         since=lambda version, limit: [SimpleNamespace(signers=signers)],
         contributors_at=lambda version: dict.fromkeys((ME, ANN, BOB), 100),

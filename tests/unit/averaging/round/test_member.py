@@ -65,7 +65,7 @@ class World:
         return []
 
     def alive(self) -> dict[str, Status]:
-        return dict.fromkeys(self.ids[1:], Status(run_id=RUN, name="x", role="trainer", heads=[TIP]))
+        return dict.fromkeys(self.ids[1:], Status(run_id=RUN, name="x", role="trainer", tips=[TIP]))
 
     def is_responsive(self, peer_id: str) -> bool:
         return self.linked

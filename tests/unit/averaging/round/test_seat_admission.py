@@ -20,7 +20,7 @@ RUN = RunConfig(
 IDS = [Keypair(f"{number:32}".encode()).peer_id for number in range(112)]
 SEATED, HONEST, MADE = IDS[:4], IDS[4:12], IDS[12:]
 APPLYING = Status(
-    run_id=RUN.run_id, name="a", role="trainer", duty="applying", heads=[Tip(version=1, digest="1" * 64, tokens=1)]
+    run_id=RUN.run_id, name="a", role="trainer", duty="applying", tips=[Tip(version=1, digest="1" * 64, tokens=1)]
 )
 
 

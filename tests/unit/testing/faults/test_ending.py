@@ -84,7 +84,7 @@ def test_a_surplus_peer_does_not_delay_the_summary_of_the_owner(has_helper, end)
     status = {"run_id": known.run.run_id, "name": "a", "role": "trainer", "leaving": True}
     partners = {"surplus": Status(**status, duty="surplus")}
     if has_helper:
-        partners["helper"] = Status(**status, heads=result.final)
+        partners["helper"] = Status(**status, tips=result.final)
     shared = {"helper": result}
     owner.seen = EndingView(
         replace(known, me=known.owner, result=result, partners=partners, offers=shared, told=shared)
