@@ -7,7 +7,7 @@ from hivemind.p2p import P2PHandlerError, PeerID
 from hivemind.proto import dht_pb2
 
 from swarm.errors import ConfigError, NotAdmitted
-from swarm.events import Ready
+from swarm.events import Ready, Warning
 from swarm.host.address_key import key_in, with_key, without_key
 from swarm.network.access.address_keys import AddressKeys
 from swarm.network.access.invitation_word import invitation_in
@@ -16,6 +16,7 @@ from swarm.network.transport.endpoint import PROTOCOL
 from swarm.network.wire.maddr import through
 from swarm.observer import Observer
 from swarm.participant.contacts.invitation import invite_line
+from swarm.participant.entry.arrive import KEY_REFUSED
 from tests.swarm.network_support import LOOPBACK, OTHER_RUN, PATIENCE_S, RUN, call, key_of, until
 from tests.swarm.support import peers_in_process, write_run
 
@@ -150,6 +151,19 @@ def test_contributors_of_a_run_without_a_key_meet_while_its_owner_is_away(join, 
     assert key_in(printed(bo)) == key_in(printed(ada)) != ""
     newcomer = join("newcomer", initial_peers=printed(bo))
     until(lambda: len(newcomer.participant.network.directory.alive()) == 2, "both contributors")
+
+
+@pytest.mark.slow
+def test_peer_that_has_lost_its_key_before_it_contributed_is_told_to_ask_for_the_line(join, tmp_path):
+    owner = join("owner", new_swarm=True, run=str(write_run(tmp_path)))
+    friend = join("friend", initial_peers=printed(owner))
+    until(lambda: friend.home.address_book, "the owner's address")
+    friend.close()
+    friend.home.run_store(owner.participant.run.run_id).address_keys.write("damaged")
+    friend = join("friend")
+    assert Warning(KEY_REFUSED) in friend.events
+    friend.close()
+    assert join("friend", initial_peers=printed(owner)).participant.network.directory.alive()
 
 
 @pytest.mark.slow

@@ -98,6 +98,8 @@ class Membership:
         """whether `memory` has unsaved changes; the caller that saves it resets this"""
         self.removed_by: set[str] = set()
         """peers that have refused this one because it was removed"""
+        self.has_key_refused = False
+        """whether a contributor has refused this peer for want of a key"""
 
     def enter(self, run: RunConfig, memory: AccessMemory | None = None) -> None:
         """Apply this run's rules from now on. `memory` is what an earlier start has saved."""
@@ -205,6 +207,8 @@ class Membership:
         """Record that another peer has refused this peer's hello."""
         if f"{REMOVED}, {self._run_id}" in reason:
             self.removed_by.add(peer_id)
+        if NO_KEY in reason and peer_id in self.keys.contributors:
+            self.has_key_refused = True
 
     def _count_uses(self, ticket: Ticket) -> str:
         """Record which invitation each peer has used. Returns the reason to refuse if one is used up."""

@@ -32,6 +32,7 @@ from swarm.network.nat.own_relay import OwnRelay
 from swarm.network.nat.reachability import Reachability
 from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.greeting import MUST_UPDATE
 from swarm.network.wire.interfaces import listen_choices
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.maddr import host_and_port, located_forwarders, peer_id_of, ranked
@@ -75,6 +76,10 @@ REMEMBER_S = 600.0
 """how often the peers that are alive are put in front of the address book: otherwise newcomers would push out the peers
 that stay"""
 WAITING = "for the peer that invited you: ask them to start it"
+KEY_REFUSED = (
+    "a colleague is online, but does not know this peer or its key. If they are still in this run, ask for the join "
+    "command that their peer prints now, and start with that"
+)
 
 
 @dataclass(frozen=True)
@@ -298,14 +303,16 @@ class SwarmConnection:
                 raise join.not_admitted(reason)
             maddrs += [maddr for maddr in self._mailbox.online_members.values() if maddr not in maddrs]
         if not self._needs_peers or self._can_start_from_mailbox():
-            return await join.try_once(endpoint, maddrs, named=wanted) if maddrs else []
+            answered = await join.try_once(endpoint, maddrs, named=wanted) if maddrs else []
+            if not answered and endpoint.membership.has_key_refused:
+                self._emit(Warning(KEY_REFUSED))
+            return answered
         try:
             deadline_s = join.FIRST_TRY_S if self._waits else self._config.join_timeout_s
             return await join.connect(endpoint, maddrs, deadline_s=deadline_s)
         except NobodyAnswers as error:
-            advice = (
-                "" if error.why == join.HAS_NO_RUN else await self.own_relay.join_advice(self._network.relayed_links)
-            )
+            has_answered = error.why == join.HAS_NO_RUN or MUST_UPDATE in error.why
+            advice = "" if has_answered else await self.own_relay.join_advice(self._network.relayed_links)
             if not self._waits:
                 error.do = advice or error.do
                 raise
