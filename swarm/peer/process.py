@@ -185,10 +185,10 @@ def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> in
     return code
 
 
-def _is_in_foreground() -> bool:
-    """A peer under `--restart` or `--device all` is not, and would be stopped if it read from the terminal."""
-    with contextlib.suppress(OSError):
-        return sys.platform == "win32" or os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+def _is_in_background() -> bool:
+    """Such a process, as the peer of `--restart` is, would be stopped if it read from the terminal."""
+    with contextlib.suppress(OSError):  # it is not the controlling terminal
+        return sys.platform != "win32" and os.tcgetpgrp(sys.stdin.fileno()) != os.getpgrp()
     return False
 
 
@@ -300,7 +300,7 @@ class Peer:
 
     def ask(self, refusal: NeedsConsent) -> bool:
         """Whether a person at the terminal agrees. The views must be closed, or they draw over the question."""
-        if self._config.ui == "json" or not (can_ask() and _is_in_foreground()):
+        if self._config.ui == "json" or not can_ask() or _is_in_background():
             return False
         with contextlib.suppress(Interrupted), self.interruptible():
             print_wrapped(f"{refusal.what}: {refusal.why}.")

@@ -75,7 +75,8 @@ def test_a_terminal_is_asked_and_a_script_gets_exit_code_2(tmp_path, run_peer):
     assert code == 2 and "--text-through-stages" in error
     screen, terminal = pty.openpty()
     program = "import os, sys; os.login_tty(os.dup(0)); from swarm.peer import main; sys.exit(main())"
-    peer, shown = subprocess.Popen([sys.executable, "-c", program, *options], stdin=terminal), bytearray()
+    peer = subprocess.Popen([sys.executable, "-c", program, *options], stdin=terminal, stdout=terminal, stderr=terminal)
+    shown = bytearray()
 
     def shows(text):
         while select.select([screen], [], [], 0)[0]:
