@@ -92,7 +92,8 @@ class IdleKeys:
         return link
 
     def _hello(self, name: str) -> dict:
-        return write_greeting(session=name, now=time.time(), ticket="", hints={})
+        proof = self._network.membership.credential(key_of(name))  # it has the line
+        return write_greeting(session=name, now=time.time(), ticket=proof, hints={})
 
     async def _be_silent(self, *_: object) -> Answer:
         await asyncio.Event().wait()

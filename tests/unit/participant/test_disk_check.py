@@ -83,7 +83,7 @@ def test_owner_and_friend_are_refused_before_they_read_the_model(tmp_path, set_f
         first.join()
         set_free(1000)
         monkeypatch.delattr(held_model, "open_initial_weights")
-        joins = {"initial_peers": first.participant.network.maddrs}
+        joins = {"initial_peers": first.maddrs}
         for name, options in ("b", {"new_swarm": True, "run": file}), ("c", joins):
             with pytest.raises(DiskFull, match="too little disk space"):
                 make(tmp_path / name, **options).join()
@@ -114,7 +114,7 @@ def test_a_large_model_is_exported_from_files(tmp_path, monkeypatch):
         peer = make(tmp_path / "a", new_swarm=True, run=str(write_run(tmp_path)))
         peer.join()
         peer.participant.start_averaging()
-        fetched = from_swarm(peer.participant.network.maddrs, say=len, home=tmp_path)
+        fetched = from_swarm(peer.maddrs, say=len, home=tmp_path)
     for name, found in ("b", fetched), ("c", from_folder(tmp_path / "a", say=len)):
         assert all(state.source is not None for state in found.states)
         export_run(found, tmp_path / name)
