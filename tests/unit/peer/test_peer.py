@@ -71,7 +71,7 @@ def test_while_joining_the_first_signal_calls_it_off(stop: Stop, capfd: pytest.C
 def test_threads_that_wait_sleep_unless_somebody_wants_it_otherwise(chosen: str | None, policy: str) -> None:
     """torch's own default takes the processors from whoever needs them; it is read when torch is imported."""
     code = (
-        "import os, sys, swarm.peer; swarm.peer.quiet_libraries(False); "
+        "import os, sys, swarm.peer, swarm.host.program; swarm.host.program.quiet_libraries(False); "
         "print(os.environ['OMP_WAIT_POLICY'], 'torch' in sys.modules)"
     )
     environ = {key: value for key, value in os.environ.items() if key != "OMP_WAIT_POLICY"}

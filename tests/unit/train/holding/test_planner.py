@@ -357,11 +357,16 @@ def test_a_cpu_computes_no_more_tokens_at_once_than_make_it_faster() -> None:
     assert modes_of(run_with(sequence_length=1024, batch_sequences=8), fast_bf16=False)[0].forward_sequences == 2
 
 
-@pytest.mark.parametrize(("layers", "threads", "at_once"), [(30, 2, 1), (30, 4, 2), (30, 16, 0), (15, 2, 2), (2, 2, 0)])
-def test_a_cpu_spends_at_most_a_gigabyte_on_passes_beyond_what_fills_its_threads(monkeypatch, layers, threads, at_once):
+@pytest.mark.parametrize(
+    ("layers", "width", "threads", "at_once"),
+    [(30, 1024, 2, 1), (30, 1024, 4, 2), (30, 1024, 16, 0), (15, 1024, 2, 2), (6, 256, 2, 0)],
+)
+def test_a_cpu_spends_at_most_a_gigabyte_on_passes_beyond_what_fills_its_threads(
+    monkeypatch, layers, width, threads, at_once
+):
     monkeypatch.setattr("torch.get_num_threads", lambda: threads)
     monkeypatch.setattr("swarm.train.holding.plan.planner.available_bytes", lambda: 10**12)
-    model = ModelConfig(config={**GPTJ, "n_layer": layers, "n_embd": 1024, "n_head": 16, "n_positions": 512})
+    model = ModelConfig(config={**GPTJ, "n_layer": layers, "n_embd": width, "n_head": width // 64, "n_positions": 512})
     run = dataclasses.replace(run_with(sequence_length=512, batch_sequences=4), model=model)
     plan = place(run=run, weights="fp32")
     assert plan.planner.memory_mode.forward_sequences == at_once
