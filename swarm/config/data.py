@@ -48,8 +48,6 @@ function that reads them to `JSON_READERS` in data/files/task_files.py. Name the
 which the manual shows."""
 TASK_FORMATS = tuple(name for name, one in FORMATS.items() if one.prompt_and_answer)
 CHAT_FORMATS = ("chat", "pairs", "prompts")
-POST_TRAINING_FORMATS = {name: spec.row_format for name, spec in OBJECTIVE_SPECS.items() if spec.row_format}
-CAUSAL_OBJECTIVES = tuple(name for name, spec in OBJECTIVE_SPECS.items() if not spec.has_prefix)
 OBJECTIVES = tuple(name for name, spec in OBJECTIVE_SPECS.items() if spec.is_supervised)
 MAX_SHOTS, MAX_GROUP_SIZE = 64, 256
 BUILTIN_REWARDS = ("exact", "number", "regex", "json")

@@ -43,7 +43,7 @@ def with_label_column(config: PeerConfig) -> PeerConfig:
         return config
     for earlier in started:
         resumed = replace(config, text_field=earlier.text_field, prompt_field=earlier.prompt_field)
-        # earlier releases also offered columns that get no hint now
+        # a stored run may have learnt a column for which the reader gives no hint
         was_offered = repr(earlier.text_field) in (hint[0] if hint else remarks)
         if was_offered and str(earlier.prompt_field).lower() == "text" and options_of(resumed, text) == earlier:
             return resumed

@@ -119,11 +119,6 @@ class SplitSample(NamedTuple):
     """Whether it starts a document or a document's held-out part. The parts of a long document are consecutive."""
 
 
-def is_held_out(name: str, *, held_out_percent: float) -> bool:
-    """Whether the document of that name is never trained on; the same answer on every machine."""
-    return _is_among(_digest(name), held_out_percent)
-
-
 def content_key(sample: Sample, *, of_opening: bool = False) -> bytes:
     """The same for samples with the same prompt, apart from case and spacing, or else with the same text.
 
@@ -146,10 +141,6 @@ def _questions(chat: dict[str, Any], of_opening: bool) -> str:
 
 def _digest(text: str) -> bytes:
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()
-
-
-def _is_among(digest: bytes, percent: float) -> bool:
-    return hash_rank(digest) < percent * 100
 
 
 @dataclass(frozen=True)
@@ -201,9 +192,9 @@ class HeldOutRule:
         if self.eval_shards is not None:
             return content_key(sample) in self._eval_keys
         if self.by_name:
-            return _is_among(_digest(sample.name), self.percent)
+            return hash_rank(_digest(sample.name)) < 100 * self.percent
         is_part = not (self.by_size or sample.prompt) and len(sample.text) >= SHORTEST_PART  # its hash is another
-        return not is_part and _is_among(content_key(sample, of_opening=True), self.percent)
+        return not is_part and hash_rank(content_key(sample, of_opening=True)) < 100 * self.percent
 
     def eval_samples(self) -> Iterator[SplitSample]:
         """The samples of the validation files."""

@@ -295,8 +295,6 @@ def _find_columns(
     pairs = ([find_field(name, fields) for name in pair] for pair in wanted.prompt_and_answer)
     pair, definition = next(filter(all, pairs), None), wanted.definition and find_field(wanted.definition, fields)
     task = next(filter(None, (find_field(name, fields) for name in TASK_NAME_COLUMNS)), "")
-    if pair is None and format_name == "cot" and chat is not None and chat.prompt:
-        return Columns("", task=task, chat=replace(chat, system="", history="", tools=""), is_task=True)
     if pair is None or (wanted.definition and not definition):
         needed = " and ".join(wanted.prompt_and_answer[-1])
         needed = f"{wanted.definition}, {needed}" if wanted.definition else needed

@@ -19,10 +19,14 @@ from swarm.data.base.sample import Sample
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.stdlib import standard_library
 from swarm.data.sources import held_out_split
-from swarm.data.sources.held_out_split import HeldOutRule, is_held_out, split_samples
+from swarm.data.sources.held_out_split import HeldOutRule, split_samples
 from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
 from tests.unit.data.documents import load_documents
+
+
+def is_held_out(name: str, *, held_out_percent: float) -> bool:
+    return HeldOutRule(held_out_percent, by_name=True).excludes(Sample(name, "text"))
 
 
 def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> None:

@@ -11,7 +11,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from swarm.config import LoraConfig, ModelConfig, PhaseConfig, RunConfig, SourceConfig, TrainConfig
-from swarm.config.data import POST_TRAINING_FORMATS
+from swarm.config.objectives import OBJECTIVE_SPECS
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.train.holding.held_model import HeldModel, build_held_model
 
@@ -37,7 +37,7 @@ def run_of(objective: str, *, file: object = "rows.jsonl", model: dict[str, Any]
         name="test",
         fragments=3,
         model=ModelConfig(config=model, lora=LoraConfig(RANK, ALPHA, base="fp32")),
-        sources={"rows": SourceConfig(POST_TRAINING_FORMATS[objective], files=[str(file)], held_out_percent=20)},
+        sources={"rows": SourceConfig(OBJECTIVE_SPECS[objective].row_format, files=[str(file)], held_out_percent=20)},
         phases=[PhaseConfig(objective=objective, **phase)],
         train=TrainConfig(sequence_length=64, batch_sequences=4, clip_norm=0.0, ramp_steps=1, weight_decay=0.0),
     )
