@@ -91,8 +91,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
     from swarm.train.holding.model_details import planned_run
     from swarm.train.holding.plan.memory_planner import planner_of
 
-    model = with_file_config(run.model, lambda text: print_wrapped(f"warning: {text}"))
-    run = dataclasses.replace(run, model=model)
+    run = dataclasses.replace(run, model=with_file_config(run.model))
     run = planned_run(run, run_file(options.run), lambda text: print_wrapped(f"note: {text}"))
     if found is not None and run.averaging.method.is_lockstep:
         raise ConfigError(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -53,21 +52,15 @@ def with_merged_config(model: ModelConfig, original: dict[str, Any]) -> ModelCon
     return replace(model, config=values, new_rows=model.new_rows + added)
 
 
-def with_file_config(model: ModelConfig, warn: Callable[[str], object]) -> ModelConfig:
-    """The same for a run file, where a conflict is a warning, since earlier releases have accepted such files."""
+def with_file_config(model: ModelConfig) -> ModelConfig:
+    """The same for a run file, whose source may be out of reach."""
     if model.source is None or model.config is None:
         return model
     try:
         original = source_values(model)
     except SwarmError:  # a complete config needs no hub, and loading the weights reports a wrong source
         return model
-    try:
-        return with_merged_config(model, original)
-    except ConfigError as error:
-        is_local = is_folder(model.source)
-        used = "The folder's config" if is_local else "model.config"
-        warn(f"{error.summary}. {used} is used. Remove model.config to train the model as it is")
-        return replace(model, config=None) if is_local else model
+    return with_merged_config(model, original)
 
 
 def changed_keys(model: ModelConfig) -> list[str]:

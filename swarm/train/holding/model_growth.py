@@ -33,7 +33,7 @@ def with_grown_model(run: RunConfig, file: Path | None, emit: Emit) -> RunConfig
     """The run of `file` with its changes to the config, and with enough rows and positions. Raises SwarmError."""
     if run.model.source is None or (file is not None and is_preset(file)):
         return run
-    model = with_file_config(run.model, lambda text: emit(Warning(text)))
+    model = with_file_config(run.model)
     if model.config is not None and is_folder(run.model.source) and (changes := changed_keys(model)):
         emit(Check("model", f"model.config changes the folder's config: {', '.join(changes)}", 0.0))
     return _with_enough_positions(with_enough_rows(replace(run, model=model)), emit)

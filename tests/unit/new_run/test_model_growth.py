@@ -196,12 +196,11 @@ def test_the_start_lists_what_a_run_file_changes_in_the_config_of_a_folder():
     assert not any("model.config" in event.text for event in events)
 
 
-def test_config_of_another_model_is_reported(capsys):
+def test_config_of_another_model_is_refused(capsys):
     save_base()
-    events = []
-    assert architecture(start({"config": GPTJ}, events.append).run).model_type == "llama"
-    assert "a gptj model, not llama" in events[0].text
-    assert plan.main(["--run", "run.yaml", "--memory", "8GB"]) == 0 and "does not fit" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="a gptj model, not llama"):
+        start({"config": GPTJ})
+    assert plan.main(["--run", "run.yaml", "--memory", "8GB"]) == 2 and "does not fit" in capsys.readouterr().err
 
 
 def test_set_changes_only_keys_that_fit_the_weights():
