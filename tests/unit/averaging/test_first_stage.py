@@ -21,8 +21,8 @@ def run(tmp_path):
 
 
 def status(first=0, end=4, **fields):
-    heads = [TIP if first <= index < end else None for index in range(4)]
-    return Status.model_construct(tips=heads, **{"tokens_per_s": 100.0} | fields)
+    tips = [TIP if first <= index < end else None for index in range(4)]
+    return Status.model_construct(tips=tips, **{"tokens_per_s": 100.0} | fields)
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from swarm.averaging.methods.fine_tune import FORMAT_3_LIMITS
-from swarm.config import AveragingConfig, TrainConfig
+from swarm.averaging.methods.fine_tune import FULL_LIMITS
+from swarm.config import AveragingConfig, ModelConfig, TrainConfig
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status, Tip
 from swarm.participant.reports import report
@@ -124,18 +124,20 @@ def test_data_parallelism_would_have_sent_gradients_at_each_step() -> None:
 
 
 def run_of(total, **averaging):
-    train = TrainConfig(total_tokens=total)
-    return SimpleNamespace(averaging=AveragingConfig(**averaging), train=train, phases=[])
+    train = TrainConfig(total_tokens=total, batch_sequences=1, sequence_length=8)
+    return SimpleNamespace(averaging=AveragingConfig(**averaging), train=train, phases=[], model=ModelConfig())
 
 
 def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:
     tip = Tip(version=1, tokens=1000, digest="a" * 64)
     statuses = [Status(run_id="run-" + "0" * 12, name="", role="trainer", tips=[tip], pending=[100], tokens_per_s=10)]
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=80.0, peers=8)
-    found = report.with_outlook(now, 8 * statuses, run_of(9000, adaptive=True), is_stuck=False)
-    gain = FORMAT_3_LIMITS.speed_up(8)
+    found = report.with_outlook(
+        now, 8 * statuses, run_of(900_000, adaptive=True, tokens_per_round=1000), is_stuck=False
+    )
+    gain = FULL_LIMITS.speed_up(8)
     assert found.trained_tokens == 1000 + round(100 * gain) < 1800 and found.tokens_per_s == 80
-    assert found.seconds_left == round((9000 - found.trained_tokens) / (10 * gain), 1)
+    assert found.seconds_left == round((900_000 - found.trained_tokens) / (10 * gain), 1)
 
 
 def test_tokens_that_wait_for_a_round_count_towards_the_end() -> None:
