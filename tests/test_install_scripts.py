@@ -193,7 +193,12 @@ def test_install_uses_the_pins_of_its_source_and_joins(machine, kind):
 )
 def test_remote_sources_and_the_build_are_passed_to_uv(machine, source, url):
     (machine.home / "bin" / "uv").unlink()
-    machine.program("uv", 'echo "torch==2.13.0+rocm7.2 $*"; [ "$1" = pip ]')
+    unpack = """for word; do
+        share="$word/share/swarm-train"
+        if [ "$last" = --target ]; then mkdir -p "$share"; : >"$share/constraints.txt"; fi
+        last=$word
+    done"""
+    machine.program("uv", f'{unpack}; echo "torch==2.13.0+rocm7.2 $*"; [ "$1" = pip ]')
     output = machine.run("install", source, code=1, PYTHON=sys.executable, SWARM_TORCH_INDEX="")
     assert f"swarm-train[all] @ {url}\n" in output and "--torch-backend=cpu" in output
 

@@ -2,7 +2,7 @@
 
 These imports take longer than most programs that tests start. A server imports them once, and forks each program. The
 process that the test has started passes its streams, environment and signals to the fork, and exits with its code.
-Unlike simulators/forked.py, the server imports nothing of swarm, so it can run any release. The programs
+Unlike simulators/forked.py, the server imports nothing of swarm, so it can run any checkout. The programs
 that a fork starts are forks too. It does not suit tests of imports, of the variables that these libraries read, or of
 a process's memory or children.
 """
@@ -31,7 +31,7 @@ LIBRARIES = (
     "unittest.mock",
 )
 QUIET = {"TRANSFORMERS_VERBOSITY": "error", "HIVEMIND_LOGLEVEL": "CRITICAL", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
-"""Each release sets these before it imports the libraries"""
+"""swarm sets these before it imports the libraries"""
 MAX_REQUEST_BYTES = 2**20
 
 

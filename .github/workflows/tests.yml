@@ -22,8 +22,6 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0 # tests/compat checks out the releases, and skips without them
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
