@@ -24,10 +24,11 @@ def start_from(swarm, state):
     swarm._around = replace(swarm._around, starts=(state,))
 
 
-def test_a_killed_peer_replays_its_stored_commits_exactly():
-    """The files are the `catch-up/` folder of one of six peers with four seats. Do not write them again: a change that
-    makes this test fail loses the rounds since the last checkpoint of every peer that was killed before its update."""
-    stored = json.loads(Path(__file__).with_name("stored_commits.json").read_text())
+@pytest.mark.parametrize("case", ["two peers", "six peers"])
+def test_a_killed_peer_replays_its_stored_commits_exactly(case):
+    """The files are from the `catch-up/` folder of one peer in a run with four seats. Do not write them again: a change
+    that makes this test fail loses the rounds since the last checkpoint of a peer that was killed before its update."""
+    stored = json.loads(Path(__file__).with_name("stored_commits.json").read_text())[case]
     disk = Disk()
     for version, commit in enumerate(stored["commits"], 1):
         disk.spool.write(f"commit-0-{version}", json.dumps(commit).encode())
@@ -40,7 +41,8 @@ def test_a_killed_peer_replays_its_stored_commits_exactly():
         await asyncio.sleep(30)
         state = state_of(peer)
         assert (state.version, state.digest) == (len(stored["commits"]), stored["commits"][-1]["digest"])
-        assert state.credit == stored["credit"] and state.control.roster and state.control.agreement.averages
+        assert state.credit == stored["credit"]
+        assert bool(state.control.roster) == bool(state.control.agreement.averages) == (case == "six peers")
         assert applier_of(peer).history.commit(state.version).hash == stored["hash"]
 
     play_live(scenario, join="invite", seats=4, **LONG_RUN)
