@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Iterable
 from typing import Any, TextIO, cast
 
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")
+"""Libraries color their messages"""
+_REDRAW = re.compile(r"\r|(\x1b\[A)+\Z")
+"""With such writes, the progress bars of libraries return to their line"""
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202d\u202e]")
 
 
@@ -19,8 +23,12 @@ class _TextStream:
         self.stream = stream
 
     def write(self, text: str) -> int:
-        self.stream.write(_CONTROL.sub("?", _COLOR.sub("", text)))  # libraries color their messages
+        start = found.end() if (found := _REDRAW.match(text)) else 0
+        self.stream.write(text[:start] + _CONTROL.sub("?", _COLOR.sub("", text[start:])))
         return len(text)
+
+    def writelines(self, lines: Iterable[str]) -> None:
+        self.write("".join(lines))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.stream, name)

@@ -2,15 +2,19 @@
 
 import ast
 import contextlib
+import io
+import json
 import re
 import shlex
 import subprocess
 import sys
 
 import pytest
+from tqdm import tqdm
 
 from swarm.events import Warning
 from swarm.host.environment import CHECKOUT
+from swarm.host.output_filter import filter_standard_streams
 from swarm.host.system import shell_word
 from swarm.ui.log_file import LogFile
 
@@ -34,6 +38,22 @@ def test_no_control_code_reaches_the_terminal(name, shown):
     done = subprocess.run([sys.executable, "-X", "utf8", "-c", PRINTS, name], capture_output=True, check=False)
     assert done.stdout.decode().splitlines() == [shown]
     assert shown in done.stderr.decode()
+
+
+def test_progress_bars_and_json_pass_unchanged(monkeypatch):
+    def output(stream):
+        with tqdm(total=2, file=stream, bar_format="{n}"), tqdm(total=2, file=stream, bar_format="{n}") as inner:
+            inner.refresh()
+        stream.writelines([json.dumps("\x1b[0m\r\x7f\x9b\u202e")])
+        return stream.getvalue()
+
+    monkeypatch.setattr(sys, "stdout", io.StringIO())
+    monkeypatch.setattr(sys, "__stdout__", sys.stdout)
+    monkeypatch.setattr(sys, "stderr", io.StringIO())
+    filter_standard_streams()
+    assert "\r" in (plain := output(io.StringIO())) and output(sys.stdout) == plain
+    sys.stdout.writelines(["a\x1b[A\r"])
+    assert sys.stdout.getvalue() == plain + "a?[A?"
 
 
 @pytest.mark.parametrize("path", ["/my $(id) home", "it's; `x`", "~/my files/run.yaml"])
