@@ -295,7 +295,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--language", metavar="CODES", help="for the model card, such as en,de (those of the original model)"
     )
     parser.add_argument(
-        "--card-samples", action="store_true", help="quote held-out rows in the model card, even from a local text"
+        "--card-samples", action="store_true", help="quote held-out rows in the model card, even from a private text"
     )
     add_join_timeout(parser)
     parser.add_argument(

@@ -54,7 +54,6 @@ def add_gguf_options(parser: argparse.ArgumentParser) -> None:
 
 
 def wants_gguf(options: argparse.Namespace) -> bool:
-    """Callers may build their own options, which lack these."""
     return options.gguf is not None or options.ollama is not None
 
 

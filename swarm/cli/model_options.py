@@ -69,8 +69,7 @@ def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
             which=chosen_checkpoint(options),
         ) as target,
     ):
-        system = getattr(options, "system", None)
-        yield target if system is None else target.with_system_prompt(system)
+        yield target if options.system is None else target.with_system_prompt(options.system)
 
 
 def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:

@@ -65,7 +65,7 @@ def run(options: argparse.Namespace) -> int:
     folder = options.home.expanduser().absolute()
     if options.action == "list" and options.run is not None:
         raise ConfigError("swarm runs list takes no run", do=f"swarm status --run-id {shell_word(options.run)}")
-    chosen = [find_run_id(folder, start) for start in (options.run, *getattr(options, "others", ())) if start]
+    chosen = [find_run_id(folder, start) for start in (options.run, *options.others) if start]
     if options.action == "delete":
         if len(chosen) != 1:
             raise ConfigError("swarm runs delete needs a run, and only one", do="swarm runs lists the ids")

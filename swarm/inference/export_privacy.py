@@ -1,4 +1,4 @@
-"""Decides whether other users of this machine may read an export. A model can repeat the text that it has learned."""
+"""Decides who may read an export, since a model can repeat its text, and whether its card may quote rows."""
 
 from __future__ import annotations
 
@@ -10,11 +10,19 @@ from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.errors import SwarmError
 from swarm.inference.global_weights import GlobalWeights
+from swarm.participant.text.text_consent import reads_private_data_set
 from swarm.units import is_path
+
+
+def may_quote_rows(found: GlobalWeights) -> bool:
+    """Whether the run has only text that anyone can download."""
+    return not file_sources(found.run) and not reads_private_data_set(found.run, found.store)
 
 
 def is_private_model(found: GlobalWeights) -> bool:
     """False only if every user can read all that the model is known to be made of."""
+    if reads_private_data_set(found.run, found.store):
+        return True
     run, sources = found.run, file_sources(found.run).values()
     files = found.files.local if isinstance(found.files, SharedFiles) else found.files
     # the folder of the original model, which may be a private export itself

@@ -94,6 +94,8 @@ class GlobalWeights:
     is_complete: bool = True
     provenance: Provenance = field(default_factory=Provenance)
     """of the model that the run started from"""
+    store: RunStore | None = None
+    """the run's folder, unless the weights are from a live swarm"""
 
     @property
     def tokens(self) -> int:
@@ -368,6 +370,7 @@ def _saved(
         card if card is not None and card.digests == [state.digest for state in saved.states] else None,
         progress.is_complete,
         stored_provenance(store) or Provenance(),
+        store,
     )
 
 

@@ -15,12 +15,11 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state.credit import mean_credit
 from swarm.config import RunConfig
-from swarm.data.shared.manifest import file_sources
 from swarm.data.text.tokenizer import BYTES, trained_tokenizer
 from swarm.host import operations
 from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.inference import exported_tokenizer
-from swarm.inference.export_privacy import is_private_model
+from swarm.inference.export_privacy import is_private_model, may_quote_rows
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.merged_weights import default_dtype, plain_weights
 from swarm.inference.prompt_format import prompt_format_of_run, separators_of_run
@@ -60,7 +59,7 @@ def export_run(
     say: Say = lambda text: None,
 ) -> None:
     """Write the run to the folder `out`, by default in its `default_dtype`. Without adapters it is the run's base.
-    `card_samples`: the card also quotes rows of a local text.
+    `card_samples`: the card also quotes rows of a private text.
     Raises ConfigError if `out` holds anything but an earlier export or the frozen base is not the run's, HomeError if
     it cannot be written."""
     run, weights = found.run, plain_weights(found, with_adapters=with_adapters)
@@ -166,7 +165,7 @@ def model_card_facts(
     run, prompt_format = found.run, prompt_format_of_run(found.run, tokenizer, embedding_rows(model))
     card = found.scorecard or Scorecard()
     is_chat = card.samples[0].is_chat if card.samples else prompt_format.is_chat
-    if (card.own_rows or _has_local_text(run)) and not card_samples:
+    if card.samples and not card_samples and (card.own_rows or not may_quote_rows(found)):
         card = card.model_copy(update={"samples": []})
     original_loss = next((one.before for one in card.scores if one.name == "loss"), None)
     if original_loss and original_loss > RANDOM_LOSS_SHARE * math.log(len(tokenizer)):
@@ -202,10 +201,6 @@ def model_card_facts(
         provenance=found.provenance,
         unconfirmed=[(row["name"], row["tokens"]) for row in unconfirmed],
     )
-
-
-def _has_local_text(run: RunConfig) -> bool:
-    return bool(file_sources(run)) or any(is_path(source.hub or "") for source in run.named_sources().values())
 
 
 def limits_elsewhere(run: RunConfig, model: CausalModel, *, is_tied: bool) -> list[str]:

@@ -100,7 +100,7 @@ def test_a_run_outlives_the_folder_of_its_model(make, folder, is_old_home):
         first.join()
         first.close()
     assert export.main([str(folder / "adapter"), "--adapter", *home]) == 0
-    assert str(folder / "model") in (folder / "adapter" / "adapter_config.json").read_text()
+    assert str(folder / "model") not in (folder / "adapter" / "adapter_config.json").read_text()
     assert export.main([str(folder / "before"), *home]) == 0
     for name in ("model.safetensors", "tokenizer.json"):
         (folder / "model" / name).write_text("overwritten in place")

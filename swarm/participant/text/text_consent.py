@@ -91,6 +91,13 @@ def check_login_allowed(run: RunConfig, store: RunStore | None) -> None:
     )
 
 
+def reads_private_data_set(run: RunConfig, store: RunStore | None) -> bool:
+    """For an export. Without a `store`, the run was trained elsewhere, so this user's lack of a login says nothing."""
+    if store is not None:
+        return _has_private_data_set(run, store)
+    return any(_is_local(source) or _anonymous_refusal(str(source.hub)) for source in _data_sets(run))
+
+
 def _has_private_data_set(run: RunConfig, store: RunStore | None) -> bool:
     return any(map(_is_local, _data_sets(run))) or _closed_data_set(run, store) is not None
 

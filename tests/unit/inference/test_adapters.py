@@ -74,7 +74,7 @@ def test_a_home_is_asked_and_says_what_its_export_says(
     capsys.readouterr()
     losses, texts = [], []
     for place in (home, tmp_path / "model"):
-        assert evaluate.main([str(place), "--device", "cpu", "--sequences", "4", "--json"]) == 0
+        assert evaluate.main([str(place), "--home", str(home), "--device", "cpu", "--sequences", "4", "--json"]) == 0
         losses.append(json.loads(capsys.readouterr().out)["nats_per_token"])
         how = ["--prompt", "The quick", "--temperature", "0", "--max-tokens", "6", "--json"]
         assert chat.main([str(place), "--device", "cpu", *how]) == 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import shutil
-from dataclasses import replace
 
 import pytest
 import torch
@@ -135,7 +134,9 @@ def folder(tmp_path_factory):
     weights = make_weights(folder, data=None, sources={"chats": source})
     make_home(folder / "home", weights)
     run_export.export_run(weights, folder / "export")
-    return folder
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SWARM_HOME", str(folder / "home"))
+        yield folder
 
 
 def report(capsys, *words):
@@ -197,14 +198,14 @@ def test_the_card_has_the_scorecard_of_its_weights_and_an_example_that_runs(fold
     digests = [state.digest for state in from_folder(run_folder, say=print).states]
     sample = ComparedAnswers(prompt="Is `7` odd?", expected="yes", before="Hm", after="yes", is_chat=True)
 
-    def card(digests, *, share_text=True):
+    def card(digests, *, card_samples=True):
         write_scorecard(RunStore(run_folder), Scorecard(digests=digests, samples=[sample]))
         found = from_folder(run_folder, say=print)
-        run_export.export_run(replace(found, run=replace(found.run, share_text=share_text)), tmp_path / "out")
+        run_export.export_run(found, tmp_path / "out", card_samples=card_samples)
         return (tmp_path / "out" / "README.md").read_text()
 
     assert "## Results" not in card(["other weights"])
-    assert "odd?" not in card(digests, share_text=False)
+    assert "odd?" not in card(digests, card_samples=False)
     text, names = card(digests), {}
     assert "| `yes` | `Hm` | `yes` |" in text
     code = text.split("```python\n")[1].split("\n```")[0].replace('"."', repr(str(tmp_path / "out")))

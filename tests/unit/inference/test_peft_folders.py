@@ -57,14 +57,24 @@ def test_an_adapter_on_a_tied_model_gives_the_logits_of_peft(tmp_path, options):
     torch.testing.assert_close(logits(tmp_path / "adapter"), expected, atol=1e-4, rtol=1e-4)
 
 
-def test_our_adapter_names_its_base_and_equals_its_checkpoint(tmp_path, capsys):
+def test_our_adapter_finds_its_base_at_home_and_equals_its_checkpoint(tmp_path, capsys):
     settings = adapted(tmp_path / "base")
     settings["model"]["lora"]["base"] = "fp32"
     (make_home(tmp_path / "home", make_weights(tmp_path, **settings)) / "base.txt").write_text(str(tmp_path / "base"))
     assert export.main([str(tmp_path / "adapter"), "--adapter", "--home", str(tmp_path / "home")]) == 0
-    torch.testing.assert_close(logits(tmp_path / "adapter"), logits(tmp_path / "home"))
+    torch.testing.assert_close(logits(tmp_path / "adapter", home=tmp_path / "home"), logits(tmp_path / "home"))
     (tmp_path / "base").rename(tmp_path / "moved")
-    words = [str(tmp_path / "adapter"), "--prompt", "a", "--max-tokens", "1", "--device", "cpu"]
+    words = [
+        str(tmp_path / "adapter"),
+        "--home",
+        str(tmp_path / "home"),
+        "--prompt",
+        "a",
+        "--max-tokens",
+        "1",
+        "--device",
+        "cpu",
+    ]
     assert chat.main(words) == 2 and "the base of" in capsys.readouterr().err
     assert chat.main([*words, "--base", str(tmp_path / "moved")]) == 0
 

@@ -127,7 +127,8 @@ def test_the_command_asks_tasks_and_objectives(
     weights: GlobalWeights, export: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     how = ["--device", "cpu", "--json", "--sequences", "2", "--tasks", "--examples", "4", "--objectives", "prefix"]
-    assert evaluate.main([str(export), *how]) == 0
+    text = Path(weights.run.sources["p3"].files[0]).parent
+    assert evaluate.main([str(export), "--data", str(text), *how]) == 0
     found = json.loads(capsys.readouterr().out)
     assert {(loss["source"], loss["objective"]) for loss in found["held_out"]} == {("pile", "prefix"), ("p3", "prefix")}
     (score,) = found["tasks"]

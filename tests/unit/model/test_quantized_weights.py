@@ -58,7 +58,7 @@ def test_exports_of_adapters_have_the_trained_logits(name, tmp_path):
     assert not [key for key in load_file(tmp_path / "merged/model.safetensors") if "scale" in key]
     torch.testing.assert_close(logits(load_plain(tmp_path / "merged")), wanted, atol=1e-4, rtol=0)
     export_adapter(found, tmp_path / "adapter")
-    adapter = find_adapter(str(tmp_path / "adapter"))
+    adapter = find_adapter(str(tmp_path / "adapter"), base=str(base))
     torch.testing.assert_close(logits(adapter.merge_into(adapter.load_base().float())), wanted, atol=0.02, rtol=0)
 
 

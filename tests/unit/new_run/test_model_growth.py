@@ -113,8 +113,8 @@ def test_lora_trains_every_new_row_and_both_exports_agree(config):
     export_adapter(found, Path("adapter"))
     assert "num_embeddings + 300" in Path("adapter/README.md").read_text(encoding="utf-8")
     logits = []
-    for folder in ("export", "adapter"):
-        with open_model(Path(folder), device="cpu", say=print) as opened:
+    for folder, base in (("export", None), ("adapter", "base")):
+        with open_model(Path(folder), base=base, device="cpu", say=print) as opened:
             assert opened.tokenizer.encode(SIGNS[-1]) == [556]
             logits.append(opened.model.next_logits([97, 556, 300]))
     logits.append(found.load().model(torch.tensor([[97, 556, 300]])).logits[0, -1])

@@ -6,10 +6,12 @@ import os
 import stat
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from swarm.cli import evaluate
+from swarm.config import DataConfig
 from swarm.config.local_paths import published
 from swarm.errors import ConfigError
 from swarm.host.store.run_store import RunStore
@@ -18,6 +20,7 @@ from swarm.inference.export_privacy import is_private_model
 from swarm.inference.opened_model import open_model
 from swarm.inference.run_export import export_adapter, export_run
 from swarm.participant.entry.run_folder import STARTED_HERE, resolve_base_folder
+from swarm.participant.text import text_consent
 from swarm.train.storage.scorecard import ComparedAnswers, Scorecard
 from tests.unit.inference.support import adapted, make_home, make_weights
 
@@ -92,6 +95,17 @@ def test_scores_in_the_card_name_no_local_file_or_row(weights, tmp_path):
         assert evaluate.main([*words, *more]) == 0
         assert files_with(tmp_path / "out", "a separate text") == ["README.md"]
         assert files_with(tmp_path / "out", "jdoe") == files_with(tmp_path / "out", "Diagnosis") == []
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+@pytest.mark.parametrize("gated", [True, False])
+def test_data_set_that_needs_a_login_is_private(weights, tmp_path, monkeypatch, gated, is_stored):
+    monkeypatch.setattr(text_consent, "get_token", lambda: "token" if is_stored else None)
+    monkeypatch.setattr(text_consent.HfApi, "dataset_info", lambda *_, **options: SimpleNamespace(gated=gated))
+    run = dataclasses.replace(weights.run, data=DataConfig(hub="ada/notes"), tokenizer="bytes", tokenizer_digest="")
+    found = dataclasses.replace(weights, run=run, store=RunStore(tmp_path) if is_stored else None)
+    export_adapter(found, tmp_path / "out")
+    assert is_private_model(found) == gated != bool(files_with(tmp_path / "out", "Diagnosis"))
 
 
 @pytest.fixture
