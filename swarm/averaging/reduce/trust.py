@@ -175,7 +175,7 @@ class Trust:
             return RobustWeighting(nothing, nothing)
         warm = {p: warmth[p] for p in major if p in warmth}
         values = {p: contributions[p] for p in major}
-        found = self._compare(values, {p: believed[p] for p in major}, warm, major, has_roster=has_roster)
+        found = self._compare(values, {p: believed[p] for p in major}, warm, major, plausible_below, has_roster)
         factors, kept = nothing | found.factors, nothing | found.kept
         norm_per_token = statistics.median(float(contributions[p][:].norm()) / count for p, count in major.items())
         for p in with_work.keys() - major.keys():
@@ -208,8 +208,8 @@ class Trust:
         believed: Mapping[str, int],
         warmth: Mapping[str, float],
         claimed: Mapping[str, int],
-        plausible_below: float = 0.0,
-        has_roster: bool = False,
+        plausible_below: float,
+        has_roster: bool,
     ) -> RobustWeighting:
         is_sum = self._averaging.pace.sums_drifts
         trusted = [peer_id for peer_id in believed if self._trusts(peer_id)]

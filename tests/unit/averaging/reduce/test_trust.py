@@ -139,3 +139,13 @@ def test_a_member_who_still_learns_counts_beside_others_who_have_converged(plaus
     access = AccessConfig(Keypair(bytes(32)).peer_id, "invite")
     reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, emit=print)
     assert reducer.judge(values, dict.fromkeys(values, 100), {}, plausible_below=plausible_below).kept["c"] == kept
+
+
+@pytest.mark.parametrize("scale", [0.0, 1e6, 1e20], ids=["empty", "faulty", "overflowing"])
+def test_a_useless_contribution_changes_no_verdict_on_a_member_who_still_learns(scale):
+    scales = {"a": 1e-4, "b": 1e-4, "c": 1, "d": scale}
+    values = {name: one * scales[name] for name, one in contributions(*scales).items()}
+    access = AccessConfig(Keypair(bytes(32)).peer_id, "invite")
+    reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, emit=print)
+    kept = reducer.judge(values, dict.fromkeys(values, 100), {}, empty_below=1e-8, plausible_below=10.0).kept
+    assert kept["a"] == kept["b"] == kept["c"] == 1 and not (scale and kept["d"])
