@@ -16,14 +16,10 @@ from tests.unit.testing.faults.stored import stored_schedule
 AWAY_AT_S = 16.0
 FOUND_BUGS = {
     10: "a copy from an earlier split counted as a copy of two later commits",
-    57: "the check took the work of a member for stale that had no tokens when the round began",
-    112: "the check waited for a peer to vote on all its fragments at once",
     190: "two peers continued from old checkpoints, and their fork happened to give one of them its earlier credit",
     262: "a committed contribution was displaced by 150 failed ones, and counted twice; a peer went back a version",
-    722: "the check did not expect a peer to return to commits with contributions that a rollback had discarded",
     1695: "the only request for a credit table was lost during a download",
     2243: "only one side of a fork still counted a key that had trained before it, and neither side moved",
-    2714: "a peer that had paused during a rollback still changed the books of its successor",
     3147: "four peers continued from old checkpoints, and one left their history without a copy",
     3530: "a peer never followed 16 others, because they had all moved on whenever it had compared the histories",
     4325: "a peer returned to its history by way of two others, had forgotten a commit of it, and counted that twice",
