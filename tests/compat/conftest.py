@@ -18,8 +18,8 @@ def run_module(arguments):
     os.chdir(folder)
     sys.path.insert(0, folder)
     os.environ["HOME"] = f"{folder}/user"
-    with open(output, "a") as file:
-        for stream in (1, 2):
+    for stream, path in ((1, output), (2, f"{output}.errors")):
+        with open(path, "a") as file:
             os.dup2(file.fileno(), stream)
     watch_documents(log)
     sys.argv[1:] = words

@@ -3,6 +3,7 @@
 import json
 import shlex
 import time
+from pathlib import Path
 
 from tests.compat import watched
 
@@ -31,7 +32,8 @@ class Program:
             if has_ended or time.monotonic() > deadline:
                 lines = [line[:400] for line in self.output.read_text().splitlines() if '"progress"' not in line]
                 heading = f"{shlex.join(self.command)}: exit code {self.process.poll()}"
-                raise AssertionError("\n".join([heading, *lines[-40:]]))
+                errors = Path(f"{self.output}.errors").read_text()[-3000:]
+                raise AssertionError("\n".join([heading, *lines[-40:], errors]))
             time.sleep(0.1)
 
     def first(self, kind):

@@ -181,14 +181,14 @@ class Writer:
         output, log = self.scratch / f"{name}.out", self.scratch / f"{name}.log"
         until = ["--until-tokens", str(until_tokens)] if until_tokens else []
         program = f"{patch}\nimport runpy; runpy.run_path({watched.__file__!r}, run_name='__main__')"
-        with output.open("w") as file:
+        with output.open("w") as file, open(f"{output}.errors", "w") as errors:
             process = subprocess.Popen(
                 [sys.executable, "-c", program, str(log), *command, *until],
                 cwd=self.folder,
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=file,
-                stderr=file,
+                stderr=errors,
             )
         self.peers[name] = Program(process, command, output, log)
         return self.peers[name]
