@@ -177,7 +177,7 @@ class Bench:
         """Its only rounds are those of a peer that leaves."""
         run = {
             "name": "transfer",
-            "format": 9,  # keys that are left out get no defaults of a long run
+            "format": 10,  # keys that are left out get no defaults of a long run
             "model": {"config": MODEL},
             "fragments": 9,
             "data": {"stdlib": True},

@@ -87,7 +87,7 @@ def measured() -> Iterator[dict[str, Any]]:
 def write_run(folder: Path, config: dict[str, object], *, layers: int, rows: int, length: int) -> Path:
     document = {
         "name": "peaks",
-        "format": 9,  # keys that are left out get no defaults of a long run
+        "format": 10,  # keys that are left out get no defaults of a long run
         "model": {"config": config | {"num_hidden_layers": layers}},
         "fragments": layers,
         "data": {"stdlib": True},
