@@ -21,6 +21,7 @@ DERIVED_KEYS = {
     "base_digests": "the frozen model",
 }
 """Keys that the starting peer fills in, and what a change in them means to a user."""
+_SET_BY_STARTER = ("tie_word_embeddings", "dtype", "max_position_embeddings", "vocab_size", "name_or_path")
 
 
 def model_name(run: RunConfig) -> str:
@@ -59,10 +60,10 @@ def differing_settings(runs: Sequence[RunConfig]) -> list[dict[str, Any]]:
     return [{key: one.get(key) for key in differing} for one in settings]
 
 
-def agree(one: dict[str, Any], other: dict[str, Any]) -> bool:
-    """Whether two nested documents have equal values for the keys that both have."""
-    values = dict(flattened(other))
-    return all(values.get(key, value) == value for key, value in flattened(one))
+def is_same_config(given: dict[str, Any], stored: dict[str, Any]) -> bool:
+    """Whether a run's `model.config` has the `given` values, as far as it has their keys and its starter keeps them."""
+    values = {key: value for key, value in flattened(stored) if not key.endswith(_SET_BY_STARTER)}
+    return all(values.get(key, value) == value for key, value in flattened(given))
 
 
 def format_setting(value: object) -> str:

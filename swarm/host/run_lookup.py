@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config import RunConfig, load_run
-from swarm.config.describe import agree, flattened
+from swarm.config.describe import flattened, is_same_config
 from swarm.config.run import keys_beside_defaults, non_defaults
 from swarm.host.presets import is_preset
 from swarm.host.saved_run import saved_runs
@@ -65,7 +65,7 @@ def _has_settings(stored: RunConfig, written: RunConfig, file: Path) -> bool:
         if key == "model.source" or (key == "model.config" and is_from_folder):
             return is_from_folder
         if key == "model.config" and written.model.source is not None:  # it is merged with the model's own
-            return agree(value or {}, stored_value or {})
+            return stored_value is not None and is_same_config(value or {}, stored_value)
         if key.startswith("model.lora.token") and written.model.lora and stored.model.lora:  # new rows are added
             return set(written.model.lora.token_ids) <= set(stored.model.lora.token_ids)
         if key == "fragments":  # some models cannot be cut

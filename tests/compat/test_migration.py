@@ -51,7 +51,7 @@ def test_a_stored_run_keeps_its_bytes_and_gets_the_properties_of_its_data(tmp_pa
     assert run.cuts == ("memory" if number < 8 else "work") and run.towers == ("trained" if number < 9 else "extras")
     assert run.invitations_have_key == (number >= 4)
     assert run.data.held_out_by == {1: "name", 2: "name", 3: "name", 4: "document", 5: "document"}.get(number, "size")
-    assert len(run.data.ignored_marks) == {5: 5, 6: 5, 7: 2, 8: 0, 9: 0, 10: 0}.get(number, 6)
+    assert len(run.data.ignored_marks) == {5: 5, 6: 5, 7: 2, 8: 0, 9: 0, 10: 0}.get(number, 7)
     derived = dataclasses.replace(run, seed=1)
     assert run_from_json(canonical_json(derived)) == derived and json.loads(canonical_json(derived))["format"] == FORMAT
 

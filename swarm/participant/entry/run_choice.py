@@ -17,7 +17,7 @@ import torch
 from swarm.averaging.state.global_state import GlobalState, initial_state_from_parts
 from swarm.averaging.state.vectors import windows
 from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run
-from swarm.config.describe import agree, flattened
+from swarm.config.describe import is_same_config
 from swarm.config.local_paths import published
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.data.sources.found_format import with_found_formats
@@ -35,6 +35,7 @@ from swarm.model.export.provenance import store_provenance
 from swarm.model.fragments import fragments_of
 from swarm.model.model_builder import embed_local_config
 from swarm.model.skeleton import build_skeleton
+from swarm.model.source_config import with_file_config
 from swarm.model.weights.initial_weights import is_sliceable
 from swarm.model.weights.safetensors_reader import check_has_safetensors
 from swarm.participant.collector import is_needed_owner
@@ -51,7 +52,7 @@ from swarm.participant.entry.run_folder import (
     resolve_base_folder,
     resumed_run,
 )
-from swarm.participant.entry.upgrade import is_confirmed
+from swarm.participant.entry.upgrade import applied_model, is_confirmed
 from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.text_origin import prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
@@ -65,8 +66,6 @@ from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, write_checkpoint
 from swarm.units import is_path
 
-_SET_BY_STARTER = ("tie_word_embeddings", "dtype", "max_position_embeddings")
-"""The keys in which a run's `model.config` can differ from the config in the model's folder"""
 _Digests = dict[int, tuple[str, str]]
 """fragment -> the digests of its initial state and of its frozen base, if it has one"""
 
@@ -147,10 +146,10 @@ def _has_same_model(draft: RunDraft, written: RunConfig, home: Path) -> bool:
     if is_local and run.tokenizer_digest not in ("", _with_tokenizer_digest(written).tokenizer_digest):
         return False
     if source is not None and is_folder(source):
-        given = dict(flattened(written.model.config or {}))
-        own = dict(flattened(read_config(Path(source).expanduser())))
-        fixed = {key: one for key, one in own.items() if key not in given and not key.endswith(_SET_BY_STARTER)}
-        if not agree(fixed, run.model.config or {}):
+        config = read_config(Path(source).expanduser())
+        with contextlib.suppress(ConfigError):  # changes that do not fit the weights have never been applied
+            config = with_file_config(applied_model(written, run)).config or config
+        if not is_same_config(config, run.model.config or {}):
             return False
     if folder is None or is_unchanged(folder, RunStore.of(home, run.run_id)):
         return True

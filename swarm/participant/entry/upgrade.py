@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from swarm.config import RunConfig, canonical_json, load_run
+from swarm.config import ModelConfig, RunConfig, canonical_json, load_run
 from swarm.config.migration import FORMAT, format_of
 from swarm.errors import HomeError, SwarmError
 from swarm.events import Event, Warning
@@ -50,6 +50,11 @@ def is_confirmed(stored: RunConfig, file: Path) -> bool:
         return True  # earlier releases had other defaults, and cut other models
     today = planned_run(replace(written, model=stored.model), file, lambda note: None)
     return settings == (today.fragments, today.train, today.averaging)
+
+
+def applied_model(written: RunConfig, stored: RunConfig) -> ModelConfig:
+    """The model in a folder, as the start of `stored` has read it from the run file `written`."""
+    return replace(written.model, config=None) if _stored_format(stored) < 8 else written.model
 
 
 def _stored_format(run: RunConfig) -> int:

@@ -7,12 +7,14 @@ import pytest
 import torch
 import yaml
 from safetensors.torch import load_file, save_file
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from swarm.config import AccessConfig, PeerConfig
 from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.run_lookup import inputs_digest
 from swarm.host.saved_run import save_run
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.participant.entry import run_choice
 from tests.unit.inference.support import adapted
@@ -101,6 +103,24 @@ def test_a_folder_with_another_model_starts_another_run_and_a_copy_does_not(tmp_
     shutil.rmtree(model)
     (tmp_path / "backup").rename(model)
     assert start(tmp_path, **keys).run_id == first.run_id
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_changes_to_the_config_of_a_folder_belong_to_the_run(tmp_path, is_recorded):
+    config = LlamaConfig(
+        vocab_size=257, hidden_size=16, intermediate_size=16, num_hidden_layers=2, num_attention_heads=2
+    )
+    LlamaForCausalLM(config).save_pretrained(tmp_path / "model")
+
+    def start_with(**changes):
+        given = {"model_type": "llama", **changes} if changes else None
+        run = start(tmp_path, model={"source": str(tmp_path / "model"), "config": given})
+        if not is_recorded:
+            RunStore.of(tmp_path / "home", run.run_id).inputs.delete()
+        return run.run_id
+
+    plain, changed = start_with(), start_with(rope_theta=9.0)
+    assert start_with() == plain != changed == start_with(rope_theta=9.0)
 
 
 @pytest.mark.parametrize(("preset", "digest"), [("demo", "b9ea09"), ("gpt-jt", "29985a"), ("gpt-jt-small", "a5e43c")])
