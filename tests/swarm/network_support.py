@@ -13,6 +13,8 @@ from hivemind.p2p import P2PContext, PeerID
 from hivemind.proto import dht_pb2
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
+from swarm.host.address_key import key_in, without_key
+from swarm.network.access.address_keys import AddressKeys
 from swarm.network.network import Network
 from swarm.network.wire import records
 from swarm.network.wire.call_rates import CallRate
@@ -81,13 +83,18 @@ class Nets:
 
     def start(self, name=None, *, initial_peers=(), listen=LOOPBACK, keypair=None, clock=time.time, **more):
         network = self.make(name, clock=clock, keypair=keypair)
+        if address_key := key_in(initial_peers):
+            network.membership.keys = AddressKeys(known=[address_key], is_required=True)
         network.run(
             network.start(
-                folder=self._folder, listen=list(listen), announce=[], initial_peers=list(initial_peers),
+                folder=self._folder,
+                listen=list(listen),
+                announce=[],
+                initial_peers=list(map(without_key, initial_peers)),
                 **{"join_timeout_s": PATIENCE_S, **more},
             ),
             timeout_s=2 * PATIENCE_S,
-        )  # fmt: skip
+        )
         return network
 
     def swarm(self, *names, run=RUN):

@@ -19,6 +19,7 @@ import pytest
 from swarm.config import PeerConfig, canonical_json
 from swarm.errors import JoinError
 from swarm.events import Bus
+from swarm.host.address_key import key_in, with_key
 from swarm.host.home import Home
 from swarm.network.discovery import join
 from swarm.participant import base
@@ -254,7 +255,8 @@ def test_a_changed_run_config_under_the_same_name_misleads_nobody(
     evil.run(evil.dht.publish(f"{run.run_id}/config", changed, ttl_s=60))
     evil.run(evil.dht.publish(join.RUNS_KEY, run.run_id, ttl_s=60))
     with peers_in_process() as make:
-        joiner = make(tmp_path / "joiner", initial_peers=evil.maddrs, join_timeout_s=20.0)
+        line = [with_key(maddr, key_in(running.maddrs)) for maddr in evil.maddrs]
+        joiner = make(tmp_path / "joiner", initial_peers=line, join_timeout_s=20.0)
         joiner.join()
         joiner.participant.start_averaging()
         assert canonical_json(joiner.participant.run) == canonical_json(run)
