@@ -33,8 +33,6 @@ from swarm.units import format_time_left
 
 SCORECARD_CALLS, MAX_SCORECARD_BYTES, CALL_S = CallRate(10.0, burst=20), 128 * 1024, 10.0
 POLL_S, MAX_ASKED = 0.25, 3
-PATIENCE_S = 1_000.0
-"""How long a peer waits for one at which nothing advances. Release 0.8 reports no progress, and may take 900 s"""
 LINGER_S = 4.0
 """How long a peer that has measured stays for those that have not fetched its scorecard"""
 WORSE = "training has made the model worse. Try a lower learning rate, or more text"
@@ -150,7 +148,7 @@ class SharedScorecard:
         """Ask each of these peers for the scorecard of these weights, for as long as it is working on it."""
         network = self._peer.network
         for peer_id in peer_ids:
-            timer = RemoteStallTimer(network.endpoint, peer_id, limit_s=PATIENCE_S)
+            timer = RemoteStallTimer(network.endpoint, peer_id)
             with (
                 operations.track("waiting for another peer's scorecard"),
                 contextlib.suppress(NetworkError, ValueError),
