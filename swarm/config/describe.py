@@ -21,6 +21,8 @@ DERIVED_KEYS = {
     "base_digests": "the frozen model",
 }
 """Keys that the starting peer fills in, and what a change in them means to a user."""
+STORED_DATA_KEYS = ("cuts", "towers", "invitations_have_key", "held_out_by", "ignored_marks")
+"""Keys that describe the stored data of a run. No user has chosen them."""
 _SET_BY_STARTER = ("tie_word_embeddings", "dtype", "max_position_embeddings", "vocab_size", "name_or_path")
 
 
@@ -55,9 +57,13 @@ def data_names(run: RunConfig) -> list[str]:
 def differing_settings(runs: Sequence[RunConfig]) -> list[dict[str, Any]]:
     """For each run, its values of the keys on which the runs do not all agree. A key that it lacks has None."""
     settings = [dict(flattened(dataclasses.asdict(run))) for run in runs]
-    keys = dict.fromkeys(key for one in settings for key in one if key not in ("nonce", "access.owner"))
+    keys = dict.fromkeys(key for one in settings for key in one if _is_chosen(key))
     differing = [key for key in keys if any(one.get(key) != settings[0].get(key) for one in settings)]
     return [{key: one.get(key) for key in differing} for one in settings]
+
+
+def _is_chosen(key: str) -> bool:
+    return key not in ("nonce", "access.owner") and key.rpartition(".")[2] not in STORED_DATA_KEYS
 
 
 def is_same_config(given: dict[str, Any], stored: dict[str, Any]) -> bool:

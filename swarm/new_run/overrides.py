@@ -11,6 +11,7 @@ import yaml
 
 from swarm.config import PeerConfig, RunConfig, run_from_dict
 from swarm.config.data import PhaseConfig, SourceConfig
+from swarm.config.describe import STORED_DATA_KEYS
 from swarm.config.peer import OPTIONS
 from swarm.config.reader import Yaml, convert, short_repr
 from swarm.errors import ConfigError, did_you_mean
@@ -33,7 +34,6 @@ _SET_BY_OPTION = {
     "data.system_prompt": "--system-prompt",
 }
 _FILLED_IN = ("digest", "digests", "nonce", "extras_bytes", "access.owner", "sources")
-_OF_STORED_RUNS = ("cuts", "towers", "invitations_have_key", "held_out_by", "ignored_marks")
 
 
 def _key_types(section: Any, at: str = "") -> dict[str, Any]:
@@ -43,7 +43,7 @@ def _key_types(section: Any, at: str = "") -> dict[str, Any]:
         inner = {"data": SourceConfig, "phases": PhaseConfig}.get(at + name) or next(
             (one for one in (hint, *typing.get_args(hint)) if dataclasses.is_dataclass(one)), None
         )
-        if not (at + name).endswith((*_FILLED_IN, *_OF_STORED_RUNS)):
+        if not (at + name).endswith((*_FILLED_IN, *STORED_DATA_KEYS)):
             types |= _key_types(inner, f"{at}{name}.") if inner else {at + name: hint}
     return types
 
