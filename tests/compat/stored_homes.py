@@ -47,6 +47,9 @@ def unpacked(name):
         with tarfile.open(HOMES / f"{name}.tar.xz") as archive:
             for member in archive:
                 path = folder / member.name
+                if member.isdir():
+                    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+                    continue
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(archive.extractfile(member).read())
                 path.chmod(member.mode)
@@ -58,6 +61,10 @@ def unpacked(name):
 
 def pack(name, folder, files):
     with tarfile.open(HOMES / f"{name}.tar.xz", "w:xz", preset=9) as archive:
+        for path in sorted(path for path in folder.rglob("*") if path.is_dir() and not any(path.iterdir())):
+            member = tarfile.TarInfo(str(path.relative_to(folder)))
+            member.type = tarfile.DIRTYPE
+            archive.addfile(member)
         for path in files:
             status = path.stat()
             member = tarfile.TarInfo(str(path.relative_to(folder)))

@@ -365,7 +365,7 @@ def friends_with_a_mailbox(writer):
     box = writer.start("box", "swarm", "peer", "--role", "rendezvous", "--mailbox", "100MB")
     options = {"total_tokens": 50_000_000, "averaging": LONG_RUN, "access": PRIVATE, "share_text": True}
     ada = writer.start("ada", *writer.run_file(writer.letters(), **options), "--rendezvous", box.address)
-    ada.wait_for(lambda: ada.events("ready"))
+    ada.first("ready")
     writer.record["unspent_invitation"] = writer.invitation("cy", *FOR_TEN_YEARS)
     writer.train_together(ada, writer.start("bo", "swarm", "join", *writer.invitation("bo", *FOR_A_MINUTE)))
     box.stop()
@@ -396,7 +396,7 @@ def start_command_with_adapters(writer):
 def group_with_own_texts(writer):
     options = "--rank", "2", "--epochs", "200", "--lr", "0.01", "--set", "averaging.tokens_per_round=4000"
     ada = writer.start("ada", "swarm", "start", writer.model(), writer.chats(), "--no-share-text", *options)
-    ada.wait_for(lambda: ada.events("ready"))
+    ada.first("ready")
     writer.swarm("invite", "cy", "--group", *FOR_TEN_YEARS)
     text = writer.chats("more-chats.jsonl", first=200)
     writer.train_together(
@@ -432,6 +432,15 @@ def killed_peer_with_its_state_in_files(writer):
     ada.process.kill()
     ada.process.wait()
     time.sleep(1)  # the fork that does its work is killed a moment later
+
+
+@home("0.9-group")
+def member_who_follows_an_owner(writer):
+    command = writer.run_file(writer.letters(), total_tokens=50_000_000, access=PRIVATE, share_text=True)
+    ada = writer.start("ada", *command)
+    ada.first("ready")
+    word = writer.swarm("invite", "bo", "--group", "--short", *FOR_A_MINUTE).split()[-1]
+    writer.train_together(ada, writer.start("bo", "swarm", "follow", word))
 
 
 def check_is_neutral(files, releases):
