@@ -59,7 +59,7 @@ def test_a_run_from_elsewhere_reads_only_the_folder_that_its_newcomer_names(
         newcomer = make(tmp_path / "home", initial_peers=stranger.maddrs, fragments="0:1", data=None)
         with pytest.raises(ConfigError, match="which of yours it may read") as caught:
             newcomer.join()
-        assert "~/**/*.txt" in caught.value.why and "--data FOLDER" in caught.value.do
+        assert "/**/*.txt" in caught.value.why and "--data FOLDER" in caught.value.do
         assert {*opened} == {"other/books.txt"} and not received, "nothing is read"
         newcomer.close()
 
