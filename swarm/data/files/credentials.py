@@ -1,17 +1,9 @@
-"""Leaves access tokens and private keys out of local text. A model can repeat what it was trained on, and shared text
-goes to every peer."""
+"""Finds access tokens and private keys in text. A model can repeat what it was trained on, and shared text goes to
+every peer."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
-from pathlib import Path
-
-from swarm.data.base.sample import Sample
-from swarm.data.files.file_content import ending
-from swarm.data.files.named_splits import TABLES
-from swarm.data.text.cell_values import Note
-from swarm.errors import ConfigError
 
 # Separate patterns that each begin with a literal are searched many times faster than one alternation. A match includes
 # the following lines that belong to the secret.
@@ -37,20 +29,7 @@ def has_credentials(text: str) -> bool:
     return any(pattern.search(text) for pattern in _PATTERNS)
 
 
-def without_credentials(
-    read: Callable[[Note], Iterable[Sample | ConfigError]], file: Path, note: Note
-) -> Iterator[Sample | ConfigError]:
-    """What `read` yields of a file. A row with credentials becomes empty, and a document loses only such lines."""
-    is_table = ending(file) in TABLES
-    for sample in read(note):
-        if isinstance(sample, Sample) and has_credentials(f"{sample.definition}\n{sample.prompt}\n{sample.text}"):
-            is_row = is_table or bool(sample.prompt)
-            note(f"{'rows' if is_row else 'lines'} of {file.name} with an access token or a private key are left out")
-            sample = Sample(sample.name, "" if is_row else _without_lines(sample.text))
-        yield sample
-
-
-def _without_lines(text: str) -> str:
+def without_secret_lines(text: str) -> str:
     kept = []
     position = 0
     for start, end in sorted(match.span() for pattern in _PATTERNS for match in pattern.finditer(text)):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import csv
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,6 +13,7 @@ from pathlib import Path
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.files.corpus_text import read_text
+from swarm.data.files.credentials import has_credentials, without_secret_lines
 from swarm.data.files.csv_rows import read_csv
 from swarm.data.files.file_content import BLOCK, begins_with, ending, explain
 from swarm.data.files.file_rows import Pick, Row, read_tables
@@ -68,6 +69,19 @@ def read_samples(
         raise
     except (OSError, UnicodeError, csv.Error) as error:
         raise explain(path, error) from None
+
+
+def without_credentials(
+    read: Callable[[Note], Iterable[Sample | ConfigError]], file: Path, note: Note
+) -> Iterator[Sample | ConfigError]:
+    """What `read` yields of a file. A row with credentials becomes empty, and a document loses only such lines."""
+    is_table = ending(file) in ROW_READERS
+    for sample in read(note):
+        if isinstance(sample, Sample) and has_credentials(f"{sample.definition}\n{sample.prompt}\n{sample.text}"):
+            is_row = is_table or bool(sample.prompt)
+            note(f"{'rows' if is_row else 'lines'} of {file.name} with an access token or a private key are left out")
+            sample = Sample(sample.name, "" if is_row else without_secret_lines(sample.text))
+        yield sample
 
 
 def encoding_of(path: Path, source: SourceConfig, note: Note = ignore_note) -> str:

@@ -18,7 +18,6 @@ from typing import NamedTuple
 from swarm.config import SourceConfig
 from swarm.config.data import ConcatenatedSource
 from swarm.data.base.sample import Sample
-from swarm.data.files.credentials import without_credentials
 from swarm.data.files.file_content import ending
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.named_splits import (
@@ -36,7 +35,7 @@ from swarm.data.files.stdlib import standard_library
 from swarm.data.files.task_files import task_paths
 from swarm.data.files.text_cache import stamp_of
 from swarm.data.sources.block_layout import sample_blocks
-from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples
+from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples, without_credentials
 from swarm.data.sources.file_sections import Divisible, FileSections, ReadAll, Section, Shard, content_size
 from swarm.data.sources.left_out import MAX_SHOWN, LeftOut, Weight
 from swarm.data.text.cell_values import Note
