@@ -77,10 +77,9 @@ class PauseNotice:
 
 
 def _has_several_texts(store: RunStore) -> bool:
-    """Only the texts of format 6 have fingerprints."""
     with contextlib.suppress(SwarmError, TypeError):  # the peer reports a damaged file when it joins
         texts = (store.amendment.read_dict() or {}).get("texts", [])
-        return len(texts) > 1 and any("fingerprint" in text for text in texts) and store.result_signature() is None
+        return len(texts) > 1 and store.result_signature() is None
     return False
 
 
