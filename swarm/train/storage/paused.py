@@ -35,8 +35,6 @@ from swarm.host.store.run_store import RunStore
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.storage import state_file
 
-PAUSED_FOLDER = RunStore.paused.name
-
 
 class _Fragment(BaseModel):
     sha256: str

@@ -17,7 +17,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.storage import state_file
-from swarm.train.storage.paused import PAUSED_FOLDER, PausedState
+from swarm.train.storage.paused import PausedState
 from tests.seeds import slow
 
 LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("b", (64,), True), TensorSpec("w", (64, 64), False))))
@@ -70,7 +70,7 @@ def test_training_with_a_stop_gives_the_same_weights_as_without(tmp_path: Path, 
     resumed = Process(tmp_path, optimizer=optimizer, bits=bits).train(range(5, 8))
     assert torch.equal(resumed.weights(), unbroken.weights())
     assert resumed.ledger.pending_tokens == 80 and resumed.position == POSITION and not resumed.warnings
-    assert not (tmp_path / PAUSED_FOLDER).exists()
+    assert not RunStore(tmp_path).paused.exists()
 
 
 def test_a_crash_after_the_restart_does_not_bring_the_drift_back(tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ def test_another_kind_of_optimizer_starts_afresh_and_keeps_the_drift(tmp_path: P
 @pytest.mark.parametrize("name", ["manifest.json", "fragment-000.safetensors"])
 def test_damaged_files_are_left_out_with_a_warning(tmp_path: Path, name: str) -> None:
     Process(tmp_path).train(range(5)).stop()
-    path = tmp_path / PAUSED_FOLDER / name
+    path = RunStore(tmp_path).paused / name
     path.write_bytes(path.read_bytes()[:-1] + b"\xff")
     second = Process(tmp_path)
     assert second.ledger.pending_tokens == second.optimizer.steps == 0
