@@ -46,6 +46,7 @@ def test_special_characters_survive_run_file_preview_and_card(odd):
     assert all(line.isprintable() and not line.startswith(("seed", "#")) for line in lines)
     assert any(line.startswith("warning") for line in lines) and any(line.startswith("run file") for line in lines)
 
+    run = replace(run, model=replace(run.model, source=f"ada/{ODD}"))  # a started run names no folder there
     facts = ModelCardFacts(run, 1, 1, [(None, "causal", {"chats": 1.0})], [], datasets=[ODD], is_adapter=True)
     card = render_model_card(facts)
     assert all(line.isprintable() and not line.startswith("# b") for line in card.splitlines())
