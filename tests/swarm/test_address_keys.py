@@ -1,6 +1,7 @@
 """Real peers and commands with and without the key of an open run."""
 
 import dataclasses
+import json
 
 import pytest
 from hivemind.p2p import P2PHandlerError, PeerID
@@ -141,10 +142,11 @@ def test_contributors_of_a_run_without_a_key_meet_while_its_owner_is_away(join, 
     for peer in (*friends, owner):
         peer.close()
         peer.home.run_store(run.run_id).address_keys.delete()
+        (peer.home.path / "state.json").write_text(json.dumps({"last_run_id": run.run_id}))  # no acquaintances
 
     ada = join("ada")
     with Observer(plain(ada), run_id=run.run_id, home=tmp_path / "bo") as observer:
-        assert observer.run == run
+        assert observer.run.run_id == run.run_id
     with pytest.raises(NotAdmitted):
         join("neighbor", initial_peers=plain(ada))
     bo = join("bo", initial_peers=plain(ada))
@@ -164,6 +166,22 @@ def test_peer_that_has_lost_its_key_before_it_contributed_is_told_to_ask_for_the
     assert Warning(KEY_REFUSED) in friend.events
     friend.close()
     assert join("friend", initial_peers=printed(owner)).participant.network.directory.alive()
+
+
+@pytest.mark.slow
+def test_peers_that_have_stored_only_each_others_addresses_meet_again_but_not_in_the_next_run(join, tmp_path):
+    owner = join("owner", new_swarm=True, run=str(write_run(tmp_path)))
+    run_id, friend = owner.participant.run.run_id, join("friend", initial_peers=printed(owner))
+    until(lambda: owner.home.address_book and friend.home.address_book, "their addresses")
+    for peer in (friend, owner):
+        peer.close()
+        peer.home.run_store(run_id).address_keys.delete()
+    join("owner").close()
+    owner = join("owner")
+    assert key_in(printed(join("friend", initial_peers=plain(owner)))) == key_in(printed(owner))
+    owner.close()
+    owner = join("owner", new_swarm=True, run=str(write_run(tmp_path, name="diary")))
+    assert not owner.participant.network.membership.keys.acquaintances
 
 
 @pytest.mark.slow
@@ -191,5 +209,5 @@ def test_key_works_through_a_rendezvous_peer_that_never_has_it(join, nets, folde
     assert keyed in ready.join
     with pytest.raises(NotAdmitted):
         Observer([forwarded], home=tmp_path / "nowhere")
-    assert join("friend", initial_peers=[keyed]).participant.run == owner.participant.run
+    assert join("friend", initial_peers=[keyed]).participant.run.run_id == ready.run_id
     assert {link.ticket for link in meeting.endpoint._all_links()} == {""}

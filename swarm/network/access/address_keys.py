@@ -5,7 +5,8 @@ a proof is of no use to whoever receives it, and it says nothing about the run. 
 
 A run begins with one random key. Its contributors also admit each other by identity, so a run that is stored without
 a key needs neither its owner nor a new line. There, each peer that resumes alone makes a key, and all of them become
-valid when these peers meet (discovery/key_exchange.py).
+valid when these peers meet (discovery/key_exchange.py). A stage may have stored nothing about the others but their
+addresses. So such a run also admits the peers in the address book, if they prove that they have its config.
 """
 
 from __future__ import annotations
@@ -39,6 +40,10 @@ class AddressKeys:
     """the run was opened with `--no-key`"""
     contributors: frozenset[str] = frozenset()
     """ids of the peers that need no key"""
+    acquaintances: frozenset[str] = frozenset()
+    """ids of the peers that this home had met before the run had a key, in this run or in another"""
+    config_key: str = ""
+    """what these peers prove instead of a key; empty if there are none"""
     has_news: bool = False
     """whether there are unsaved changes; the caller that saves them resets this"""
 
@@ -49,14 +54,14 @@ class AddressKeys:
 
     def proofs(self, peer_id: str) -> list[str]:
         """What that peer presents if it has these keys."""
-        message = b"swarm address key\0" + peer_id.encode()
-        return [hmac.digest(bytes.fromhex(key), message, "sha256")[:KEY_BYTES].hex() for key in self.known]
+        return [_proof(key, peer_id) for key in (*self.known, self.config_key) if key]
 
     def is_proven(self, peer_id: str, proofs: Iterable[str]) -> bool:
         """Whether a peer that presents these proofs has a key, or needs none."""
         if not self.is_required or peer_id in self.contributors:
             return True
-        expected = self.proofs(peer_id)
+        keys = [*self.known, self.config_key] if peer_id in self.acquaintances else self.known
+        expected = [_proof(key, peer_id) for key in keys]
         return any(hmac.compare_digest(proof, right) for proof in proofs for right in expected)
 
     def add(self, keys: Iterable[str]) -> bool:
@@ -72,6 +77,10 @@ class AddressKeys:
     def ensure_key(self) -> bool:
         """Make a key if one is needed and none is known. Returns whether it has done so."""
         return self.is_required and not self.known and self.add([secrets.token_hex(KEY_BYTES)])
+
+
+def _proof(key: str, peer_id: str) -> str:
+    return hmac.digest(bytes.fromhex(key), b"swarm address key\0" + peer_id.encode(), "sha256")[:KEY_BYTES].hex()
 
 
 def split_credential(credential: object) -> tuple[set[str], str]:

@@ -76,7 +76,7 @@ def prepare_guest(members: Membership, home_folder: Path, run_id: str | None, *,
         if run.is_private:
             own = own_ticket(run, home, keypair.peer_id)
         else:
-            keys = load_keys(home.run_store(run.run_id), run)
+            keys = load_keys(home, run)
             if run_id is None:  # the addresses may be those of another run, which must not learn this one's name
                 members.keys = AddressKeys(known=keys.known)
                 return

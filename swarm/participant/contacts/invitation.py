@@ -40,7 +40,7 @@ def invite_line(
         raise ConfigError("no one can join through this peer yet", why="it has no address", do="start it once")
     maddrs = invitation_maddrs(home, stored_relay(home.run_folder(run.run_id, make=False)))
     if run.access is None or run.access.join == "open":
-        address_key = key_for_invitation(home.run_store(run.run_id), run)
+        address_key = key_for_invitation(home, run)
         return FriendLine(as_invitation(join_command(maddrs, others=home.address_book, key=address_key)))
     keypair = Keypair(home.key_bytes())
     key = invitation_secret(run, home.run_store(run.run_id, make=False), keypair)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 
-from swarm.config import RunConfig
+from swarm.config import RunConfig, canonical_json
+from swarm.host.home import Home
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.states import StoredState
@@ -16,13 +18,18 @@ from swarm.network.wire.records import Strict
 class _StoredKeys(Strict):
     keys: KeyList = []
     is_keyless: bool = False
+    acquaintances: list[str] = []
 
 
-def load_keys(store: RunStore, run: RunConfig, *, no_key: bool = False) -> AddressKeys:
+def load_keys(home: Home, run: RunConfig, *, no_key: bool = False) -> AddressKeys:
     """Without a readable file, a key is required and none is known. `no_key`: drop that requirement from now on."""
     if run.is_private:
         return AddressKeys()
+    store = home.run_store(run.run_id, make=False)
     stored = _read(store)
+    acquaintances = frozenset(stored.acquaintances)
+    if store.joined_through.exists() and not store.address_keys.exists():  # it has taken part without a key
+        acquaintances = frozenset(maddr.rpartition("/")[2] for maddr in home.address_book)
     is_keyless = no_key or stored.is_keyless
     owner = [run.access.owner] if run.access is not None and run.access.owner is not None else []
     return AddressKeys(
@@ -31,24 +38,27 @@ def load_keys(store: RunStore, run: RunConfig, *, no_key: bool = False) -> Addre
         is_required=not is_keyless,
         is_keyless=is_keyless,
         contributors=frozenset([*owner, *_stored_contributors(store)]),
+        acquaintances=acquaintances,
+        config_key=hashlib.sha256(b"swarm config key\0" + canonical_json(run)).hexdigest() if acquaintances else "",
         has_news=is_keyless != stored.is_keyless,
     )
 
 
 def save_keys(store: RunStore, keys: AddressKeys) -> None:
     """Raises HomeError."""
-    store.address_keys.write(_StoredKeys(keys=keys.known, is_keyless=keys.is_keyless).model_dump_json())
+    stored = _StoredKeys(keys=keys.known, is_keyless=keys.is_keyless, acquaintances=sorted(keys.acquaintances))
+    store.address_keys.write(stored.model_dump_json())
 
 
 def has_key(store: RunStore, key: str) -> bool:
     return key in _read(store).keys
 
 
-def key_for_invitation(store: RunStore, run: RunConfig) -> str:
+def key_for_invitation(home: Home, run: RunConfig) -> str:
     """The key that this home's peer prints, which is made now if it has none yet. Raises HomeError."""
-    keys = load_keys(store, run)
+    keys = load_keys(home, run)
     if keys.ensure_key():
-        save_keys(store, keys)
+        save_keys(home.run_store(run.run_id), keys)
     return keys.printed
 
 
@@ -58,8 +68,8 @@ def _read(store: RunStore) -> _StoredKeys:
 
 def _stored_contributors(store: RunStore) -> set[str]:
     """Only headers are read, since this precedes networking and a checkpoint can have many gigabytes."""
-    found = set(store.colleagues.read_words())
-    for path in store.checkpoints.glob("*/fragment-*.safetensors"):
+    found = {*store.colleagues.read_words(), *(store.names.read_dict() or ())}
+    for path in (*store.checkpoints.glob("*/*.safetensors"), *store.spares.glob("*.safetensors")):
         with contextlib.suppress(*UNREADABLE):
             state = StoredState.read(path)
             found.update(state.credit, (entry["peer_id"] for entry in json.loads(state.metadata.get("roll", "[]"))))

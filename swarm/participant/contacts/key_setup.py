@@ -13,7 +13,6 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.address_key import key_in
 from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
 from swarm.network.access.address_keys import AddressKeys
 from swarm.network.discovery import join
 from swarm.network.network import Network
@@ -25,7 +24,7 @@ def keys_while_joining(config: PeerConfig, home: Home, expected: RunConfig | Non
     """`expected`: the stored or new run that the peer will probably enter; certainly if `is_chosen`."""
     keys = AddressKeys()
     if expected is not None:
-        keys = load_keys(home.run_store(expected.run_id, make=False), expected, no_key=config.no_key)
+        keys = load_keys(home, expected, no_key=config.no_key)
     if key := key_in(config.initial_peers):
         keys.known, keys.is_required = [key, *(other for other in keys.known if other != key)], True
     elif not is_chosen:  # the peers in the line may be in another run by now, and that one is joined
@@ -34,7 +33,7 @@ def keys_while_joining(config: PeerConfig, home: Home, expected: RunConfig | Non
 
 
 async def settle_keys(
-    network: Network, config: PeerConfig, run: RunConfig, store: RunStore, *, named: Sequence[str], is_found: bool
+    network: Network, config: PeerConfig, home: Home, run: RunConfig, *, named: Sequence[str], is_found: bool
 ) -> None:
     """Give the network the keys of the run that it enters. `named`: the peers of the line that have answered.
     `is_found`: the run is theirs. Raises ConfigError."""
@@ -47,8 +46,8 @@ async def settle_keys(
     key = key_in(config.initial_peers)
     links = [await network.endpoint.link_to(peer_id) for peer_id in named if network.endpoint.is_linked(peer_id)]
     is_offered_keyless = is_found and not key and any(link.hints.get("keyless") for link in links)
-    no_key = config.no_key or (is_offered_keyless and not store.address_keys.exists())
-    keys = await asyncio.to_thread(load_keys, store, run, no_key=no_key)
+    no_key = config.no_key or (is_offered_keyless and not home.run_store(run.run_id).address_keys.exists())
+    keys = await asyncio.to_thread(load_keys, home, run, no_key=no_key)
     if is_found and not key:
         keys.contributors |= set(named)
     is_new_key = key and key not in keys.known and not run.is_private

@@ -148,7 +148,7 @@ def enter_swarm(
     save_rendezvous(store, network.rendezvous.maddrs)
     connection.own_relay.save(store.folder)
     named = connection.named_that_answered()
-    network.run(settle_keys(network, config, run, store, named=named, is_found=is_found))
+    network.run(settle_keys(network, config, home, run, named=named, is_found=is_found))
     network.run(network.enter(run, load_access(store)))
     if not run.is_private:
         network.run(network.share_keys())

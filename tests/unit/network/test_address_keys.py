@@ -71,6 +71,14 @@ def test_line_of_an_open_run_is_no_invitation_to_a_private_one():
     assert private.admit_caller(BO.peer_id, member(KEY).credential(BO.peer_id)) == NOT_INVITED
 
 
+def test_acquaintance_needs_the_config_and_nobody_else_gets_in_with_that():
+    ada = member(KEY)
+    ada.keys.acquaintances, ada.keys.config_key = frozenset([BO.peer_id]), OTHER_KEY
+    assert ada.admit_caller(BO.peer_id, member(OTHER_KEY).credential(BO.peer_id)) == ""
+    assert ada.admit_caller(BO.peer_id, "") == NO_KEY
+    assert ada.admit_caller(EVE.peer_id, member(OTHER_KEY).credential(EVE.peer_id)) == NO_KEY
+
+
 def test_contributor_needs_no_key():
     ada = member(contributors=[BO.peer_id])
     assert (ada.admit_caller(BO.peer_id, ""), ada.admit_caller(EVE.peer_id, "")) == ("", NO_KEY)
