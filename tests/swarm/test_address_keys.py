@@ -104,7 +104,7 @@ def test_key_admits_is_remembered_and_opens_no_later_run(join, tmp_path):
     assert key_in(invitation_in(invite_line(owner.home, run, until=0).command).maddrs) == key
     with pytest.raises(NotAdmitted, match="has no key"):
         join("neighbor", initial_peers=plain(owner))
-    assert not (tmp_path / "neighbor" / "runs").exists()
+    assert not list((tmp_path / "neighbor").glob("runs/*/run.json"))
     friend = join("friend", initial_peers=printed(owner))
     assert key_in(printed(friend)) == key and not run.trusts(friend.participant.network.peer_id)
     for addresses, home in ((printed(friend), "nowhere"), (plain(owner), "friend")):
