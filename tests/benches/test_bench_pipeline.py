@@ -7,9 +7,12 @@ from typing import Any
 
 import pytest
 import torch
-from benches.pipeline import padded_peer
+from benches.pipeline import bench, padded_peer
 from benches.pipeline.padded_peer import Padded, Times
 
+from swarm.cli.plan import with_known_shape
+from swarm.config import load_run
+from swarm.host.presets import run_file
 from swarm.pipeline.span import SpanCompute
 from tests.unit.pipeline.toy import HIDDEN, Toy, fragments_of, in_one_process, microbatches
 
@@ -82,3 +85,8 @@ def test_slow_computation_is_not_padded_further(clock: Clock, monkeypatch: pytes
     (tokens,) = microbatches(1, seed=1)
     slow.forward(1, tokens, start=0, end=1, tokens=tokens.numel())
     assert clock.now_s == 5
+
+
+def test_the_benchmark_has_four_stages() -> None:
+    plans = bench.stages_of(with_known_shape(load_run(run_file("gpt-jt"))))
+    assert [plan.fragment_span for plan in plans] == [(0, 7), (7, 14), (14, 21), (21, 28)]

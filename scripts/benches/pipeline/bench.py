@@ -19,7 +19,7 @@ from wanlab.topology import load
 from benches import options as common
 from benches import table as tables
 from benches.labrun import LabSwarm
-from swarm.cli.plan import machine_with, with_known_shape
+from swarm.cli.plan import parse_machine, with_known_shape
 from swarm.config import RunConfig, canonical_json, load_run, run_from_dict
 from swarm.forecast.hardware import KNOWN_GPUS
 from swarm.forecast.needs import Costs, costs_of, fewest_machines
@@ -30,6 +30,8 @@ from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
 
 NAME, HELP = "pipeline", "the speed that `swarm plan` expects of GPT-JT's stages, against a scale model (root)"
 GPU = KNOWN_GPUS["rtx-3090"]
+MACHINE = "24GB+8GB"
+"""With more main memory, fewer machines would hold the model with CPU offloading, instead of four stages"""
 HIDDEN = 256
 """Makes a message large enough to be paced as a steady stream, like those of the real model"""
 MICROBATCH_S = 1.25
@@ -46,10 +48,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     run = with_known_shape(load_run(run_file("gpt-jt")))
-    planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
-    plans = fewest_machines(planner, machine_with(GPU.name)).holding_plans
+    plans = stages_of(run)
     lines = options.lines[:1] if options.quick else options.lines
     return {"rows": [measure_line(options, costs_of(run), plans, line) for line in lines]}
+
+
+def stages_of(run: RunConfig) -> tuple[HoldingPlan, ...]:
+    planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
+    return fewest_machines(planner, parse_machine(MACHINE)).holding_plans
 
 
 def measure_line(
