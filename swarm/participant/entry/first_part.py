@@ -13,11 +13,13 @@ from swarm.host.hardware.device import limit_device_memory
 from swarm.host.hardware.malloc import keep_freed_memory, return_freed_memory
 from swarm.host.store.last_plan import limits_before_upgrade
 from swarm.host.store.run_store import RunStore
+from swarm.model.architecture import architecture
+from swarm.model.support.trial import find_structure
 from swarm.network.wire.records import Status
 from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer, StageSpan
 from swarm.placement.stage_transition import next_fragment
 from swarm.train.holding.plan import peer_snapshot
-from swarm.train.holding.plan.memory_planner import HoldingPlan
+from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.plan.planner import plan_holding
 from swarm.train.holding.plan.text_needs import PUBLIC_TEXT, TextNeeds
 from swarm.train.storage.checkpoint import newest_span
@@ -49,12 +51,25 @@ def plan_part(
         previous_limits=None if store is None else limits_before_upgrade(store),
         text=text,
     )
+    _check_can_be_cut(plan)
     limit_device_memory(device, config.max_gpu_memory or config.max_memory)
     if plan.planner.memory_mode.retention.is_frugal:
         return_freed_memory()
     elif device.type == "cpu" and 2 * plan.needed.main_bytes <= plan.memory_plan.main_limit_bytes:
         keep_freed_memory()
     return plan
+
+
+def _check_can_be_cut(plan: HoldingPlan) -> None:
+    """A run's config can have several fragments although its layers cannot be computed one by one."""
+    run = plan.planner.run
+    is_cut = plan.fragment_span != (0, run.fragments) or plan.planner.memory_mode.takes_turns
+    if is_cut and not find_structure(architecture(run)).has_stages:
+        raise DoesNotFit(
+            "this peer must hold the whole model, without offloading",
+            why="a stage of this model, or a single layer of it, would compute wrong results",
+            do="leave out --fragments and --max-fragments, allow more memory (--max-memory), or use a larger machine",
+        )
 
 
 def uncontested_plan(

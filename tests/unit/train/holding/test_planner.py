@@ -21,9 +21,10 @@ from swarm.config import (
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.hardware.memory import PROGRAM_BYTES
 from swarm.host.store.last_plan import MemoryLimits
+from swarm.model.structure import Structure
 from swarm.network.wire.records import Status, Tip
 from swarm.new_run.settings import with_fitting_base
-from swarm.participant.entry.first_part import uncontested_plan
+from swarm.participant.entry.first_part import plan_part, uncontested_plan
 from swarm.train.holding.plan.memory_modes import MemoryMode, bfloat16_problem, memory_modes
 from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
 from swarm.train.holding.plan.microbatches import MAX_IN_FLIGHT
@@ -90,6 +91,16 @@ def without_turns(monkeypatch):
 def test_peer_holds_the_whole_model_if_it_fits() -> None:
     chosen = place()
     assert chosen.fragment_span == (0, 6) and "the whole model" in chosen.description and chosen.memory_plan.fits
+
+
+@pytest.mark.slow
+def test_a_model_that_cannot_be_cut_is_held_only_whole(monkeypatch) -> None:
+    monkeypatch.setattr("swarm.participant.entry.first_part.find_structure", lambda config: Structure())
+    monkeypatch.setattr("swarm.participant.entry.first_part.keep_freed_memory", lambda: None)
+    assert plan_part(run_with(), PeerConfig(), CPU, statuses={}, peer_id="me").fragment_span == (0, 6)
+    for limit in {"fragments": "1:3"}, with_room(190):
+        with pytest.raises(SwarmError, match="must hold the whole model"):
+            plan_part(run_with(), PeerConfig(**limit), CPU, statuses={}, peer_id="me")
 
 
 def test_a_peer_holds_what_it_was_told_to_also_where_more_would_fit() -> None:
