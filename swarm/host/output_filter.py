@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterable
-from typing import Any, TextIO, cast
+from typing import Any, TextIO
 
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")
 """Libraries color their messages"""
@@ -43,4 +43,4 @@ def filter_standard_streams() -> None:
 
 def unfiltered(stream: TextIO) -> TextIO:
     """For views that draw with escape sequences. They must clean their own text."""
-    return cast(TextIO, stream.stream if isinstance(stream, _TextStream) else stream)
+    return stream.stream if isinstance(stream, _TextStream) else stream
