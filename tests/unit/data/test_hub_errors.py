@@ -187,8 +187,6 @@ def test_a_missing_source_of_a_later_phase_is_named_at_the_start(hub: SmallHub, 
 
     monkeypatch.setattr(model_details, "with_model_details", lambda run, **options: run)
     start = partial(model_details.run_to_start, run, None, folder=None, files=LocalFiles(), emit=print)
-    assert start() == run
-    monkeypatch.setattr(model_details, "can_ask", lambda: True)
     with pytest.raises(ConfigError, match="some/gone"):
         start()
 
