@@ -69,7 +69,7 @@ def refuse_rounds(peer: SeatPeer, liars: Container[str]) -> None:
 def admit_only_liars(peer: SeatPeer, liars: Container[str]) -> None:
     """It trains well and keeps its seat, but proposes and endorses no honest applicant."""
     rounds = peer.averager._fragments[0].rounds
-    make_proposal = rounds.opener._make_proposal
+    make_proposal, contribute = rounds.opener._make_proposal, rounds.member._contribute
 
     def censor(members: list[str], reducers: list[str]) -> RoundProposal:
         proposal = make_proposal(members, reducers)
@@ -81,14 +81,15 @@ def admit_only_liars(peer: SeatPeer, liars: Container[str]) -> None:
         )
         return censored
 
-    def endorse_liars(proposal: RoundProposal, answer: dict[str, Any]) -> dict[str, Any]:
+    async def endorse_liars(current: Any) -> dict[str, Any]:
+        proposal, answer = current.proposal, await contribute(current)
         named = proposal.seating.applicants if proposal.seating is not None else []
         endorsed = sum(1 << index for index, peer_id in enumerate(named) if peer_id in liars)
         signature = peer.key.sign(member_message(proposal.id, answer["tokens"], endorsed))
         return {**answer, "endorsed": endorsed, "signature": signature.hex()}
 
     rounds.opener._make_proposal = censor  # type: ignore[method-assign]
-    rounds.member._signed = endorse_liars  # type: ignore[method-assign]
+    rounds.member._contribute = endorse_liars  # type: ignore[method-assign]
 
 
 LIES: tuple[Callable[[SeatPeer, Container[str]], None], ...] = (
