@@ -336,7 +336,8 @@ def _document(value: Any, *, is_brief: bool = False) -> Any:
     document, is_brief = {}, is_brief or isinstance(value, (SourceConfig, PhaseConfig))
     for one in dataclasses.fields(value):
         item = getattr(value, one.name)
-        if item != default_of(one) or (item and not is_brief):
+        is_empty = not item and type(item) not in (int, float)
+        if item != default_of(one) or not (is_empty or is_brief):
             document[one.name] = _document(item, is_brief=is_brief)
     return document
 
