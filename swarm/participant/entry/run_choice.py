@@ -104,7 +104,7 @@ def choose_run(
             _keep_model(stored, home, config.base, None, emit)  # unless it has a copy already
         return RunChoice(stored, config.base)
     file = run_file(config.run)
-    draft = resumed_draft(file, config.base, home.path, peer_id)
+    draft = resumed_draft(file, config.base, home.path, peer_id, emit)
     if draft is not None and home.run_store(draft.run.run_id).has_checkpoints():
         choice, others = RunChoice(draft.run, draft.base_folder), list[GlobalState]()
     else:
@@ -128,18 +128,21 @@ def choose_run(
     return RunChoice(run, draft.base_folder, plan, held)
 
 
-def resumed_draft(file: Path, base: str | None, home: Path, peer_id: str) -> RunDraft | None:
+def resumed_draft(
+    file: Path, base: str | None, home: Path, peer_id: str, emit: Callable[[Event], None]
+) -> RunDraft | None:
     """The run that this peer has started from the settings of `file`, and from the model that its folders have now."""
     written = load_run(file)
     for stored in runs_of_file(file, home):
         draft, store = RunDraft(stored, *_model_folders(written, base)), RunStore.of(home, stored.run_id)
         is_own = stored.access is None or stored.access.owner == peer_id
-        if is_own and (store.inputs.exists() or is_confirmed(stored, file)) and _has_same_model(draft, written, home):
+        is_meant = is_own and (store.inputs.exists() or is_confirmed(stored, file))
+        if is_meant and _has_same_model(draft, written, home, emit):
             return draft
     return None
 
 
-def _has_same_model(draft: RunDraft, written: RunConfig, home: Path) -> bool:
+def _has_same_model(draft: RunDraft, written: RunConfig, home: Path, emit: Callable[[Event], None]) -> bool:
     """Whether the folders that the file names still have the tokenizer, the config and the weights of a stored run."""
     run, folder, source = draft.run, draft.weights_from, written.model.source
     is_local = is_path(written.tokenizer) or Path(written.tokenizer).is_dir()
@@ -153,10 +156,14 @@ def _has_same_model(draft: RunDraft, written: RunConfig, home: Path) -> bool:
             return False
     if folder is None or is_unchanged(folder, RunStore.of(home, run.run_id)):
         return True
+
+    def on_state(state: GlobalState) -> None:
+        emit(Check("model", f"checked part {state.fragment + 1} of {run.fragments} against {run.run_id}", 0.0))
+
     expected = zip(run.initial_digests, run.base_digests or [""] * run.fragments, strict=False)
     with contextlib.suppress(ConfigError):  # the weights do not even fit this run
         return all(
-            _read_digests(draft, [index], BaseCache(home), lambda state: None)[index] == digests
+            _read_digests(draft, [index], BaseCache(home), on_state)[index] == digests
             for index, digests in enumerate(expected)
         )
     return False
