@@ -77,7 +77,10 @@ def test_the_first_peer_may_start_at_that_moment_too(tmp_path: Path) -> None:
         place = f"/ip4/127.0.0.1/tcp/{probe.getsockname()[1]}"
     with peers_in_process() as make:
         first = make(tmp_path / "first", new_swarm=True, run=str(run), listen=[place], no_key=True)
-        joiners = [make(tmp_path / f"{n}", initial_peers=[f"{place}/p2p/{peer_id}"]) for n in range(JOINERS)]
+        joiners = [
+            make(tmp_path / f"{n}", initial_peers=[f"{place}/p2p/{peer_id}"], data=str(tmp_path))
+            for n in range(JOINERS)
+        ]
 
         def live(peer: InProcessPeer) -> None:
             peer.join()

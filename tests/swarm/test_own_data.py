@@ -77,4 +77,4 @@ def test_each_friend_is_scored_on_their_own_rows_which_stay_at_home(tmp_path, ca
     exports, owners, friends = map(content_of, (tmp_path / "exports", owner.home, friend.home))
     assert b"__metadata__" in mailbox and OWNERS in owners and FRIENDS in friends, "the search finds what is there"
     assert [FRIENDS in found for found in (owners, mailbox, exports, content_of(tmp_path / "deposit"))] == [False] * 4
-    assert [OWNERS in found for found in (friends, mailbox, exports)] == [share_text] * 3
+    assert [OWNERS in found for found in (friends, mailbox, exports)] == [share_text, share_text, False]

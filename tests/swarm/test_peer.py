@@ -251,7 +251,7 @@ def test_until_tokens_all_leave_with_the_same_weights(folder: Path) -> None:
     with Swarm(folder) as swarm:
         swarm.start_peer("--new-swarm", "--run", str(run), "--listen", place, "--no-key", *until)
         for _ in range(2):
-            swarm.start_peer("--initial-peers", f"{place}/p2p/{peer_id}", *until)
+            swarm.start_peer("--initial-peers", f"{place}/p2p/{peer_id}", "--data", str(folder), *until)
         swarm.wait_for(lambda: not swarm.running(), timeout_s=4 * START_S, what="60,000 tokens")
         while swarm.pump():
             pass

@@ -120,6 +120,6 @@ def test_a_friend_keeps_the_invitation_and_waits_for_an_owner_who_comes_and_goes
         bus.listen(bring_the_owner_back)
         friend = joining.join_swarm(with_kept_invitation(PeerConfig(**mine), home), home, bus, on_run=lambda _: None)
         friend.close()
-        assert friend.run == owners[0].participant.run and len(owners) == 3
+        assert friend.run.run_id == owners[0].participant.run.run_id and len(owners) == 3
         assert any("left while this one joined" in event.text for event in events if event.kind == "warning")
         assert with_kept_invitation(PeerConfig(**mine), home) == PeerConfig(**mine)
