@@ -201,7 +201,7 @@ def test_a_run_of_a_later_release_asks_for_an_update_whatever_keys_it_has(nets):
     owner.run(owner.dht.publish(f"{RUN.run_id}/config", later, ttl_s=60))
     with pytest.raises(JoinError, match="needs a newer version") as caught:
         find(nets.start("joiner", initial_peers=owner.maddrs), RUN.run_id, deadline_s=0.1)
-    assert "update swarm" in caught.value.do
+    assert "update swarm" in str(caught.value)
 
 
 @pytest.mark.slow
