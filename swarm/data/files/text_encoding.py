@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import contextlib
-from itertools import filterfalse
 from pathlib import Path
 
 import chardet
@@ -49,8 +48,8 @@ def _sample(path: Path, searched_bytes: int) -> bytes:
             size += len(block)
             if not block.isascii():
                 lines = block.splitlines(keepends=True)
-                foreign += b"".join(filterfalse(bytes.isascii, lines))
-                context = b"".join(filter(bytes.isascii, lines))[:CONTEXT_BYTES]
+                foreign += b"".join(line for line in lines if not line.isascii())
+                context = b"".join(line for line in lines if line.isascii())[:CONTEXT_BYTES]
                 if len(foreign) > BLOCK or _is_mostly_utf8(foreign):
                     break
                 searched_bytes = SEARCHED_BYTES  # only what follows can show that it was a stray byte
