@@ -256,7 +256,7 @@ def test_a_changed_run_config_under_the_same_name_misleads_nobody(
     evil.run(evil.dht.publish(join.RUNS_KEY, run.run_id, ttl_s=60))
     with peers_in_process() as make:
         line = [with_key(maddr, key_in(running.maddrs)) for maddr in evil.maddrs]
-        joiner = make(tmp_path / "joiner", initial_peers=line, join_timeout_s=20.0)
+        joiner = make(tmp_path / "joiner", initial_peers=line, data=str(running.home.path.parent), join_timeout_s=20.0)
         joiner.join()
         joiner.participant.start_averaging()
         assert canonical_json(joiner.participant.run) == canonical_json(run)
