@@ -245,7 +245,11 @@ def test_a_fragment_counts_those_who_hold_it():
 
 
 def test_the_monitor_marks_flagged_peers_first_and_shows_releases_and_devices():
-    peers = [seen("a"), seen("b", release="0.9.0", device="RTX 3090"), seen("c", release="0.9.0", device="CPU")]
+    peers = [
+        seen("a", release="0.10.0", device="CPU"),
+        seen("b", release="0.10.0", device="RTX 3090"),
+        seen("c", release="0.10.0", device="CPU"),
+    ]
     faulty = peers[1].peer_id
     view = monitor.summary(
         "demo-0123456789ab", peers, num_fragments=1, credit={faulty: 900}, unconfirmed={faulty: 300}, flagged=[faulty]
@@ -253,16 +257,15 @@ def test_the_monitor_marks_flagged_peers_first_and_shows_releases_and_devices():
     assert view["contributors"][0]["tokens"] == 900
     assert view["unconfirmed"] == [{"peer_id": faulty, "name": "b", "tokens": 300}]
     assert [(peer["release"], peer["device"], peer["flagged"]) for peer in view["peer_list"]][:2] == [
-        (None, None, False),
-        ("0.9.0", "RTX 3090", True),
+        ("0.10.0", "CPU", False),
+        ("0.10.0", "RTX 3090", True),
     ]
     lines = monitor.table(view, peers)
     assert lines[3].startswith("b ") and "?900" in lines[3]
-    assert lines[7:11] == [
+    assert lines[7:10] == [
         "unconfirmed part of the credit: b 300",
-        "swarm 0.8 or older: a",
-        "swarm 0.9.0 on CPU: c",
-        "swarm 0.9.0 on RTX 3090: b",
+        "swarm 0.10.0 on CPU: a, c",
+        "swarm 0.10.0 on RTX 3090: b",
     ]
 
 
