@@ -31,8 +31,12 @@ def save_run(run: RunConfig, home: Home) -> Path:
 
 
 def with_local_paths(run: RunConfig, store: RunStore) -> RunConfig:
-    """At the peer that has started the run, it has the folders that its published config lacks. Raises HomeError."""
-    local = store.local_config.read(run_from_json)
+    """At the peer that has started the run, it has the folders that its published config lacks. If their record is
+    damaged, the model can still be exported, and a start asks for --data."""
+    try:
+        local = store.local_config.read(run_from_json)
+    except ConfigError:
+        return run
     return run if local is None else with_paths_of(run, local)
 
 

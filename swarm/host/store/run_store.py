@@ -120,7 +120,7 @@ class RunStore:
     local_config = File(
         "local-run.json",
         "At the starter, the run config with this machine's folders, which are never sent",
-        Refuse("delete it, and start once with --data"),
+        IGNORE,
     )
     inputs = File("inputs.txt", "At the starter, the digest of the run file's settings", IGNORE)
     upgraded = File("upgraded", "Empty. Marks that the notice of an upgrade has been shown", NOT_READ)
