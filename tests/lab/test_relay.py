@@ -12,12 +12,14 @@ from simulators.forked import Forked
 from swarm.cli import invite, join, monitor
 from swarm.cli import run as run_command
 from swarm.errors import NobodyAnswers, NotAdmitted
-from swarm.network.wire.relay_address import through_relay
+from swarm.host.address_key import without_key
+from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.peer.local_swarm import environment
 from swarm.peer.options.verbs import line_arguments
 from tests.lab import lab_support
 from tests.lab.lab_support import Lab
 from tests.lab.test_group import Friends
+from tests.swarm.support import write_run
 from tests.waiting import PATIENCE
 
 pytestmark = [*lab_support.needs_a_lab, pytest.mark.timeout(900)]
@@ -114,6 +116,18 @@ def test_the_relay_needs_consent_and_admits_only_members(people, folder):
 
         people.together(owner, people.start("owner", *line_arguments(local), person="bo"))
     assert "this machine cannot reach the relay" in fails_to_join(address, "--relay", url)
+
+
+def test_the_printed_line_of_an_open_run_admits_through_the_relay_only_with_its_key(people, folder):
+    with running_relay(people.lab, "relay") as url:
+        owner = people.start("owner", "--new-swarm", "--run", str(write_run(folder, share_text=True)), "--relay", url)
+        people.until(lambda: "ready" in owner.newest, "the join command")
+        [address] = filter(is_relayed, owner.last("ready", "join").split())
+        people.together(owner, people.start("ada", "--initial-peers", address))
+        count = ("--initial-peers", address, "--once", "--min-peers", "2")
+        assert people.type("bo", monitor, folder / "bo", *count)[0] == 0
+        code, _, errors = people.type("elsewhere", join, folder / "stranger", without_key(address))
+        assert code == NotAdmitted.exit_code and not list(folder.glob("stranger/runs/*/*")), errors
 
 
 def test_training_scripts_meet_through_the_relay(people, folder):
