@@ -34,6 +34,7 @@ from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.fragments import find_blocks, frozen_counts
 from swarm.model.lora import cast_frozen_parameters, merge_adapters, use_kernel_layout
 from swarm.model.stage import Stage
+from swarm.model.support.trial import with_structure
 from swarm.train.holding.base_placement import BaseSizes, stream_layers
 from swarm.train.holding.checks.precision_check import PrecisionCheck
 from swarm.train.holding.held_model import CPU, build_held_model
@@ -96,6 +97,7 @@ def plain_model(model: Any, placement: Placement) -> PreTrainedModel:
     """A model without adapters, which is on the CPU. Its matrices are never written to."""
     device = placement.device
     say = placement.say
+    with_structure(model)
     size = _weight_bytes(model)
     is_widened = model.dtype != torch.float32 and (device == CPU or placement.needs_fp32)  # 16 bits are slow on a CPU
     if device == CPU and size > (free := available_bytes()):

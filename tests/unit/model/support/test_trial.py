@@ -11,7 +11,7 @@ from transformers.models.llama import modeling_llama
 
 from swarm.config import LoraConfig, ModelConfig, PhaseConfig, RunConfig
 from swarm.errors import ConfigError
-from swarm.model import chunked_loss, segment_support, stage, structure
+from swarm.model import chunked_loss, segment_support, stage
 from swarm.model.architecture import from_values
 from swarm.model.compute import gelu
 from swarm.model.skeleton import skeleton_from_config
@@ -38,7 +38,7 @@ PLAIN = Structure(
 
 @pytest.fixture(autouse=True)
 def planted_faults_are_not_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(structure, "_known", {})
+    monkeypatch.setattr(trial, "_known", {})
 
 
 def run_of(config: dict[str, Any], lora: LoraConfig | None = None) -> RunConfig:
