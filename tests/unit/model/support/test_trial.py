@@ -11,7 +11,7 @@ from transformers.models.llama import modeling_llama
 
 from swarm.config import LoraConfig, ModelConfig, PhaseConfig, RunConfig
 from swarm.errors import ConfigError
-from swarm.model import chunked_loss, segment_support, stage
+from swarm.model import chunked_loss, stage, structure
 from swarm.model.architecture import from_values
 from swarm.model.compute import gelu
 from swarm.model.skeleton import skeleton_from_config
@@ -178,13 +178,13 @@ def test_a_model_that_fails_is_refused_with_its_error(changes: dict[str, Any], e
 def test_layers_that_ignore_the_mask_are_unpacked_even_if_their_type_is_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(segment_support, "ATTENTION", {"conv", "full_attention"})
+    monkeypatch.setattr(structure, "ATTENTION", {"conv", "full_attention"})
     found = tried(LLAMA | {"model_type": "lfm2", "layer_types": ["conv", "full_attention"] * 2})
     assert found.separates_texts and not found.obeys_masks
 
 
 def test_texts_that_see_each_other_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.model.skeleton.unpack_when_needed", lambda model: None)
+    monkeypatch.setattr("swarm.model.support.preparation.unpack_when_needed", lambda model: None)
     with pytest.raises(ConfigError, match="does not support packed sequences"):
         check_structure(run_of(LLAMA | {"model_type": "lfm2", "layer_types": ["conv", "full_attention"] * 2}))
 
