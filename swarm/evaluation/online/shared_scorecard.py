@@ -25,6 +25,7 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Tip
 from swarm.participant.result.stored_weights import StoredWeights
+from swarm.participant.text.deleted_rows import is_text_withheld
 from swarm.participant.text.own_text import has_private_scores, own_validation_files
 from swarm.train.storage.scorecard import MAX_CONTRIBUTORS, Contributor, Scorecard, read_scorecard, write_scorecard
 from swarm.ui.contributors import contributor_rows
@@ -186,6 +187,7 @@ class SharedScorecard:
             return {"fallback" if self._is_fallback else "pending": is_pending, "own_rows": self._own_rows}, b""
         if len(self._served) < 10_000:
             self._served.add(link.peer_id)
-        is_private = has_private_scores(self._peer.run, self._peer.entry.store)
+        store = self._peer.entry.store
+        is_private = has_private_scores(self._peer.run, store) or is_text_withheld(store)
         shown = card.model_copy(update={"samples": []}) if is_private else card  # samples quote this peer's text
         return {"pending": is_pending}, shown.model_dump_json().encode()

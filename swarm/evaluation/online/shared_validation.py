@@ -18,12 +18,15 @@ from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import NetworkError
 from swarm.events import Validation
 from swarm.host import operations
+from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.progress_exchange import RemoteStallTimer
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict
+from swarm.participant.text.deleted_rows import is_text_withheld
+from swarm.participant.text.own_text import has_private_scores
 
 CALLS, CALL_S, MAX_RESULT_BYTES = CallRate(10.0, burst=20), 10.0, 256 * 1024
 POLL_S, MAX_ASKED = 0.25, 3
@@ -42,9 +45,8 @@ class SharedResult(Strict):
 class SharedValidation:
     """Answers other peers from its creation on. `fetch` must not be called on the network's thread."""
 
-    def __init__(self, run: RunConfig, network: Network, *, is_private: bool = False) -> None:
-        """`is_private`: other peers get only totals, since the digest does not prove that they have the rows."""
-        self._run, self._network, self._is_private = run, network, is_private
+    def __init__(self, run: RunConfig, network: Network, store: RunStore) -> None:
+        self._run, self._network, self._store = run, network, store
         self.held_out: str | None = None
         """Digest of this peer's validation set, once it is read"""
         self.first: Validation | None = None
@@ -113,6 +115,7 @@ class SharedValidation:
         return {"pending": is_validating}, shown.model_dump_json().encode()
 
     def _shown(self, result: Validation) -> Validation:
-        if self._is_private:
+        if has_private_scores(self._run, self._store):  # the digest does not prove that the asker has the rows
             return result.totals()
-        return result if self._run.has_common_text else dataclasses.replace(result, samples=[])
+        may_quote = self._run.has_common_text and not is_text_withheld(self._store)
+        return result if may_quote else dataclasses.replace(result, samples=[])

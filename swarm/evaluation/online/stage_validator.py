@@ -46,7 +46,7 @@ class StageValidator:
         self._trainer = trainer
         self._closed = threading.Event()
         self._budget = budget
-        self._shared = SharedValidation(peer.run, peer.network)
+        self._shared = SharedValidation(peer.run, peer.network, peer.entry.store)
         self._own_files = own_validation_files(peer.run, peer.entry.files)
         self._record: ValidationRecord | None = None
         self._is_overfitting = False

@@ -42,7 +42,6 @@ from swarm.host.hardware.malloc import trim_heaps
 from swarm.host.hardware.memory import MemoryPlan
 from swarm.host.hardware.write_budget import ALL_WRITES, best_bytes_allowed
 from swarm.participant.entry.run_folder import noted_folder
-from swarm.participant.text.own_text import has_private_scores
 from swarm.train.loop.trainer import Trainer, lower_thread_priority
 from swarm.train.storage.checkpoint import load_newest
 from swarm.train.storage.member_scores import read_member_scores
@@ -155,8 +154,7 @@ class Validator:
         self._milestone = self._milestone_of(self._start)
         self._waiting: deque[_Snapshot | None] = deque(maxlen=max(2, self._room - 1))
         """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
-        is_private = has_private_scores(peer.run, peer.entry.store)
-        self._shared = SharedValidation(peer.run, peer.network, is_private=is_private)
+        self._shared = SharedValidation(peer.run, peer.network, peer.entry.store)
         peer.bus.listen(self._on_event)
         self._has_ended.clear()
         self._thread.start()

@@ -1,15 +1,22 @@
 """Which edits of the owner's files withhold a shared text."""
 
+import asyncio
 import random
 import shutil
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
-from swarm.config import SourceConfig
+from swarm.config import PeerConfig, SourceConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.missing_text import PresentText
+from swarm.evaluation.online import shared_scorecard
+from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
+from swarm.events import Validation
 from swarm.host.store.run_store import RunStore
 from swarm.participant.text.deleted_rows import DeletedRows, is_text_withheld
+from swarm.train.storage.scorecard import Scorecard, write_scorecard
 from tests.unit.cli.test_add_text import ROWS, Owner
 from tests.unit.data.shared.support import numbered
 from tests.unit.data.task_sets import write_jsonl
@@ -136,3 +143,25 @@ def test_added_text_is_watched_too(tmp_path):
     assert is_withheld(owner)
     owner.add_rows(20, "%")
     assert owner.changes.withholds_text, "later amendments keep it"
+
+
+def test_scores_quote_no_rows_while_the_text_is_withheld(tmp_path):
+    owner, handlers = Owner(tmp_path), {}
+    store, sample = RunStore(owner.folder), {"prompt": "Home address", "after": "?"}
+    endpoint = SimpleNamespace(register_handler=lambda name, handler, rate: handlers.update({name: handler}))
+    network = SimpleNamespace(endpoint=endpoint)
+    validation = SharedValidation(owner.run, network, store)
+    validation.newest = SharedResult(result=Validation(1, 1.0, samples=[sample]), digests=[])
+    write_scorecard(store, Scorecard(scores=[{"name": "loss", "after": 1.0, "rows": 1}], samples=[sample]))
+    peer = SimpleNamespace(run=owner.run, network=network, entry=SimpleNamespace(store=store), collects=False)
+    peer.config = PeerConfig(no_validation=True)
+    with mock.patch.object(shared_scorecard, "Evaluator"):
+        shared_scorecard.SharedScorecard(peer)
+
+    def quoting():
+        answers = {name: asyncio.run(one(SimpleNamespace(peer_id="bo"), {}, b"")) for name, one in handlers.items()}
+        return {name for name, (_, body) in answers.items() if b"Home address" in body}
+
+    assert quoting() == {"validation", "scorecard"}
+    write_jsonl(owner.file, numbered(ROWS)[1:])
+    assert is_withheld(owner) and quoting() == set()
