@@ -79,6 +79,12 @@ def test_a_replaced_optimizer_and_a_new_layer_are_refused(folder):
             second.take_step()
 
 
+def test_steps_that_a_run_leaves_out_are_an_error(folder, monkeypatch):
+    monkeypatch.setattr("swarm.config.RunConfig.trusts", lambda run, peer_id: False)  # as for a stranger
+    with pytest.raises(ConfigError, match="does not accept steps as large"):
+        run_until(STEPS, folder, Loop(Recipe(schedule="by hand")))
+
+
 def test_a_trainer_continues_from_a_checkpoint_without_swarm(folder):
     import transformers
 
