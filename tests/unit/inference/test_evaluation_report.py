@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from swarm.evaluation.offline.card_note import CardNote
 from swarm.evaluation.offline.evaluation_report import markdown, report_lines, tables
 
 SCORE = {"name": "overruling", "questions": 120, "quasi_exact_match": 0.625, "macro_f1": 0.5, "shortened": 0}
@@ -32,7 +33,7 @@ REPORT: dict[str, Any] = {
     "raft": [SCORE, {**SCORE, "name": "banking_77", "quasi_exact_match": 0.0}],
     "raft_average": {"quasi_exact_match": 0.3125, "macro_f1": 0.5},
     "lm_eval": {"piqa": {"acc,none": 0.5, "acc_norm,none": 0.75}},
-    "warnings": ["one thing\x1b[2J", "another"],
+    "warnings": ["one thing\x1b[2J", CardNote("another")],
 }
 
 
@@ -53,7 +54,7 @@ def test_markdown_has_the_same_cells() -> None:
     for _, columns, rows in tables(REPORT):
         for row in [columns, *rows]:
             assert "| " + " | ".join(row) + " |" in text
-    assert "\n- Note: another." in text and "\x1b" not in text
+    assert "\n- Note: another." in text and "one thing" not in text
     assert "| piqa | acc_norm,none | 0.7500 |" in text
     assert all(line.count("|") == 4 for line in markdown({"lm_eval": REPORT["lm_eval"]}).splitlines() if "|" in line)
 
