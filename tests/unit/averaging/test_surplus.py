@@ -113,6 +113,7 @@ def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
     async def scenario(swarm):
         first = min(surplus_peers(swarm), key=lambda peer: peer.id)
         await swarm.advance(1)
+        assert swarm.state().tokens < TOTAL_TOKENS
         swarm.network.cut({peer.id for peer in swarm.honest() if peer.duty == "training"})
         await wait_until(first.averager.may_train)
         await asyncio.sleep(apart_s)
@@ -125,7 +126,7 @@ def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
         await wait_until(lambda: len(final_states()) == 1)
         assert swarm.peers[0].averager.states()[0].tokens >= TOTAL_TOKENS
 
-    play_run(scenario)
+    play_run(scenario, seed=1)  # with which the run has two more rounds
 
 
 def test_peers_that_add_no_progress_stand_by_on_a_fast_line_too():
