@@ -192,3 +192,13 @@ def test_events_keep_their_keys(stored):
     after = {event["event"]: event.keys() for event in train_alone(folder, "ada").json_lines()}
     for kind in ("check", "ready", "activity", "progress", "round", "left"):
         assert before[kind] <= after[kind]
+
+
+def test_a_member_of_a_group_follows_its_owner_again(stored):
+    folder = stored("0.9-group")
+    ada = folder.repeat("ada", "--join-timeout-s", "1")
+    ada.first("ready")
+    bo = folder.repeat("bo")
+    train_together(ada, bo)
+    check_continues(folder, "bo", bo)
+    assert folder.said["bo"]["peer_id"] in folder.swarm("group", "--home", "ada", "--json", "--join-timeout-s", "1")
