@@ -32,7 +32,8 @@ def main(argv: list[str] | None = None) -> int:
 def make_parser() -> argparse.ArgumentParser:
     from swarm.peer.options import peer_options
 
-    return peer_options.make_parser()
+    parser: argparse.ArgumentParser = peer_options.make_parser()
+    return parser
 
 
 def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
