@@ -92,10 +92,10 @@ def check_login_allowed(run: RunConfig, store: RunStore | None) -> None:
 
 
 def reads_private_data_set(run: RunConfig, store: RunStore | None) -> bool:
-    """For an export. Without a `store`, the run was trained elsewhere, so this user's lack of a login says nothing."""
-    if store is not None:
-        return _has_private_data_set(run, store)
-    return any(_is_local(source) or _anonymous_refusal(str(source.hub)) for source in _data_sets(run))
+    """Whether a data set of the run is not known to be public. The run may have used a login that this user lacks
+    now, so the hub is asked even without one."""
+    is_confirmed = store is not None and store.public_data.exists()
+    return any(_is_local(one) or (not is_confirmed and _anonymous_refusal(str(one.hub))) for one in _data_sets(run))
 
 
 def _has_private_data_set(run: RunConfig, store: RunStore | None) -> bool:

@@ -100,7 +100,7 @@ def test_scores_in_the_card_name_no_local_file_or_row(weights, tmp_path):
 @pytest.mark.parametrize("is_stored", [True, False])
 @pytest.mark.parametrize("gated", [True, False])
 def test_data_set_that_needs_a_login_is_private(weights, tmp_path, monkeypatch, gated, is_stored):
-    monkeypatch.setattr(text_consent, "get_token", lambda: "token" if is_stored else None)
+    monkeypatch.setattr(text_consent, "get_token", lambda: None)  # the user has logged out since
     monkeypatch.setattr(text_consent.HfApi, "dataset_info", lambda *_, **options: SimpleNamespace(gated=gated))
     run = dataclasses.replace(weights.run, data=DataConfig(hub="ada/notes"), tokenizer="bytes", tokenizer_digest="")
     found = dataclasses.replace(weights, run=run, store=RunStore(tmp_path) if is_stored else None)
