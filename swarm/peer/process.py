@@ -90,6 +90,10 @@ def launch(config: PeerConfig) -> int:
     _end_with_parents()
     if config.check:
         return show_preview(dataclasses.replace(config, device="cuda") if config.device == "all" else config)
+    if config.new_swarm and not config.keep_text and Path(config.home).expanduser().is_dir():
+        from swarm.peer.management.withheld_text import withhold_in_stored_runs
+
+        withhold_in_stored_runs(Home.open(config.home, exclusive=False))
     if config.device == "all":
         return every_gpu.run_on_each(config, every_gpu.gpu_devices())
     if system.IS_WINDOWS:

@@ -137,7 +137,7 @@ def test_neither_the_running_owner_nor_a_member_nor_the_mailbox_sends_a_deleted_
     assert has_chunks(tmp_path / "bob")
 
 
-@pytest.mark.parametrize("command", ["start", "invite"])
+@pytest.mark.parametrize("command", ["start", "new run", "invite"])
 def test_the_mailbox_is_told_of_a_row_that_was_deleted_while_the_owner_was_away(
     friends, tmp_path, run_peer, capsys, command
 ):
@@ -150,6 +150,9 @@ def test_the_mailbox_is_told_of_a_row_that_was_deleted_while_the_owner_was_away(
     if command == "start":
         code, error = run_peer("--home", owner.home.path, "--listen", "/ip4/127.0.0.1/tcp/0")
         assert code == 2 and "--new-data" in error and "--keep-text" in error
+    elif command == "new run":
+        new = "--new-swarm", "--run", write_run(tmp_path, name="corrected"), "--until-tokens", 100
+        assert run_peer(*new, "--home", owner.home.path, "--listen", "/ip4/127.0.0.1/tcp/0")[0] == 0
     else:
         assert invite.main(["--home", str(owner.home.path)]) == 0 and "--keep-text" in capsys.readouterr().err
     assert "shared text" in refusal(group, "bob", **line, join_timeout_s=1.0)

@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
+
 from swarm.config import RunConfig
+from swarm.errors import SwarmError
 from swarm.host.home import Home
 from swarm.host.program import print_stderr
+from swarm.host.saved_run import saved_runs
 from swarm.network.wire.keys import Keypair
 from swarm.participant.entry.run_folder import noted_files
-from swarm.participant.text.deleted_rows import DeletedRows
+from swarm.participant.text.deleted_rows import DeletedRows, is_text_withheld
 from swarm.peer.management.run_survey import is_running, survey_run, tell_peers
 from swarm.train.storage.amendment_file import load_amendment
 
 TIMEOUT_S = 10.0
+
+
+def withhold_in_stored_runs(home: Home) -> None:
+    """A new run on the corrected text does not end the earlier one, whose members and mailbox still have the rows."""
+    for run in saved_runs(home.path):
+        store = home.run_store(run.run_id)
+        has_copies = any(file.exists() for file in (store.colleagues, store.names, store.mailbox_found))
+        with contextlib.suppress(SwarmError):  # a damaged earlier run must not prevent this start
+            if run.text_digest and has_copies and not is_text_withheld(store):
+                withhold_deleted_rows(home, run)
 
 
 def withhold_deleted_rows(home: Home, run: RunConfig) -> bool:
