@@ -1,7 +1,7 @@
 """Keeps an open run closed to everybody who was not given its address (host/address_key.py).
 
 A caller never sends a key, but the HMAC of its own peer id under that key. The connection authenticates that id, so
-a proof is of no use to whoever receives it, and it says nothing about the run. Both ends of a link show one.
+its receiver cannot reuse the proof, which says nothing about the run. Both ends of a link show one.
 
 A run begins with one random key. Its contributors also admit each other by identity, so a run that is stored without
 a key needs neither its owner nor a new line. There, each peer that resumes alone makes a key, and all of them become
