@@ -5,8 +5,6 @@ The figures are in docs/benchmarks.md. Most benchmarks take minutes, and those t
 --quick only checks that one works.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

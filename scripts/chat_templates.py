@@ -28,8 +28,6 @@ The targets differ from TRL's on purpose for DeepSeek-R1 and Nemotron (TRL omits
 learns the next turn's marker as the stop token), and for OLMo 3 (TRL learns the token between turns, not the last one).
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

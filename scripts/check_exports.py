@@ -9,8 +9,6 @@ through the `openai` client in `swarm serve`. Ollama must be running, and keeps 
 `llama-server` must be on the PATH. The exit code is 1 if a program agrees on less than 95 % of the prompts.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ It converts the folder with `convert_hf_to_gguf.py`, starts `llama-server` on th
 its OpenAI-compatible route. Both programs must make the same tokens of a prompt, and give the same greedy answer.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import tempfile

@@ -8,8 +8,6 @@ those in the model's own greedy output. Ollama must be running, and keeps the mo
 call reuses the trained model. The exit code is 1 if fewer than 19 answers of a program count.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ growth of memory. Each runs in a process of its own that is capped at 60 s of CP
     scripts/data_limits.py [NAME ...]
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

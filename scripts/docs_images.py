@@ -6,8 +6,6 @@ scripts/docs_images.py speed-up RESULT      score against time, from the JSON fi
 scripts/docs_images.py page --data DATA     the page of a real peer, during a fine-tune on banking77 with a friend
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import itertools

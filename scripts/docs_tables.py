@@ -4,8 +4,6 @@
 Run it after changing a config field, an option or an event; tests/test_docs.py fails while a page is out of date.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import inspect

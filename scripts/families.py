@@ -14,8 +14,6 @@ that is entered and left at the same blocks. With a prefix: also under a 4D mask
 other. Packed: with masks and positions of segments, each is computed as it would be alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import itertools

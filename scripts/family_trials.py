@@ -3,8 +3,6 @@
 Each trial raises AssertionError, or whatever else goes wrong, unless the family passes it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from pathlib import Path

@@ -17,8 +17,6 @@ After each it is checked that all peers agree (I1), that no commit has stale wor
 complete model (I2), and that no peer waits for ever (I3), whichever peers died (I5). A failure shows its seed.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import importlib

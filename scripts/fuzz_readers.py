@@ -6,8 +6,6 @@ any input that takes more than 10 seconds, is printed with its seed.
     scripts/fuzz_readers.py --seed 1234 --count 1
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import csv

@@ -10,8 +10,6 @@
 Seeded: the same files on every machine, except for the text, which is that of the machine's Python.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -4,8 +4,6 @@ A narrow model keeps the depth, the order of layers, the multipliers, the rotary
 widths, its vocabulary and its number of experts are small, and its sliding window is shorter than a row.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from pathlib import Path

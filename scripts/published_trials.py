@@ -3,8 +3,6 @@
 Each trial raises AssertionError, or whatever else goes wrong, unless the model passes it.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import subprocess

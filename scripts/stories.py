@@ -14,8 +14,6 @@ removes the friend, or starts another run. Such a story passes if every process 
 furthest model that they have not discarded.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@ two hundred peers. Python's fork server imports them once, so a peer starts in t
 `main`, with real sockets, p2pd and signals.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import io

@@ -5,8 +5,6 @@
 Programs use it if HF_ENDPOINT is set to the address that it prints. It has no access control.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Peers for tests of placement."""
 
-from __future__ import annotations
-
 import functools
 
 from swarm.placement.placement_snapshot import StageSpan

@@ -4,8 +4,6 @@ All peers of a `World` know each other, and do nothing until they are started. M
 second, and the same seed gives the same scenario.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

@@ -1,7 +1,5 @@
 """The command `swarm`, also `python -m swarm`: starts the module that the first word names."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import NoReturn

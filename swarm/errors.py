@@ -16,8 +16,6 @@
 Commands print `str(error)` and exit; the traceback appears only with -v. `assert` is for bugs in swarm itself.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 from collections.abc import Iterable

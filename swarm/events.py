@@ -5,8 +5,6 @@ Users' scripts read the JSON of `Ready`, `Progress`, `Round`, `Warning` and `Lef
 (`tests/unit/core/test_events.py`).
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace

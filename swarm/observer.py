@@ -5,8 +5,6 @@ for its status, because entries of the DHT may be a minute old. Peers do not cou
 and it serves nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -4,8 +4,6 @@ Units are decimal (1 MB = 1,000,000 bytes), as for network links and disks; KiB,
 functions, standard library only.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import re

@@ -1,7 +1,5 @@
 """Points the Hugging Face libraries of a test at a small hub on loopback."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ memory. Errors are relative L2 norms, for normal values and for heavy tails (Stu
 residual of error feedback is measured after several rounds, and must not grow with their number.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Helpers for benchmarks that start other processes."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Sequence

@@ -1,8 +1,6 @@
 """A cache of results beside a benchmark's JSON file, so that an interrupted benchmark resumes. Each result is a file,
 named by a hash of its inputs and of the source code."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

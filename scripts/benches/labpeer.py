@@ -1,7 +1,5 @@
 """Starts one process of a swarm in the lab, and records its events with their time of receipt."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

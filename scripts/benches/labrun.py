@@ -3,8 +3,6 @@
 No process outlives the `with` block. A failure is a result too: DidNotFinish names the peer and quotes its stderr.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

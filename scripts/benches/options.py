@@ -1,7 +1,5 @@
 """Shared by the benchmarks: changes to the run that is measured, a folder to work in, and the lab."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tempfile

@@ -4,8 +4,6 @@ The data is not part of the repository. Each task reads a subfolder of the data 
 they are published.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import random

@@ -4,8 +4,6 @@ Each peer has the product's training step, text stream, scheduler and averager. 
 simulated: a step takes a given time, and bytes take time on each uplink. The processor time of rounds does not count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """Lets a benchmark change how long the passes of a resident peer take."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

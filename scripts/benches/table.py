@@ -1,7 +1,5 @@
 """Formats figures as Markdown tables with medians and ranges."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Sequence
 from typing import Any

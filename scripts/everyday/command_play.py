@@ -3,8 +3,6 @@
 It passes if every process ends, and the owner can export the furthest model of each run that they have not discarded.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shlex

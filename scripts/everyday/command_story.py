@@ -1,7 +1,5 @@
 """What an owner types in the morning, after a friend has trained through the night, as plain data."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

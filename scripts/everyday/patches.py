@@ -1,7 +1,5 @@
 """Changes to the program within the processes of a story. Each one is a context manager."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """A person with a home folder, who types README's commands. Each command is a real process."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

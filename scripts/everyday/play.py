@@ -1,7 +1,5 @@
 """Plays a story with real peers, and scores the model that the owner exports."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Finds a --max-memory with which a peer holds only a part of a model."""
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What happens to the people of a run, as plain data. Person 0 is the owner."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Answers are walks on a fixed random graph of words, so the loss falls towards the entropy of a step and never to zero.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

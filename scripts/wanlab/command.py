@@ -14,8 +14,6 @@
 Several labs live side by side: --lab NAME or $WANLAB chooses one (default: lab).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Starts the forwarder (forwarder.c) of one lab, talks to it, ends it."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from pathlib import Path

@@ -4,8 +4,6 @@ What is up is written down in /run/wanlab/NAME before anything is made, so that 
 down even one that came up half way. Everything a lab makes has a name that follows from its topology.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 import json

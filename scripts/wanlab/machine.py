@@ -4,8 +4,6 @@ The first lab makes it and the last one to go down removes it. /run/wanlab/NAME 
 what begins with a dot is shared, and changes only under the lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """A host as the kernel sees it: a network namespace, and a second one for its router when it is behind NAT."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

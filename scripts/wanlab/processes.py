@@ -4,8 +4,6 @@ A pid alone may name another process by the time it is used. So each is first he
 more, and only then is the signal sent, through the pidfd.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -3,8 +3,6 @@
 Each websocket message is one frame, whose first byte is its type. A datagram continues with the key of the other end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """What a lab needs of the machine, and which of it is not there."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

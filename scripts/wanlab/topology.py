@@ -4,8 +4,6 @@ A topology is a YAML file (README.md has the format). swarm/forecast/topology.py
 `swarm plan` does; here is what only the lab needs: queues, jitter, loss, NAT, addresses and sysctls.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@ In `join`, `owner` and `stage`, the Windows peer is killed and resumes, and both
 FOLDER must be new and below /tmp. It keeps the home folders, and the output of each command.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json
@@ -269,7 +267,7 @@ def main(folder: Path, names: list[str]) -> int:
             try:
                 with computers(folder / name) as both:
                     print(f"{name}: passed, {CASES[name](*both)}", flush=True)
-            except (AssertionError, subprocess.TimeoutExpired):
+            except AssertionError, subprocess.TimeoutExpired:
                 print(f"{name}: FAILED\n{traceback.format_exc()}", flush=True)
                 failures += 1
     return int(failures > 0)

@@ -5,8 +5,6 @@ are left are started together. Each process must end unless it waits for an abse
 of full length must be final, and the peers that meet must end with the same weights. Weights are only digests here.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import random

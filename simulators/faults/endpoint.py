@@ -1,7 +1,5 @@
 """A stand-in for the endpoint, on the simulated network. As in the product, each request is served by its own task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping

@@ -7,8 +7,6 @@
 - The run grows only for new rows, or for a text that it had gone on without.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

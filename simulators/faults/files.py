@@ -1,7 +1,5 @@
 """Stand-ins for a peer's files, on a disk of limited size. Each byte stands for `scale` real ones."""
 
-from __future__ import annotations
-
 import errno
 import math
 from collections import Counter

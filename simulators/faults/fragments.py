@@ -1,7 +1,5 @@
 """The small fragments of simulated runs, and their initial states."""
 
-from __future__ import annotations
-
 import torch
 
 from swarm.averaging.state.global_state import GlobalState, initial_state

@@ -1,7 +1,5 @@
 """A simulated peer with a text of its own. Row hashes, the owner's list, states and pace are the product's."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

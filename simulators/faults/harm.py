@@ -6,8 +6,6 @@
 - No peer leaves a finished history for an unfinished one, or a rolled-back history for one without that rollback.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass

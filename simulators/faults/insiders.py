@@ -7,8 +7,6 @@
 The checker does not check their ledgers, but `check_guards` checks what they have achieved at honest peers.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -16,8 +16,6 @@ Of peers that lie, only the offers and commits are noted.
 Every history is known here, since every commit is noted when the first process applies it, also by one that then dies.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable

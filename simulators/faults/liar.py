@@ -4,8 +4,6 @@ It announces and serves invented versions, signs commits alone, and opens rounds
 notices if a peer accepts any of this, because its tokens were never offered (invariants.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random
@@ -94,7 +92,7 @@ class Liar(Endpoint):
                 lie = self._rng.choice((self._sign_alone, self._open_and_fall_silent))
                 try:
                     await wait_for(lie(index, tip), 5.0)
-                except (TimeoutError, NetworkError):
+                except TimeoutError, NetworkError:
                     continue
 
     def _beat(self, peer_id: str, like: Status | None) -> None:

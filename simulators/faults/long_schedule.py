@@ -6,8 +6,6 @@ so most swarms are small and most fragments have two blocks. Some small swarms h
 as large ones do.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ step of a task belongs to the process in whose context it was created. The callb
 is thawed, as with SIGSTOP.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq

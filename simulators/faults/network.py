@@ -6,8 +6,6 @@ Messages that are in flight when it heals may arrive much later, because TCP bac
 newcomer before it hears from the other side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The owner of a simulated run: signs amendments into its peer's disk, as `swarm run` does."""
 
-from __future__ import annotations
-
 import random
 
 from simulators.faults.harm import Broken

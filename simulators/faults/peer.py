@@ -2,8 +2,6 @@
 It can be killed or frozen between any two of its steps, and a new process resumes from its disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """Takes one safeguard out of the product, to show that the schedules find the bug that it prevents."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

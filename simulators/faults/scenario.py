@@ -7,8 +7,6 @@ quiet      no task may still be waiting (I3)
 ending     if the run is complete, its peers must agree on one result (ending.py)
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """What happens to a simulated swarm, and when: plain data that is drawn from a seed, and can be printed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 

@@ -6,8 +6,6 @@
 - The garbage collector waits until the schedule is over.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

@@ -5,8 +5,6 @@ Every export must be a committed model, as computed from undamaged values in mem
 weights, unless those are damaged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -4,8 +4,6 @@ It behaves like network/transport/send_queue.py on a perfect line: the bodies of
 share the rate equally. Messages without a body do not wait, and a limited downlink is shared equally by its senders.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Ways in which a simulated peer can lie about seats and rounds. In all else it acts like an honest one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from typing import Any
 

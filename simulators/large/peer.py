@@ -1,7 +1,5 @@
 """A simulated peer for swarms with seats: it trains only with a seat, has an uplink, and knows few other peers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

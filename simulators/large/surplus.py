@@ -4,8 +4,6 @@ A row spreads notices as `RosterWatch` does, believes them by `RosterView.believ
 roster. The swarm replaces a row by a `SeatPeer` as soon as its ticket wins. Lying rows offer a forged notice.
 """
 
-from __future__ import annotations
-
 import torch
 
 from swarm.averaging.round.admission import winning_ticket

@@ -1,8 +1,6 @@
 """A swarm of any size in one process. The founders, and every peer that applies for a seat or has one, are real
 averagers whose ledgers are checked (faults/invariants.py). The others are rows of a table (surplus.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, defaultdict

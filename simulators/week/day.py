@@ -1,8 +1,6 @@
 """A day of eight friends with uplinks of 5 to 40 Mbit/s and speeds of up to 10:1. Half of them join late, and each
 sleeps once, for five minutes up to a third of the day."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -5,8 +5,6 @@ rolls back once. Two of the 28 fragments stand for all, so the day, the absences
 The protocol's timeouts are not shortened. The states are in files, as with 32 GB of main memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 The numbers of parts and chunks, and all times and rates, remain those of the real run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

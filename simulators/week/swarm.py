@@ -1,7 +1,5 @@
 """Friends who train a model of real size (sizes.py). Their averagers are real, and their inner steps are noise."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """`swarm.TrainerCallback`: lets a trainer of transformers or TRL join a swarm. See docs/own-loop.md."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

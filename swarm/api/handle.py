@@ -1,7 +1,5 @@
 """`PeerHandle`: what `swarm.start` and `swarm.join` return."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys

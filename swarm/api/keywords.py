@@ -1,7 +1,5 @@
 """Turns keyword arguments into options of `swarm peer`, and that command's errors back into Python's terms."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

@@ -1,7 +1,5 @@
 """`swarm.start` and `swarm.join`: keyword arguments become the options of `swarm peer`, which checks and runs them."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import sys

@@ -1,7 +1,5 @@
 """Saves a model from a Python program into the home folder, from where a peer reads it like any other folder."""
 
-from __future__ import annotations
-
 import hashlib
 import tempfile
 from pathlib import Path

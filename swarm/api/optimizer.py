@@ -1,7 +1,5 @@
 """`swarm.Optimizer`: lets any PyTorch training loop join a swarm. See docs/own-loop.md."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

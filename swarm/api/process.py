@@ -4,8 +4,6 @@ A peer takes over signals and torch's thread settings, and replaces its process 
 may happen to a user's script or notebook, so the API runs the same program as `swarm peer --ui json`.
 """
 
-from __future__ import annotations
-
 import atexit
 import collections
 import contextlib
@@ -150,9 +148,9 @@ def _parse_event(line: str) -> Event | None:
     try:
         values = json.loads(line)
         event_type = _EVENT_TYPES[values.pop("event")]
-        floats = {field.name for field in dataclasses.fields(event_type) if field.type == "float"}
+        floats = {field.name for field in dataclasses.fields(event_type) if field.type is float}
         return event_type(**values | {key: math.nan for key in floats if values[key] is None})  # JSON has no NaN
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         return None
 
 

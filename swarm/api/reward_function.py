@@ -3,8 +3,6 @@
 The file is source code, not a pickle: friends must be able to read it, and its digest must not depend on the machine.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 import hashlib
@@ -87,7 +85,7 @@ def _source_of(function: FunctionType) -> str:
     try:
         source = textwrap.dedent(inspect.getsource(function)).rstrip()
         ast.parse(source)
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         raise ConfigError(f"cannot read the source code of {function.__name__}", do=_ADVICE) from None
     if source.startswith("@"):
         raise ConfigError(f"cannot copy {function.__name__}, which has a decorator", do=_ADVICE)
@@ -117,7 +115,7 @@ def _literal(name: str, value: Any) -> str:
     text = "{" + ", ".join(sorted(map(repr, value))) + "}" if isinstance(value, set) and value else repr(value)
     try:
         ast.literal_eval(text)
-    except (ValueError, SyntaxError):
+    except ValueError, SyntaxError:
         raise ConfigError(
             f"the reward function uses {name}, of type {type(value).__name__}",
             why="it runs in another process, which gets only its imports, functions and plain constants",

@@ -1,7 +1,5 @@
 """Rows from a Python program as a JSON Lines file, which a peer reads like any other file."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import hashlib

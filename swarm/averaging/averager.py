@@ -5,8 +5,6 @@ it calls `trained()` after each inner step, and reads `pending()` and `tips()`. 
 run or some of them, and `add()` and `remove()` change which ones while it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

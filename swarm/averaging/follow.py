@@ -4,8 +4,6 @@ A peer misses commits while it is cut off, suspended or slow. It notices it from
 invites a peer that answers that it is at another version.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass, field
@@ -79,7 +77,7 @@ class Follower:
         state = fragment.ledger.state
         try:
             moved = await self._catch_up(fragment, peer_id) or await self._download_state(fragment, peer_id)
-        except (NetworkError, StateError):
+        except NetworkError, StateError:
             moved = False
         if not moved and fragment.ledger.state is state and not self.is_switching_history(fragment):
             self._exclude(fragment, peer_id)

@@ -1,7 +1,5 @@
 """What a peer keeps for each fragment that it holds: lifecycle, ledger and rounds."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from collections.abc import Callable, Mapping, Set

@@ -3,8 +3,6 @@
 Every request is validated first (I4). Requests that arrive while this peer is joining are refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ covers many times `tokens_per_round`, and pausing there would waste the machine.
 exceeds `MAX_LEAD_ROUNDS` both in tokens and in the time that this peer's recent commits have taken.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 

@@ -4,8 +4,6 @@ Statuses come every 1.5 s; in between a peer is assumed to keep its speed. The t
 once: waiting for the next status would delay each round by a heartbeat.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ them leaves. Statuses report each holder's version and pending tokens. Only hold
 roster, only its peers and some guests are, and a pause follows each commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Estimates how much a peer uploads in a day. It downloads about as much."""
 
-from __future__ import annotations
-
 import math
 
 from swarm.averaging.decisions.opening import FEWEST_RESTED_ROUNDS, LINE_SHARE

@@ -1,7 +1,5 @@
 """The commands of `swarm`, one module each, and their list for `swarm --help` and shell completion."""
 
-from __future__ import annotations
-
 import importlib
 from types import ModuleType
 

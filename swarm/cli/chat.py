@@ -10,8 +10,6 @@ A live swarm computes each token with its peers. That is slow, but nothing is do
 the last fragment see your text.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ eval "$(swarm completion bash)"        in ~/.bashrc
 eval "$(swarm completion zsh)"         in ~/.zshrc, after compinit
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ The demo ends soon after the takeover, unless --run or --until-tokens sets its l
 which is recreated each time.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import math

@@ -3,8 +3,6 @@
 It prints no addresses, keys or files. Clock offset and reachability come from other peers, so they need a running peer.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import importlib.metadata

@@ -15,8 +15,6 @@ as in training. Training comes first, so a busy swarm takes longer. The run's he
 machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

@@ -12,8 +12,6 @@ AutoModelForCausalLM.from_pretrained("my-model") then loads it without swarm ins
 what it was trained on and how to use it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence

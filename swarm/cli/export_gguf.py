@@ -1,7 +1,5 @@
 """The options --gguf and --ollama of `swarm export`."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Sequence

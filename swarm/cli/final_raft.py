@@ -1,7 +1,5 @@
 """The last step of `swarm start --recipe`: RAFT for the trained model and for its original."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """swarm finish: the same as swarm stop."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

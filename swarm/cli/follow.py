@@ -8,8 +8,6 @@ Following never runs code. It reads no file of yours unless you pass --data, and
 --use-hub-login. Options are remembered. swarm service install keeps following after a reboot.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import os

@@ -7,8 +7,6 @@ swarm invite NAME --group invites a member. Members who follow you take part in 
 unless you pass --no-group.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

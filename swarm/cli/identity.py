@@ -8,8 +8,6 @@ can act as you: keep it like a password. Two machines must not run with it at th
 them apart.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

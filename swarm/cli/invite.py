@@ -13,8 +13,6 @@ Anyone who has the command can use it, so send it only to the person that it is 
 peer, or through another one that the command names. Only the run's owner and delegates can invite.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -10,8 +10,6 @@
 Your peer downloads the model, the settings and any shared text. Ctrl+C stops it without losing work.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

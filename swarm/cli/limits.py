@@ -6,8 +6,6 @@
 `off` removes a limit. A change persists after a restart, unless the peer is started with a different value than before.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

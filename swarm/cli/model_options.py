@@ -1,7 +1,5 @@
 """Command-line options that evaluate, chat and serve share. No heavy imports, so that --help is fast."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Iterator

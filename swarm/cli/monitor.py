@@ -9,8 +9,6 @@ is not counted and serves nothing. Ends with Ctrl+C; for cron and scripts there 
 code 1 if there are fewer).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

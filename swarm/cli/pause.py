@@ -4,8 +4,6 @@ swarm pause       until swarm resume
 swarm pause 2h    for two hours
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from typing import Any

@@ -10,8 +10,6 @@ planned as peers plan it for themselves. No weights are loaded, and no peer is a
     swarm plan --run my-run.yaml --topology home-asym --memory 16GB --flops 0.3T
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import itertools

@@ -11,8 +11,6 @@ The peer's work is not undone. But if it has a text of its own, the run goes on 
 it. The command then states the cost, and keeps a copy of the present model.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

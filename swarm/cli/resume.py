@@ -1,7 +1,5 @@
 """swarm resume: end the pause of the peer on this machine."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

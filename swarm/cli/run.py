@@ -16,8 +16,6 @@ A change is signed with your key, and takes effect with the next round. Peers th
 return. The model card of an export lists all changes.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import shlex

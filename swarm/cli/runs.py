@@ -8,8 +8,6 @@ Below each run are the settings in which it differs from the others. Other comma
 Deleting a run that you own also withdraws it from your group and from its mailbox.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

@@ -8,8 +8,6 @@ time, with the weights that were loaded at the start. A browser shows the run's 
 trained model side by side. Ctrl+C stops the server.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

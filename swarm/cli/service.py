@@ -7,8 +7,6 @@ Join or start a run manually first: the service resumes it. If you follow a grou
 options are those of swarm peer. It is a user unit of systemd on Linux, and a launch agent on macOS.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import os

@@ -11,8 +11,6 @@ A fine-tune trains LoRA adapters. `new` makes a model and a tokenizer that suit 
 on this machine unless you agree to share it. Ctrl+C stops the peer, and the same command resumes the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

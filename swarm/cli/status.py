@@ -4,8 +4,6 @@ The exit code is 1 if no peer is running. It is 0 for a complete run that was be
 that --run-id names.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

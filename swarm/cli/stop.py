@@ -1,7 +1,5 @@
 """swarm stop: stop the peer on this machine as Ctrl+C does, and wait until it has handed over its work."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Sequence

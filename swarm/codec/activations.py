@@ -14,8 +14,6 @@ so neighboring values cannot share a scale as in quantise.py. This codec instead
 A message depends on no earlier one, so it can be sent to any peer.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from dataclasses import dataclass

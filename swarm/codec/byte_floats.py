@@ -3,8 +3,6 @@
 They are the high byte of an fp16 value, divided by `SCALE`. In memory and in files they stay fp32.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from torch import Tensor
 

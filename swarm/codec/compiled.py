@@ -4,8 +4,6 @@ Loading numba takes a second and `KERNEL_BYTES`, so only a peer with large round
 two on its own CPU, because a single different bit in an outer step would give it another digest (I1).
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import logging

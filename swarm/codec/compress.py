@@ -8,8 +8,6 @@ codes that fit.
 The compressed size depends on the values. Messages may have at most `max_size`, and plans use `usual_bytes`.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 import zstandard

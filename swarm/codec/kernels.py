@@ -4,8 +4,6 @@ Without `fastmath`, LLVM neither reorders nor fuses floating-point operations, s
 The inner loops have fixed lengths and no branches, since only then are they vectorized. See compiled.py.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numba

@@ -9,8 +9,6 @@ scale (quantise.py) chooses on which side the additional number is. To pack, the
 one int16 or int32 and shifted onto each other. Vector units do this as fast as the cache delivers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

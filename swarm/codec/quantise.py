@@ -24,8 +24,6 @@ On a GPU the values are quantised and packed there, and only bytes are copied to
 measures the speed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Each function works on blocks: fp32 [blocks, 256]. Only the sign of a zero that is not sent may differ between the two.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

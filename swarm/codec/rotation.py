@@ -4,8 +4,6 @@ It flips signs in a pseudo-random pattern, and applies a two-dimensional DCT-IV 
 Unlike a Hadamard transform, that works for any size. The transform is part of the wire format.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import math

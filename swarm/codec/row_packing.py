@@ -5,8 +5,6 @@ that have one come first, then the 4-bit fields, and so on. A row is cut into as
 the first slice takes the lowest bits of each byte. The number of columns must be a multiple of 8.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

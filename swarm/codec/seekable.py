@@ -9,8 +9,6 @@ A seekable part consists of
     blocks, fine blocks, bits (uint32 each) | offset of each frame, and of the end (uint32 each) | frames
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import struct
@@ -112,7 +110,7 @@ class SeekablePart:
             self.shape = PartShape(*_HEADER.unpack(blob[: _HEADER.size]))
             count = -(-self.shape.quantised_bytes // FRAME_BYTES) + 1
             self._offsets = np.frombuffer(blob[_HEADER.size : _HEADER.size + 4 * count], np.uint32, count)
-        except (struct.error, KeyError, ValueError):
+        except struct.error, KeyError, ValueError:
             raise self._damaged() from None
         self._unit = self._decompress(quantise.UNIT_BYTES, 0)  # every range needs it
         self._ahead: tuple[int, int, EncodedPart | None] = 0, 0, None
@@ -157,7 +155,7 @@ class SeekablePart:
         decompress = _per_thread.decompress
         try:
             frames = [decompress(data[low - edges[0] : high - edges[0]]) for low, high in itertools.pairwise(edges)]
-        except (zstandard.ZstdError, MemoryError):
+        except zstandard.ZstdError, MemoryError:
             raise self._damaged() from None
         return b"".join(frames)[skipped : skipped + size]
 

@@ -7,8 +7,6 @@ buffers for reuse and never returns them to the system, so they are small.
 On any other device, and on a card that has failed their check, each function makes an ordinary copy.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

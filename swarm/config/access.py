@@ -1,7 +1,5 @@
 """The part of a run config that says who may take part. Standard library only, as in `swarm/config/run.py`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The `averaging` section of a run config."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal

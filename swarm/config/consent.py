@@ -1,7 +1,5 @@
 """The errors for what a peer does only if its user agrees."""
 
-from __future__ import annotations
-
 from swarm.errors import ConfigError
 
 ROWS_DELETED = "rows of the shared text have been deleted or changed in your files"

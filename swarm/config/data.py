@@ -7,8 +7,6 @@ in which sources are mixed, the objective, and the length in tokens of the whole
 To add a text format, see `FORMATS`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable
@@ -249,7 +247,7 @@ def check_encoding(name: str) -> None:
     """Raises ConfigError unless the name is empty or that of a text encoding."""
     try:
         b"\n".decode(name or "utf-8", "surrogateescape")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise ConfigError(
             f"the encoding {name[:60]!r} cannot be used",
             do="use a name such as windows-1252, gb18030 or shift_jis. UTF-8 and UTF-16 need none",

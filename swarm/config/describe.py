@@ -1,7 +1,5 @@
 """Describes run configs to people: the name of the model, and the settings in which runs differ."""
 
-from __future__ import annotations
-
 import dataclasses
 import glob
 import json

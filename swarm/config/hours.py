@@ -1,7 +1,5 @@
 """The hours in which this machine takes part, by its own clock and time zone: `22:00-07:00`, or several with commas."""
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ which each peer substitutes its own `--data` (data/files/local_files.py). The st
 (host/saved_run.py), so at the starter a `RunConfig` has them, while its JSON and its id do not.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import re

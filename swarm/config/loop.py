@@ -1,7 +1,5 @@
 """The `loop` section of a run config, which marks a run of `swarm.Optimizer` or `swarm.TrainerCallback`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from swarm.errors import ConfigError

@@ -1,7 +1,5 @@
 """Adapters for a frozen model. Part of the run config (`swarm/config/run.py`). Standard library only."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ never change. Each member computes the upgrade whenever it reads them, and needs
 Only this module and participant/entry/upgrade.py, which prepares a run's folder, know earlier formats.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from swarm.config.loop import DRAWN_SEED

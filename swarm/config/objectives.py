@@ -3,8 +3,6 @@
 docs/extending.md explains how to add one.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The inner optimizers that `train.optimizer` can name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

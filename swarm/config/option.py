@@ -1,7 +1,5 @@
 """What the declaration of an option consists of, and the kinds of values that options take."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import itertools

@@ -3,8 +3,6 @@
 Its flag, variable, key in a config file, help, checks and Python keyword follow from that declaration.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ Typos must not pass silently: an unknown key, a word in place of a number, or `y
 names the place (`train.betas`) and lists the known keys. Standard library and yaml only, as in `swarm/config/run.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools
@@ -222,7 +220,7 @@ def short_repr(value: Any) -> str:
     """`value` for an error message, at most 200 characters."""
     try:
         return repr(value)[:200]
-    except (ValueError, RecursionError):  # Python writes no integer of more than 4300 digits
+    except ValueError, RecursionError:  # Python writes no integer of more than 4300 digits
         return "a value too long to show"
 
 

@@ -1,7 +1,5 @@
 """The values of `--relay`."""
 
-from __future__ import annotations
-
 import re
 
 from swarm.config.option import Value

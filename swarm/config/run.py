@@ -6,8 +6,6 @@ the SHA-256 of that JSON, so a changed config is another run.
 The text below each field of a run config is its row in docs/reference/run-file.md (scripts/docs_tables.py).
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools
@@ -368,7 +366,7 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
         raise ConfigError("a run config from the swarm is too long", why=f"{len(text)} > {MAX_RUN_CONFIG_BYTES} bytes")
     try:
         document = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ConfigError("a run config from the swarm is not JSON", do="join through another peer") from None
     origin = "the swarm's run config"
     run = run_from_dict(upgraded(document, origin=origin) if isinstance(document, dict) else document, origin=origin)

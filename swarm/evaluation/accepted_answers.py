@@ -1,7 +1,5 @@
 """Finds all answers that a file accepts for a prompt: those of other rows with that prompt, and those in a list."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Turns the measurements of two models on the same rows into a scorecard."""
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

@@ -1,7 +1,5 @@
 """The examples on which a model is measured, in the tokens of that model."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

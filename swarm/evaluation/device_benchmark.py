@@ -4,8 +4,6 @@ The model is a Llama with random weights, so nothing is downloaded. Both loops t
 tokens and in the same precision.
 """
 
-from __future__ import annotations
-
 import gc
 import statistics
 import time

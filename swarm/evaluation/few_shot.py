@@ -5,8 +5,6 @@ stops using the examples in its prompt. The sentences of few_shot_tasks.json wer
 language model, so they need no download and are in no user's data.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator

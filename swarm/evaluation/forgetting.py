@@ -4,8 +4,6 @@ Held-out rows cannot show this, because they are like the training text. The pas
 changes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Generates a model's answers to examples, in batches where the model allows it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Loss on the held-out text of a run, which no peer trains on, for each source and objective."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence

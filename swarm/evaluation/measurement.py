@@ -3,8 +3,6 @@
 A measurement is filled in place, so an interrupted one keeps its results, and a later one adds only what is missing.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The scores of each row of a measurement, by the run's own loss, and their totals as a `Validation`."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from itertools import chain

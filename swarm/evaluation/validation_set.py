@@ -1,7 +1,5 @@
 """The held-out rows of a run as a dataset, and the part of it that validation and the scorecard measure."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from dataclasses import replace

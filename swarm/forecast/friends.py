@@ -1,7 +1,5 @@
 """Forecasts how much sooner friends with equal machines and connections would end an adaptive run."""
 
-from __future__ import annotations
-
 import functools
 
 from swarm.averaging.decisions import trainer_count

@@ -5,8 +5,6 @@ rates are dense, on tensor cores, accumulated in fp32. For GeForce cards of the 
 rate (NVIDIA's white papers of GA102 and AD102). Peers of exact runs compute at the fp32 rate.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Estimates this machine's training speed within seconds, for a planned memory mode and a sample of the run's text."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

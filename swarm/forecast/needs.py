@@ -5,8 +5,6 @@ Traffic follows from the codecs' encoded sizes. Nothing is trained, measured or 
 (about 2 kB/s), downloads by new peers, and TCP headers (3 %). For speed, duration and cost see outlook.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -14,8 +14,6 @@ peers of an adaptive run train further tokens.
 Not counted: peers that join and leave, the smaller rounds at the start of a run, and the reading of text.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Formats the output of `swarm plan` from the figures of its JSON."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from swarm.units import format_bytes, format_count, format_layers, format_seconds

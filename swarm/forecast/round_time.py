@@ -11,8 +11,6 @@
 The protocol is described in averaging/round/protocol.py. The constants below were measured.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Unlike friends.py, it assumes no connection, and imports no torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ topology file may override that for a pair (the format: scripts/wanlab/README.md
 the same functions, and adds what only it needs: queues, jitter, loss, NAT, addresses. A plan ignores those settings.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Mapping

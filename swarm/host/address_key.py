@@ -6,8 +6,6 @@ It stands before the peer id, so that an address still ends with that. It is rem
 stored in the address book or sent to a peer.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

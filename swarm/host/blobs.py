@@ -1,7 +1,5 @@
 """Immutable byte strings that need not be in memory. `blob[start:end]` reads a range of one, and `blob[:]` all."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

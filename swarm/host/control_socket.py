@@ -8,8 +8,6 @@ sends the first secret before its request.
 The peer sends the second before its answer, since another program may have the port of a peer that was killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -108,7 +106,7 @@ def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
         exchange = _exchange_on_loopback if is_on_loopback else _exchange_on_unix_socket
         request = json.dumps({"command": command, **arguments}).encode() + b"\n"
         answer: dict[str, Any] = json.loads(exchange(home.expanduser(), request, command == "checkpoint"))
-    except (FileNotFoundError, ConnectionError, ValueError, struct.error):
+    except FileNotFoundError, ConnectionError, ValueError, struct.error:
         has_run = os.path.isdir(home.expanduser() / "runs")
         start = "resume it with swarm start" if has_run else "start a run first with swarm start MODEL DATA"
         do = f"{start}, or give another home folder: --home DIR"

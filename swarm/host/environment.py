@@ -1,7 +1,5 @@
 """Lets `python3 -m swarm.peer` and the scripts of a checkout run without an activated environment."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

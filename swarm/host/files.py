@@ -4,8 +4,6 @@ Windows refuses to replace or delete a file while any program has it open, and t
 file. Virus scanners and commands such as `swarm status` open files for a moment, so these operations are repeated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

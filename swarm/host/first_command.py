@@ -4,8 +4,6 @@ A piped invitation follows it: it begins with `python -m swarm.peer` for a run o
 `swarm join`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

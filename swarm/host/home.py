@@ -9,8 +9,6 @@ A swarm has no central server, so a peer can rejoin through any peer that it has
 next start needs --initial-peers; if the key is lost, the peer gets a new id. Neither costs any weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -6,8 +6,6 @@ takes long. A `StallTimer` lets a wait last for as long as a count changes, so t
 the model or the speed of a disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

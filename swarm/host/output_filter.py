@@ -4,8 +4,6 @@ File names, rows and other peers' names can contain escape sequences, with which
 clipboard. The standard streams filter them, so that no single message can forget to.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable

@@ -6,8 +6,6 @@
 Nothing is synced. A chunk counts only if it still has its hash, so a torn write or a flipped bit costs one chunk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

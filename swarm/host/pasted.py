@@ -1,7 +1,5 @@
 """Repairs commands that a chat program has altered: long dashes, curly quotes, invisible characters and line breaks."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable

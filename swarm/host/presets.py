@@ -4,8 +4,6 @@ In a checkout, also one installed with `pip install -e`, they are beside the pac
 `swarm/presets` (package_dir in setup.cfg). So `python -m swarm.peer --new-swarm` always finds its demo run.
 """
 
-from __future__ import annotations
-
 import filecmp
 from pathlib import Path
 

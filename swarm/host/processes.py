@@ -4,8 +4,6 @@ Windows has no fork or exec, and one process cannot send another a signal that i
 Ctrl+C reaches all processes of a console, but does not interrupt a thread that waits for a lock.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import math

@@ -2,8 +2,6 @@
 Nothing heavy is imported, so that --help does not wait for torch.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import filecmp

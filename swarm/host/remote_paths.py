@@ -4,8 +4,6 @@ On Windows, a backslash separates folders, `C:x` leaves any folder that it is jo
 looking at a share logs in to its server. A user's own files on Linux and macOS may have such names all the same.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path, PurePosixPath, PureWindowsPath

@@ -4,8 +4,6 @@ A run's config is not its file: the start fills in digests, commits and defaults
 the run's folder records a digest of the file's settings, and the same command finds its run by that.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -4,8 +4,6 @@ A file is the length of its header in 8 bytes, the header in JSON, and the bytes
 only whole files, while swarm streams files that are larger than main memory. Imports no torch.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -54,7 +52,7 @@ class Header(NamedTuple):
                     span = range(data_start + start, data_start + end)
                     tensors[name] = TensorEntry(entry["dtype"], tuple(entry["shape"]), span)
             return cls(tensors, dict(table.get(_METADATA) or {}))
-        except (AttributeError, KeyError, TypeError):
+        except AttributeError, KeyError, TypeError:
             raise ValueError("its header does not describe tensors") from None
 
 

@@ -1,7 +1,5 @@
 """Stores run configs in the home folder, so that a start without arguments can resume a run."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from pathlib import Path

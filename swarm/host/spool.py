@@ -3,8 +3,6 @@
 What outlives its process is checked against hashes, so nothing is synced and a torn write does no harm.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

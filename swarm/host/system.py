@@ -1,7 +1,5 @@
 """Which system this is, what Windows is refused, and how its clock, shell and terminal differ."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

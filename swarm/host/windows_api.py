@@ -1,7 +1,5 @@
 """The calls of Windows' API for which the standard library has no function. Import it only on Windows."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import sys

@@ -5,8 +5,6 @@ The user's lines and the model's answers follow each other. The oldest are forgo
 not fit into the context. Input and output are in swarm/cli/chat.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 

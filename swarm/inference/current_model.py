@@ -3,8 +3,6 @@
 It goes through a temporary export, so it is exactly what `swarm export` and `from_pretrained` give.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decides who may read an export, since a model can repeat its text, and whether its card may quote rows."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 
@@ -35,7 +33,7 @@ def is_private_model(found: GlobalWeights) -> bool:
         real = {path.resolve() for path in paths}
         folders = {folder for path in real for folder in path.parents}
         return not (_others_may(stat.S_IROTH, real) and _others_may(stat.S_IXOTH, folders))
-    except (SwarmError, OSError):  # it has moved, or is on another machine
+    except SwarmError, OSError:  # it has moved, or is on another machine
         return True
 
 

@@ -4,8 +4,6 @@ transformers writes a tokenizer.json only. llama.cpp's converter also needs the 
 tokenizer came with, so an export has the vocabulary files of its source.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from pathlib import Path
@@ -100,7 +98,7 @@ def _read(source: str, name: str, revision: str | None = None) -> bytes | None:
         if folder.is_dir():
             return (folder / name).read_bytes()
         return Path(hf_hub_download(source, name, revision=revision)).read_bytes()
-    except (OSError, ValueError, HfHubHTTPError):  # ValueError: a path of another machine
+    except OSError, ValueError, HfHubHTTPError:  # ValueError: a path of another machine
         return None
 
 

@@ -5,8 +5,6 @@ A model from an export or a checkpoint runs on this machine (local_model.py). A 
 on its last training phase, which may have taught it to read a prompt in both directions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Loads a run's global weights from a peer's disk or from a live swarm, for export, evaluation or inference."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ Many rows pass a layer before the next one is read. Of the embedding only the ne
 passes in slices. Generation works too, but reads all weights again for each token.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

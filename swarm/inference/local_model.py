@@ -6,8 +6,6 @@ Each generated token then sees all tokens before it through the cache. `generate
 the model card warns of it.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The system caches as much of them as it has room for, so the model may be larger
 library maps files as writable, which Linux refuses for a file that is larger than main memory and swap together.
 """
 
-from __future__ import annotations
-
 import mmap
 import warnings
 from pathlib import Path

@@ -4,8 +4,6 @@ Trained weights are read in slices, and adapters are merged into their base a fr
 less memory than the whole model.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ A large model is held like the frozen base of a LoRA run. Its matrices keep thei
 each product, and those that do not fit into a GPU are streamed from main memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import math

@@ -1,7 +1,5 @@
 """Resolves the TARGET of `swarm chat`, `serve` and `evaluate`. It imports no torch, so a typo is reported at once."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Opens the model that a user names on the command line of `swarm evaluate`, `chat` or `serve`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace

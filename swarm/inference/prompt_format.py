@@ -5,8 +5,6 @@ token for continuing a text ([S2S]). Without it the model may take the prompt fo
 model is asked in its chat template, if it has learned one in the run or before it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

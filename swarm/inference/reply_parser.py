@@ -1,7 +1,5 @@
 """Splits a chat model's reply into thought, answer and tool calls, with transformers' response parser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import cached_property
@@ -107,7 +105,7 @@ def _parse(text: str, call_format: dict[str, Any] | None, tools: Any, *, is_fina
         message, last_events = parser.finalize() if is_final else ({}, [])
         functions = [call.get("function", call) for call in message.get("tool_calls", ())]
         calls = [{"name": str(one["name"]), "arguments": one.get("arguments", {})} for one in functions]
-    except (ValueError, LookupError, TypeError, AttributeError):  # a malformed or unfinished call stays text
+    except ValueError, LookupError, TypeError, AttributeError:  # a malformed or unfinished call stays text
         return _parse(text, None, None, is_final=is_final) if call_format else ParsedReply(text)
     texts = dict.fromkeys(fields, "")
     for event in events + last_events:

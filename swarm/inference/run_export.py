@@ -1,8 +1,6 @@
 """Exports a run as a folder with tokenizer, run config and model card: the whole model in Hugging Face layout
 (model/export/hf_folder.py), or its adapters alone in that of PEFT (model/export/peft_adapter.py)."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,8 +1,6 @@
 """Downloads a model from a live swarm for a command. What is large goes to a folder in which the same command continues
 after a kill, and which is deleted at the exit once the download is complete."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import shutil

@@ -6,8 +6,6 @@ training at the moment, which differ a little from the global weights of an expo
 fragment see the text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A run's system prompt at inference. A model that was trained with one needs it to answer as it has learnt."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import itertools

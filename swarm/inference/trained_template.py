@@ -1,7 +1,5 @@
 """Chooses the chat template with which a run's model is asked as it was trained."""
 
-from __future__ import annotations
-
 import copy
 from itertools import chain
 

@@ -3,8 +3,6 @@
 Every mistake in the config raises a ConfigError that says what to change.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ twice. This requires logits that are a linear function of the last hidden states
 models compute the loss themselves.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -5,8 +5,6 @@ what comes after (final norm, head). Cuts depend on the architecture alone, so a
 Works on names and shapes: a model on the meta device can be cut as well.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import accumulate

@@ -15,8 +15,6 @@ All peers have the same values of the base (rounded to bfloat16 unless the base 
 precision in which it computes with them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import hashlib

@@ -5,8 +5,6 @@ It is defined in the same way for a model on this machine and for a live swarm (
 use a model restore its mode and torch's random state, so they can run between two inner steps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ that every peer can build the model. The others then download the weights from p
 different peers.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections.abc import Callable

@@ -8,8 +8,6 @@ the forward pass. So each call remembers its weights and uses them again in the 
 have others by then.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Mapping

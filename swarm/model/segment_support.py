@@ -5,8 +5,6 @@ they are to predict. So their texts are computed separately (`support/unpacking.
 (prefix-LM, UL2) is refused before anything is built.
 """
 
-from __future__ import annotations
-
 from transformers import PreTrainedConfig
 
 from swarm.config import RunConfig

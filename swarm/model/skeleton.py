@@ -4,8 +4,6 @@ A peer that holds a part of a model allocates memory for that part only, and rem
 (`swarm/model/stage_builder.py`). The head is untied, so names, shapes and fragments are those of the real model.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import torch

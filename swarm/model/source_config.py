@@ -1,7 +1,5 @@
 """Combines `model.config` with the config of the weights in `model.source`, for a folder and a hub id alike."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The names and shapes of the tensors in a fragment: all that averaging knows of a model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -12,8 +12,6 @@ the whole model does. The trial of a config finds whether that holds for it (`su
 A stage can be cut on the meta device and filled later, so it never needs memory for the modules that it does not hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any

@@ -10,8 +10,6 @@ checkpoints of all can be read in parts. One differs from `build_model`: transfo
 youtu's embedding to zero, whatever the file says.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 Everything that depends on the family asks here, so that a plan, a preview, a peer and an export have the same answer.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Names, replaces and allocates the parameters and buffers of a model, which may be on the meta device."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ has three names: in the language model, in the wrapper, and in the files. Gemma 
 `model.language_model.norm.weight` and `language_model.model.norm.weight`.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import json

@@ -5,8 +5,6 @@ An attempt asks all its sources at once, and ends when all of them fail at the s
 other sources, and moves only what is missing. A subclass adapts the transfer to the messages of one kind of source.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -4,8 +4,6 @@ Other threads use `Network.run(coroutine)`. Nothing forks: the processes of hive
 with their parent, outlive it and hide partial failures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -3,8 +3,6 @@
 advances   {topic}  ->  {count}
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import Any

@@ -1,8 +1,6 @@
 """Finds what `--data` names for a new run: a file, a folder, a pattern or a data set on the hub. It imports no large
 library, so that a wrong path is reported immediately."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass, replace

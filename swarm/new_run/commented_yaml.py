@@ -1,7 +1,5 @@
 """Writes a run config as editable YAML, with the keys that differ from their defaults or are often edited."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

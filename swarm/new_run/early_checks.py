@@ -1,7 +1,5 @@
 """Checks that need only the file system. They run before the large libraries are imported, which takes seconds."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

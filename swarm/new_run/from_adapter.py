@@ -3,8 +3,6 @@
 Merging suits every kind of adapter and of run, and makes the adapted model the reference of DPO and GRPO.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Callable

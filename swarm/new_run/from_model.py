@@ -1,7 +1,5 @@
 """Finds the run file for a command with `--model` and `--data` in the home folder, or writes a new one."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import secrets

@@ -1,7 +1,5 @@
 """Chooses how a new run reads a data set on the hub: its revision, its commit, and whether it is streamed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

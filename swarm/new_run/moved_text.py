@@ -1,7 +1,5 @@
 """Finds the run that a command has started from files that are gone. A run with shared text has its own copy."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from pathlib import Path

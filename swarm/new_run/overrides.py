@@ -1,7 +1,5 @@
 """Settings of a new run that the user has given on the command line: `--rank`, `--set KEY=VALUE` and the like."""
 
-from __future__ import annotations
-
 import dataclasses
 import typing
 from collections.abc import Mapping
@@ -115,7 +113,7 @@ def _parse_assignment(assignment: str) -> tuple[str, Any]:
     hint = KEY_TYPES.get(key)
     try:
         value = text if hint in (str, str | None) else yaml.load(text, Loader=Yaml)
-    except (yaml.YAMLError, ValueError, RecursionError):
+    except yaml.YAMLError, ValueError, RecursionError:
         value = text  # `convert` says which type is expected
     if hint is None:  # transformers checks the values of a model's config
         return key, value

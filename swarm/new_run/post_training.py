@@ -1,7 +1,5 @@
 """Settings for a new run that learns from preferences (DPO) or rewards (GRPO), and the samples that `--check` shows."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Relates the length of a run to its model and its texts, and warns about a plan that cannot give a useful model."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 

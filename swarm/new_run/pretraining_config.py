@@ -1,7 +1,5 @@
 """Turns the config.json of a finished model into one that is fit for training from random weights."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import itertools

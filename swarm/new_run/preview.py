@@ -1,8 +1,6 @@
 """`swarm peer --new-swarm --check`: previews a run's data, objective and resource needs on this machine. Nothing is
 started, and nothing is written outside the Hugging Face cache."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import tempfile

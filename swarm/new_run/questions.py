@@ -1,7 +1,5 @@
 """Asks the starter of a new run whether a column of its table holds labels."""
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 import sys

@@ -4,8 +4,6 @@ In the long form, the phases keep their shares of the run, and steps and rounds 
 prompts first break a causal model, and a short run ends before it has recovered. So the short form stays causal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial

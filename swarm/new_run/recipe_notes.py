@@ -1,7 +1,5 @@
 """What the start and `--check` say about a recipe: its form, the answers that it learns, and texts that it repeats."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

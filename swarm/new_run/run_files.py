@@ -7,8 +7,6 @@ A command finds its file by these inputs, so it resumes the same run whatever se
 A file without stored inputs is recognised by its content.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib
@@ -198,7 +196,7 @@ def read_inputs(run_file: Path) -> StoredInputs | None:
     try:
         document = json.loads(inputs_path(run_file).read_bytes())
         inputs: StoredInputs = dataclass_from_dict(StoredInputs, document, origin="", at="")
-    except (OSError, ValueError, ConfigError):
+    except OSError, ValueError, ConfigError:
         return None
     return inputs
 

@@ -4,8 +4,6 @@ They describe a run of one peer. The run is adaptive, so it scales them to the p
 (averaging/methods/fine_tune.py).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace

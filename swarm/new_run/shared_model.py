@@ -4,8 +4,6 @@ Peers send each other everything that a run from a folder needs (train/holding/m
 a run never ask the hub. The folder consists of hard links into the hub's cache where the file system allows it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Looks at each source of a run by itself, before the run starts."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Notes for the user who starts a run: who can join, and whether earlier training is left unused."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shlex

@@ -1,7 +1,5 @@
 """Finds the model folders that `--model` has made in a home folder, and that only one run still needs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds a peer's part of the model, and the mover of a pipeline stage."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -8,8 +8,6 @@
 Subclasses add the model and the training. Failures raise SwarmError, and `close` releases everything from any state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

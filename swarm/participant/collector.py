@@ -4,8 +4,6 @@ Its status is that of a trainer without fragments, marked `collects`, so the oth
 usual.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import threading

@@ -1,8 +1,6 @@
 """Leaving without a loss: what this peer has learnt goes into rounds, other peers get the states that they lack, and
 peers that leave together end with the same weights."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

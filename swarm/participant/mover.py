@@ -11,8 +11,6 @@ newcomer is a peer that moves away from a single fragment. A peer that dies whil
 peer that dies: the tokens since its last round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping

@@ -7,8 +7,6 @@ retire  after a complete run, agree on its result with the other peers and serve
 roles.py says what each kind of peer holds, and phase.py how far it is.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Everything that a training peer does with text, from the checks before it joins to its leaving."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time

@@ -1,7 +1,5 @@
 """What a peer needs for a run that learns from preferences or rewards."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

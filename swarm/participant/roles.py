@@ -8,8 +8,6 @@
 A peer keeps its role when the run ends, since it still needs its model for scores and for newcomers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -7,8 +7,6 @@ and other peers get the states that they lack. The second one ends it at once. S
 to stderr. Exit codes: 0 done, 1 error, 2 wrong usage, 77 not admitted to the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Decides from the peers' statuses when the demo's stages have formed, which peer it kills, and when."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path

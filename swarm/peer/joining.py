@@ -1,7 +1,5 @@
 """Joins a swarm for a peer. On a terminal, a newcomer waits for the people who invited it, however long it takes."""
 
-from __future__ import annotations
-
 import functools
 import math
 import sys

@@ -5,8 +5,6 @@ Every peer is a process of its own (`python -m swarm.peer --ui json`) with its o
 run and the others join it, as friends would. Ends when the run is complete, at --until-tokens, or with Ctrl+C.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """What the mailbox, a group and the ending may use of a participant, which only the peer itself starts and closes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Protocol
 

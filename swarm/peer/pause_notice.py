@@ -4,8 +4,6 @@ A peer announces its pause as it leaves. But a pause can also begin before the p
 nobody online. The paused process must stay small, so a child process connects as an observer and delivers the notice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ socket around the `Participant` that trains.
 These are available within a second and during a pause, so nothing here imports torch until training starts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os
@@ -288,7 +286,7 @@ class Peer:
                 with self._stop.at_once():
                     self._wait_until_free(notice)
                     self._participant = self._join(stack)
-            except (Interrupted, Exception):  # a library that is interrupted while it loads raises errors of its own
+            except Interrupted, Exception:  # a library that is interrupted while it loads raises errors of its own
                 notice.withdraw()
                 if not self._stop.asked:
                     raise

@@ -1,7 +1,5 @@
 """What peers, rendezvous peers, followers and training scripts all keep in their home folder while they run."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 
 from swarm.errors import HomeError

@@ -1,7 +1,5 @@
 """The process of a rendezvous peer without a run: `swarm peer --role rendezvous` in a home folder that has none."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -4,8 +4,6 @@ Both are stored in the home folder, so they survive a restart. A changed limit a
 different value for that option.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """What a peer does for the mailbox of its run (participant/mailbox/)."""
 
-from __future__ import annotations
-
 from swarm.peer.participant_views import StateHolder
 
 

@@ -11,8 +11,6 @@ nothing that waits for a verdict. No origin takes all training slots, and a free
 the fewest, so that one with many microbatches cannot starve the others.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 

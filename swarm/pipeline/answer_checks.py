@@ -11,8 +11,6 @@ with another peer after it, before it is blamed. If no two agree, no peer is bla
 Checks run in the background and never block training. If a peer refuses or is gone, the check ends without a result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -5,8 +5,6 @@ they react to it. But the gradient that comes back shows that: noise `e` raises 
 `e^T F e / 2`, where the Fisher information `F` is the expected outer product of the gradient.
 """
 
-from __future__ import annotations
-
 import logging
 import statistics
 from collections import defaultdict, deque

@@ -10,8 +10,6 @@ If the loss has a reference model, each stage also computes its blocks with the 
 forward as further rows after the microbatch's own, and have no gradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 

@@ -7,8 +7,6 @@ computed twice. The replaced peer is notified that its answer is not needed. If 
 peer holds the fragment as well, it continues itself: it had handed over early only to share the work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

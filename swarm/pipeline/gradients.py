@@ -10,8 +10,6 @@ their verdict. If that turns out negative, the stage has trained on rows that an
 always wait for the verdict, so progress and credit stay exact.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass, field
 

@@ -11,8 +11,6 @@ A slow line or a long pipeline needs more microbatches in flight than that. Room
   repeats the forward pass with the current weights, as in SWARM (https://arxiv.org/abs/2301.11913).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass
 

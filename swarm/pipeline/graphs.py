@@ -1,7 +1,5 @@
 """What a stage keeps of a microbatch between its forward and its backward pass (compute.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ lowest priority everywhere (work_queue.py, admission.py). The answer comes from 
 is training at that moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Iterable, Sequence

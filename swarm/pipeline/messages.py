@@ -5,8 +5,6 @@ A request says "do this microbatch, from this fragment on". The answer is the gr
 the path that the microbatch took. Only its origin may declare it done (microbatch_handler.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Annotated, Literal, NamedTuple

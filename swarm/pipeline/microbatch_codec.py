@@ -12,8 +12,6 @@ Values have full rank. A low-rank path sent 96 times fewer bytes, but a small mo
 1.73, and pretrained models have no such path.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -30,8 +30,6 @@ The origin is the first peer of the path: its own microbatches enter here at fra
 and every peer forgets its microbatches after `FORGET_MICROBATCH_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -1,7 +1,5 @@
 """Repeats a computation that ran out of memory: with half as many sequences at once, then in the next memory mode."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

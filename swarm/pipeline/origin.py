@@ -13,8 +13,6 @@ That is `Origin.run`. Adaptive runs need fresh gradients and use `Origin.step_in
 after each step, as GPipe does (https://arxiv.org/abs/1811.06965).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

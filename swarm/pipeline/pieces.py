@@ -4,8 +4,6 @@ A piece is a smaller microbatch: some of the rows, or some of the examples that 
 attend to each other, and gradients are weighted by their targets, so the step's gradient stays the same.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ A peer that computes nothing and fabricates its answers is the fastest of all. S
   usual, is not waited for: one slow peer would otherwise halt all that hold the fragments before it.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

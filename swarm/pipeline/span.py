@@ -4,8 +4,6 @@ All training goes through these passes. A model that fits its device is a single
 spans (train/step/), and a pipeline stage is a span whose neighbors are on other peers (compute.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Which peers want the result, and whether its gradients count, is decided in microbatch_handler.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Sequence

@@ -1,7 +1,5 @@
 """Accounts for the time of a stage by sampling what it does, as a profiler would."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

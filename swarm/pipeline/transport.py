@@ -1,7 +1,5 @@
 """Connects the pipeline to the network: its calls, its request handlers, and the peers that can be called."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

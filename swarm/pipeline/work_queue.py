@@ -10,8 +10,6 @@ gets a tenth of the time that this takes. So requests cannot halt training, and 
 still answers them. In the same way a thread that also has work of its own gives at most half of its time to all others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import itertools

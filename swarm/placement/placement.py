@@ -30,8 +30,6 @@ Beside peers with the whole model, the stages form a pipeline of their own. It g
 whole peers send no microbatches, but can compute the rest of one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Collection, Iterable

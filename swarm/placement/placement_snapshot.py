@@ -5,8 +5,6 @@ placement.py tolerates. It is used for placement only. Impossible entries are le
 that lies can make the swarm slower, but not train it wrongly.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ one takes room that it needs. Fragments that are loaded and not yet served are i
 Petals and SWARM stop serving, load everything, and start again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Set
 
 import numpy as np

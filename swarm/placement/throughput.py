@@ -14,8 +14,6 @@ Shapes: F fragments, S stages (each of one or more peers), K candidates (K stage
 are in work per second, and work is in any unit for each microbatch, so rates are in microbatches per second.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Multi-line texts that all views share: the join command, and the summary at the end of a run."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

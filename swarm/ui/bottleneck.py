@@ -1,7 +1,5 @@
 """Names what limits a pipeline, from the time accounts of its stages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from swarm.network.wire.records import Status

@@ -5,8 +5,6 @@ mouse selection) or a slow reader would block training, and other peers would co
 pipe it writes nothing, and training continues.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os
@@ -124,7 +122,7 @@ class ViewThread:
                     break
                 self.view.show(*item)
             self.view.close()
-        except (OSError, ValueError):  # broken pipe, terminal gone, stream closed
+        except OSError, ValueError:  # broken pipe, terminal gone, stream closed
             self._go_quiet()
             while self._queue.get() is not None:
                 pass

@@ -1,7 +1,5 @@
 """Formats each contributor's share of the training for the page, the monitor and the model card."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The number of peers over time, as a chart of one line."""
 
-from __future__ import annotations
-
 from swarm.units import format_time_left
 
 CHART_COLUMNS = 40

@@ -1,7 +1,5 @@
 """Chooses where a loss curve begins, so that the steep fall from random weights does not flatten the rest."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Collects the state of a running peer for its web page, `swarm status` and Prometheus."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import threading

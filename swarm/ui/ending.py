@@ -1,7 +1,5 @@
 """The summary of a completed run: its scorecard and the next steps."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex

@@ -4,8 +4,6 @@ The file stays under `MAX_JOURNAL_BYTES`: at that size, frequent events in its o
 plot still covers the whole run. If the disk is full, the journal stops with one warning and training continues.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

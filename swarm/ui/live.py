@@ -4,8 +4,6 @@ The panel is short, because a terminal of 24 lines must have room for the whole 
 because borders and wrapped lines would spoil copy and paste.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import textwrap

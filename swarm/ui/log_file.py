@@ -1,7 +1,5 @@
 """Writes a peer's output with timestamps to peer.log in its home folder. The log is rotated."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -9,8 +9,6 @@ The key is a secret in the home folder. Pages of other sites can neither read no
 machine by its address, which a site that points its own name here cannot do, and must come from no other origin.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

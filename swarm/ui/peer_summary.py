@@ -1,7 +1,5 @@
 """Summaries of peers for the monitor, the web page and the demo."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ The page has no scripts, and the template receives only names and numbers: no ad
 file also stores its charts and figures, so they outlast the peers, and a monitor that is restarted or run by cron.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

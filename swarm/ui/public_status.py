@@ -1,7 +1,5 @@
 """Reduces the page's data to what other users of the machine may read: the numbers that are listed here."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 A live peer sends it on request. When all peers have left, it is read from the home folder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

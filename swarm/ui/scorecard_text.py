@@ -1,7 +1,5 @@
 """Renders a scorecard for a terminal of 80 columns, and as Markdown for a model card."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 import unicodedata

@@ -4,8 +4,6 @@
 has its fields in the same order.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

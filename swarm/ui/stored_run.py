@@ -1,7 +1,5 @@
 """What a run's folder says about its progress, for `swarm runs` and for `swarm status` when no peer is running."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from typing import Any

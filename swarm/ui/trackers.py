@@ -3,8 +3,6 @@
 The x-axis is the number of tokens that the whole swarm has trained, so the curves of all peers of a run line up.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

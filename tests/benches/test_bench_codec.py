@@ -1,7 +1,5 @@
 """`bench.py codec` at its smallest: its table is of the product's codec, its errors are what arithmetic says."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

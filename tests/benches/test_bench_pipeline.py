@@ -1,7 +1,5 @@
 """The stages of `bench.py pipeline`, which compute at a given speed."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

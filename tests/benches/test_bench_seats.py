@@ -1,7 +1,5 @@
 """scripts/bench.py seats: a swarm with far more peers than seats, in simulation."""
 
-from __future__ import annotations
-
 import bench
 import pytest
 from benches.scale import seats

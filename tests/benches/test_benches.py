@@ -1,7 +1,5 @@
 """What the benchmarks share: options, tables and the events of processes. No peer is started."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What a lab's topology may say, what is refused, and what the ready-made ones are. No root, nothing is made."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from itertools import combinations

@@ -1,7 +1,5 @@
 """Small programs that the lab's tests run on its hosts, and how they are started and read."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

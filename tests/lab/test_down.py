@@ -1,7 +1,5 @@
 """A lab leaves nothing behind: after an ordinary `down`, one without a forwarder, one of half a lab; from any shell."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Does the lab do what it was asked? Rates, latencies, losses within 5 %; silence, resets and NAT as in the world."""
 
-from __future__ import annotations
-
 import statistics
 import subprocess
 import time

@@ -2,8 +2,6 @@
 average; the two behind cone NAT are linked directly, by hole punching, and a public peer forwards
 their links to the one behind symmetric NAT."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`python -m swarm.peer` in the process of the tests."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

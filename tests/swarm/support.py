@@ -1,7 +1,5 @@
 """Small runs and real peers for the tests in this folder."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """People teach a model to answer: from a file of chats to right answers, and adapters for other programs."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Nobody waits for the dead, no centre (I3, I5): kill peers of a real swarm and look at what the others do."""
 
-from __future__ import annotations
-
 import signal
 from collections import defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Peers that start at the same moment with the same --initial-peers are one swarm, every time."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The model of a history that a real peer has left can be exported with the command that the peer names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A swarm of which no peer holds all is evaluated and writes, and both are what its exported model does."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

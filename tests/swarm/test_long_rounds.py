@@ -1,7 +1,5 @@
 """Real peers with all settings for the least traffic: whitening, 1 bit, and embeddings like other matrices."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

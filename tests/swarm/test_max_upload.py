@@ -1,7 +1,5 @@
 """A peer whose owner allows it little takes part all the same, as the way in and as a contributor, and keeps to it."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

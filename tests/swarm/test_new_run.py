@@ -1,7 +1,5 @@
 """A run from one line, from the line to a trained round, and a friend without the text for it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """Somebody joins a run from elsewhere that asks for all text files in the home folder, and holds the part that reads
 text."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Real peers that hold different fragments: watched, exported, and back from their checkpoints. No peer holds all."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real peer that leaves and starts again continues with its drift, its inner optimizer and its place in the text."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

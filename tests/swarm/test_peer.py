@@ -1,7 +1,5 @@
 """What people and their scripts see of a peer process: events, signals, exit codes, and nothing left behind (I7)."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

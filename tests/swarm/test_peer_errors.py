@@ -1,7 +1,5 @@
 """Bad input to a whole peer: each mistake is a stated error with an exit code, before anything was started or lost."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

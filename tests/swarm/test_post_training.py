@@ -1,7 +1,5 @@
 """Real peers learn from preferences and from rewards."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

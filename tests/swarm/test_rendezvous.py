@@ -1,7 +1,5 @@
 """A rendezvous peer: others join through it, it trains nothing, and trainers come and go."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A peer with --restart, as people run it: killed like by a system short of memory, it is back in the swarm."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

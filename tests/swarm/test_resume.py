@@ -1,7 +1,5 @@
 """Peers, and whole swarms, that were switched off come back from their checkpoints and go on."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

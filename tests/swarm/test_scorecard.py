@@ -1,7 +1,5 @@
 """Every peer of a complete run ends with the same scorecard, whatever it holds and whenever it has joined."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 

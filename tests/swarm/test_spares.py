@@ -1,7 +1,5 @@
 """A fragment outlives its only holder: real peers, sockets, disks and kills."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Peers that change what they hold while they run, for real: newcomers grow, gaps are healed by placement alone."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Peers that hold a part of the model, for real: processes, sockets, kills."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

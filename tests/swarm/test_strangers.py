@@ -1,8 +1,6 @@
 """What somebody without a part in the run may ask of a peer that trains, and how many of them are no obstacle, over
 real links."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

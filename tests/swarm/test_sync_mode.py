@@ -1,7 +1,5 @@
 """I6, exact when asked: a `sync` swarm gives the losses of one process that sees all its data."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

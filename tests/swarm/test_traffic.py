@@ -4,8 +4,6 @@ Bytes are those that libp2p's daemons write to their TCP sockets, as the kernel 
 heartbeats, the DHT, commits, everything but TCP's own headers.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import defaultdict

@@ -10,8 +10,6 @@ written   the greedy answer is the label, and then ends
 ranked    the label is the likeliest of those that the prompt shows
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

@@ -5,8 +5,6 @@
 Both train the same number of tokens. To be quick, the model keeps only the most frequent tokens of the text.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from dataclasses import replace

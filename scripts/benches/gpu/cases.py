@@ -1,7 +1,5 @@
 """The models and cards of `bench.py gpu`. They have the shapes of published models, some with fewer layers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -7,8 +7,6 @@ Memory is that of training: weights, gradients, optimizer, activations and tempo
 allocator's peak, on the CPU the growth of the resident set. `benches.turns.peaks` measures whole peers.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

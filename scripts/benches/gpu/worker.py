@@ -1,7 +1,5 @@
 """Runs cases of `bench.py gpu`, and prints a line of JSON for each result."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import itertools

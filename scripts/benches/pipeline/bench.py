@@ -5,8 +5,6 @@ gives its stage. Every pass is computed, also a repeated one, and is padded to t
 scaled so that a microbatch's computing, transfer and delay keep their proportions. There are no rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -6,8 +6,6 @@ SERVICE_S is the time of a microbatch for one fragment, forward and backward. Th
 limits on whole microbatches and on further inputs. The origin prints an event `done` for each microbatch.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

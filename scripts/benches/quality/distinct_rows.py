@@ -6,8 +6,6 @@ Simulated peers read real files of numbered rows with the product's readers. The
 other's progress one to two seconds late. One is killed after a third of the pass, and another joins at its half.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gzip

@@ -6,8 +6,6 @@ The run is made twice. In the first, the owner types the command of the warning;
 the test loss of the owner's export.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -5,8 +5,6 @@ product's tuner first chooses the bits on other rows. The cosine is that of each
 layers with the exact one. Nothing is trained.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import math

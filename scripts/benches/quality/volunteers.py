@@ -8,8 +8,6 @@ The last peer's fault begins after a quarter of the run. Each line has the peers
 rounds from the fault to the first warning, and the test loss.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -5,8 +5,6 @@ half at each refresh, and then 5 % of its peers are replaced every ten minutes. 
 expire, as in the real DHT. The count is `count_records`, as in `swarm monitor`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import functools

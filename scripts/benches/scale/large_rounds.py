@@ -6,8 +6,6 @@ Real averagers run in this process on the simulated clock, with noise as trainin
 that the peak is that of the process, beyond its working weights. It needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

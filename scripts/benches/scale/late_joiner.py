@@ -6,8 +6,6 @@ A round is due after every step of 32 tokens, so that the uplinks set the pace o
 One of the two donors restarts during the download.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

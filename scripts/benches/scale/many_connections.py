@@ -7,8 +7,6 @@ nothing, and their number is twice p2pd's limit on sockets. A connection that is
 Afterwards a fourth peer joins. The exit code is 1 if a limit, the rounds or the committed work did not hold.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

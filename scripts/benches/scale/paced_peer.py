@@ -5,8 +5,6 @@
 It trains once the file `../go` exists, and appends a `StepRecord` to the file `steps` after each step.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

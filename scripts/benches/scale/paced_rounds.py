@@ -13,8 +13,6 @@ have 10 Mbit/s. Copies to the GPU and reads from a real disk are left out.
 as in OpenDiLoCo. Both sides have two peers on loopback, and count their daemons but not their first round.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -6,8 +6,6 @@ spend? Simulated, with the product's averagers for all peers that apply for a se
     by duty     what one peer sends and computes in a second, and with how many others it exchanges heartbeats
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

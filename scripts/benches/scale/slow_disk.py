@@ -6,8 +6,6 @@
 and the longest time for which each screen stands still is printed. It needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import fcntl

@@ -5,8 +5,6 @@
 The receiver is killed once, and then the sender. All connections pass through this process, which counts their bytes.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import contextlib

@@ -7,8 +7,6 @@ a round gives each trainer tokens in proportion to its speed, and a newcomer dow
 leave and return at random. Speeds are those of the default method, in GPUs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -8,8 +8,6 @@
 methods takes the place of `swarm.Optimizer`.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

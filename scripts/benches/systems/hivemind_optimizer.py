@@ -5,8 +5,6 @@ The first peer writes its addresses to a file in the swarm's folder, and the oth
 their disk. 8-bit codecs are not used: with numpy 2.4, hivemind 1.1.12 fails in them without a message.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -4,8 +4,6 @@ Both get as many rounds, and as many steps between two of them, as swarm plans f
 batches, and the learning-rate schedule follows the rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

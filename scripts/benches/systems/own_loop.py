@@ -4,8 +4,6 @@ Time and bytes count from the moment at which all peers are ready for their firs
 its score.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

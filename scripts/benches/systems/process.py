@@ -1,7 +1,5 @@
 """Shared by the peers of all systems: the network interface, values for other peers, and timeouts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Homes that need a relay, and a transfer through iroh between two of them, with this program's TLS and framing."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Without a peer id it prints its own and serves random bytes. With one it downloa
 and each end's CPU time as JSON. Several URLs in RELAY, separated by commas, stand in for the public relays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ documentation: a TCPStore of its own for each group, and a host name that the ot
 its checkpoint server asks socket.gethostname(), so that is answered with the address, in this process only.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -11,8 +11,6 @@ validation, checkpoints and the network are left out for every system.
 `--limit` adds a peer of which only the matrix products with weights are timed: its speed if all else took no time.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

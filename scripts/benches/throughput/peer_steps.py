@@ -1,7 +1,5 @@
 """The inner steps and rounds of a peer with the default settings, as jobs of worker.py."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -9,8 +9,6 @@ not timed. The speed of a core drifts by more than the difference, so both train
 give them the same core. The second adds an older commit's peer, and the third compares the test loss after a short run.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

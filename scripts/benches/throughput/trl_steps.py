@@ -1,7 +1,5 @@
 """The steps of TRL's SFTTrainer, as a job of worker.py."""
 
-from __future__ import annotations
-
 import json
 import statistics
 import tempfile

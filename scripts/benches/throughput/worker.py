@@ -4,8 +4,6 @@ It answers each line of JSON with one. A job (an object) is prepared, and answer
 runs one step or round of it, and is answered with its CPU time and its count of tokens or values, until "stop".
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

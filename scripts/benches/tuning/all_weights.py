@@ -6,8 +6,6 @@
 The peers run on loopback with limited uploads. Their homes, logs and exports stay in a folder beside the JSON file.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

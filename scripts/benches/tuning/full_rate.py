@@ -5,8 +5,6 @@
 One simulated peer trains on TRAIN. Its weights are scored on TEST, and on the scorecard's passage of general text.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 from pathlib import Path

@@ -6,8 +6,6 @@ proportional to the layers and tokens that are computed, so a peer is not charge
 prefixes that it skips. Nothing else is slowed down.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

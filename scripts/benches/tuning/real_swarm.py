@@ -5,8 +5,6 @@ model when their peer has ended. The export is scored on rows that no peer has s
 and the model is in everybody's hub cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

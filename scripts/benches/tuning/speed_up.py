@@ -8,8 +8,6 @@ The target is the baseline's final score less the tolerance. Both sides are scor
 curves are averaged over the seeds, and the time at which each reaches the target is interpolated.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import statistics

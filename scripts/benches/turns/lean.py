@@ -5,8 +5,6 @@
 The run is that of `swarm start MODEL TRAIN --full`. Its peers are simulated, and the global weights are scored on TEST.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

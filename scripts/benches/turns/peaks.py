@@ -7,8 +7,6 @@ fragment, validates, and writes a checkpoint. Main memory is the resident set wi
 plan's allowance for CUDA's libraries.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -7,8 +7,6 @@ The worth *by the clock* of real peers is the CPU time of that process, divided 
 take on a core of its own: its CPU time, with rounds and validation, and its waits. Neither includes compilation.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import statistics

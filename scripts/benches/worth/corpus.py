@@ -1,7 +1,5 @@
 """A corpus with its tokenizer and a small Llama, and the plain PyTorch loop with which swarms are compared."""
 
-from __future__ import annotations
-
 import functools
 import json
 import math

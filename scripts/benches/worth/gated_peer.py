@@ -5,8 +5,6 @@ A real run takes hours, so it hardly matters who starts first. In one of minutes
 the friends import torch on the same cores.
 """
 
-from __future__ import annotations
-
 import json
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """One `swarm start` on a data set of a mock hub, and peers that join it, each behind its own line in the lab."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

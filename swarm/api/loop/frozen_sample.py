@@ -4,8 +4,6 @@ The run config has the digest of a sample of them, rounded to bfloat16. float16 
 peer with another digest fetches the run's sample from a peer, and compares it with a tolerance.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ Rounds do not carry them, so each peer stores its own. That is right for a movin
 unfrozen layers as long as one peer trains alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

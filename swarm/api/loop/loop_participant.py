@@ -1,7 +1,5 @@
 """A `BaseParticipant` whose weights are trained by the user's loop. All methods run on the thread of that loop."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """What surrounds a `LoopParticipant`: options, the home folder, messages, the control socket, and how it all ends."""
 
-from __future__ import annotations
-
 import concurrent.futures.thread  # noqa: F401  registers its exit hook now, so that ours runs before it
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """The run of a training script: its settings, the stored run that it resumes, and whether a joined run fits it."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import secrets

@@ -1,7 +1,5 @@
 """What a training script prints about its swarm, on stderr."""
 
-from __future__ import annotations
-
 import sys
 
 from swarm.averaging.averager import Averager

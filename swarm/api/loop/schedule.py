@@ -1,7 +1,5 @@
 """Keeps a learning-rate scheduler at the swarm's position, which advances faster than one peer's steps."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from typing import Any

@@ -3,8 +3,6 @@
 All parameters that require gradients are shared, and so are the floating-point buffers in the state dict.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

@@ -4,8 +4,6 @@ A peer tells each trainer once, as soon as it has a status of it. So the amendme
 the owner has left by then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

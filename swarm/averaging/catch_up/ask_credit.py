@@ -1,8 +1,6 @@
 """Asks other peers who has trained how much of a fragment (state/credit.py): for a state that is being downloaded, and
 for people who watch a swarm."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

@@ -4,8 +4,6 @@ It then abstains, and sends notices to the other holders (latecomers.py). They k
 A peer that lacks more than the newest commit is *behind*: it neither trains nor serves microbatches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics

@@ -1,8 +1,6 @@
 """What the user must know when the swarm has two histories: where the one that this peer leaves is kept, or why it
 stays in the shorter one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence

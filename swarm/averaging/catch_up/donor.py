@@ -4,8 +4,6 @@ A requested state becomes a snapshot, which stays available however many rounds 
 it, it is saved like a checkpoint (state/saved_states.py), so that it takes no memory and survives a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator

@@ -4,8 +4,6 @@ at once (donor.py).
 The digest that the swarm attests covers the hash of each chunk, so a donor that sends a wrong one is known at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

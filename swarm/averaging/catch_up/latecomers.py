@@ -1,7 +1,5 @@
 """What a donor knows of the peers that are catching up (backlog.py is their side)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The chunks of a state that have arrived: in memory, or in a file from which a download can be resumed."""
 
-from __future__ import annotations
-
 import functools
 import re
 import weakref

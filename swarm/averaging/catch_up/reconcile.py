@@ -13,8 +13,6 @@ failure, links come back one by one, and often to a newcomer first. And if the d
 there is no use in switching to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from swarm.averaging.catch_up.replay import fetch_commits_leading_to
@@ -132,7 +130,7 @@ async def _leading_to(
             found = await fetch_commits_leading_to(applier, tip, peer_id)
             if found:
                 return found
-        except (PeerRefused, BadMessage):
+        except PeerRefused, BadMessage:
             continue  # it does not hold the fragment, is joining, or sends nonsense: asking again would not help
         except NetworkError:
             silent.append(peer_id)

@@ -1,7 +1,5 @@
 """Catches up by fetching another peer's commits and applying them, which needs no download of its state."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Replays another peer's commits until this one is level, unless a download is cheaper."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

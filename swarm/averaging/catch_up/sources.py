@@ -3,8 +3,6 @@
 The peer with most tokens is asked for its newest tip, because the one in its status may be replaced by now.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections import Counter

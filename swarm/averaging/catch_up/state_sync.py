@@ -2,8 +2,6 @@
 what it includes of this peer's own work (reconcile.py), and replays the rounds since (replayer.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

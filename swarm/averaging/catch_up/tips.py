@@ -10,8 +10,6 @@ learning rate and the end of a run follow the fragment with the fewest tokens, s
 must ask about the others, and a single liar could end the run for all peers (I4).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A catch-up also gets the results of all rounds that follow that state. A repair gets only the chunks that are damaged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

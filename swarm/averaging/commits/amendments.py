@@ -1,7 +1,5 @@
 """The newest amendment that a peer has heard of, and the earlier states that its rollback needs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ Where there are two commits of one version, it moves to the one that every peer 
 in the same way, so equal versions have equal digests (I1).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import statistics

@@ -4,8 +4,6 @@ After a long split a peer follows only a side on which it knows somebody (long_f
 old, or the run's start, so the list is kept apart from it and saved as soon as it grows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from swarm.averaging.decisions import standing

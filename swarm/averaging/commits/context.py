@@ -1,7 +1,5 @@
 """What rounds need from the rest of a peer: its run, identity and links, breaks of the training thread, the events."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

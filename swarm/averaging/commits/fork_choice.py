@@ -3,8 +3,6 @@
 `Voters.view_of` (commits/voters.py) describes what a peer sees, `choose` decides, and follow.py acts on the decision.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Collection, Iterable, Mapping, Set

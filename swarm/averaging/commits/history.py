@@ -1,8 +1,6 @@
 """Results of recent rounds, by hash, and the commits that refer to them. With these a peer can catch up a few rounds
 without downloading the whole state."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Which peers have a record as contributors to a fragment, and what that allows them in its rounds."""
 
-from __future__ import annotations
-
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.voters import Voters

@@ -6,8 +6,6 @@ timeout doubles after each miss, as in TCP (RFC 6298). This also tells a busy li
 that ignores rounds, and shows at once when the line is free again. Healthy swarms send no probes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Coroutine, Iterable

@@ -14,8 +14,6 @@ Two sides that count alike never both decide to move. Both stay if the winning s
 after the fork; the user is then told (catch_up/departure.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, replace
 

@@ -7,8 +7,6 @@ Commits are also stored, and a peer that was killed replays them. So the keys of
 signatures cover, are a stored format.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -4,8 +4,6 @@ Sides of similar speed lead in different fragments by turns. The rank is compute
 invited peers, and for large fragments, whose rounds are much rarer than heartbeats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from swarm.averaging.commits.context import Context

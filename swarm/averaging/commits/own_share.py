@@ -1,7 +1,5 @@
 """How much of this peer's own work goes into the commits of a fragment, and what its user is told about that."""
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 from collections.abc import Callable

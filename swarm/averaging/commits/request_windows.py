@@ -4,8 +4,6 @@ A request goes to the first peer that has room, so each serves in proportion to 
 a missed deadline means that the transfer has stopped, whatever the size of the model.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Gets the results that a commit names by their hashes, decodes them, and checks their size."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

@@ -8,8 +8,6 @@ seekable form, and stay for as long as a state reads them. Their commits are sto
 replays them even if no other peer has them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -144,7 +142,7 @@ class ResultLog:
             stored = json.loads(await self._spool.run(lambda: self._spool.open(f"{self._commit_prefix}{version}")[:]))
             commit = records.parse(Commit, stored["commit"])
             digest = str(stored["digest"])
-        except (OSError, ValueError, KeyError, TypeError, BadMessage):
+        except OSError, ValueError, KeyError, TypeError, BadMessage:
             return None
         for result in commit.results:
             if await self.read(result.hash) is None:

@@ -1,7 +1,5 @@
 """Tracks how old a peer's uncommitted work is, and discards it once it is stale (decisions/staleness.py)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 

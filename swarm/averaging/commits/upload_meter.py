@@ -3,8 +3,6 @@
 It is the rate that rounds get, so it falls with `--max-upload`, during a backup and while this peer serves a download.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter

@@ -19,8 +19,6 @@ into a short fork. If they have stopped training there is none, so the peer retu
 tokens again.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque

@@ -1,8 +1,6 @@
 """Tells the owner of a run, and the peer concerned, whose work looks faulty: its updates do not agree with the others'
 (state/agreement.py), or do not support the tokens that it counts (reduce/trust.py)."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Collection, Mapping, Sequence
 

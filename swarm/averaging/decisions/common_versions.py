@@ -4,8 +4,6 @@ They are the states when all fragments have passed a multiple of the *stride*: t
 takes at least a peer's interval between checkpoints. Peers with different strides share those of the longer one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ A run is complete when all its fragments are final. They get there one after the
 Finality follows from the state and the owner's signed amendment, so all peers decide alike.
 """
 
-from __future__ import annotations
-
 from swarm.averaging.state.control import Amendment, Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig

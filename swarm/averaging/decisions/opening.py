@@ -6,8 +6,6 @@ rates, and thus agree on its order without messages. For the round at its head, 
 sees, `decide` is a pure function of that, and the scheduler acts on the decision.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Collection

@@ -4,8 +4,6 @@ Each of K members uploads its contribution to the parts of the others, and the r
 With a share f of the parts, that is 1 + (K - 2) f times the fragment.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 

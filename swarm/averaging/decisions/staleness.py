@@ -4,8 +4,6 @@ A drift is a step from the weights on which it was trained. Once other peers hav
 much the same, and adding the drift would take that step twice.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from swarm.averaging.methods import method_of

@@ -3,8 +3,6 @@
 Everything here follows from the run config, the state and the commit, so all peers decide alike (I1).
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Collection, Mapping

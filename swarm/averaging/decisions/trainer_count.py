@@ -8,8 +8,6 @@ Peers know only the time between two rounds. On a fast line that overstates the 
 would gain only a little may be left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from swarm.averaging.methods import method_of

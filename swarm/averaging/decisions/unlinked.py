@@ -4,8 +4,6 @@ Each would time out on the other's contribution in every round. Without parts of
 contribute. They get parts again after a while, which is twice as long each time.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The training methods, one per file. base.py has their interface, and docs/methods.md their equations."""
 
-from __future__ import annotations
-
 import functools
 import pkgutil
 

@@ -8,8 +8,6 @@ as IEEE 754 says: add, multiply, divide and square root, but never addcmul, lerp
 The default methods import torch only to compute, because `swarm invite` asks for their limits and must start quickly.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection

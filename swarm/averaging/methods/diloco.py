@@ -14,8 +14,6 @@ falls (QSR), which ended 3.7 % instead of 2.3 % above the loss of one process. T
 restart of the momentum have only theoretical reasons: replacing three of four peers showed no clear effect.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -19,8 +19,6 @@ Measured with four simulated peers and one seed, in right answers on banking77 u
 - With the momentum of long rounds, adapters in rounds of two to four steps end over 15 % above one process's loss.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import TYPE_CHECKING

@@ -13,8 +13,6 @@ would make them oscillate. Vectors therefore get no momentum, and the LM head on
 Contributions are not whitened, since Muon has whitened each step already. New runs add lookahead.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, NamedTuple

@@ -9,8 +9,6 @@ where they will be on average, half of that step ahead. Moving there with each i
 the momentum, and learned no more in a trial. `scripts/bench.py worth` measures the method.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from swarm.averaging.methods.long_run import LongRun, RoundDefaults

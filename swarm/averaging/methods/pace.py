@@ -1,7 +1,5 @@
 """When a round is due, and how far it advances the run."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

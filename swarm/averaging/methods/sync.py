@@ -1,7 +1,5 @@
 """Data parallelism: AdamW (https://arxiv.org/abs/1711.05101) on the average of the peers' gradients."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -6,8 +6,6 @@ apply the bytes that it sends. The codec refuses values that are not finite. The
 differ too much from the others. Other peers recompute some results (averaging/round/part_checks.py).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

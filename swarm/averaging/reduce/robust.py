@@ -22,8 +22,6 @@ contribution, but one that points in some other direction keeps its share. And n
 half of the contributors.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,8 +1,6 @@
 """How a reducer weights its contributors: the tokens that it believes, the comparison of their contributions
 (robust.py), and what the user is told about it. Each message appears once."""
 
-from __future__ import annotations
-
 import logging
 import math
 import statistics

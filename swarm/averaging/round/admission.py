@@ -11,8 +11,6 @@ slowest trainer's. They know that only from statuses, so a challenger wins nothi
 Anybody can make keys until one has a low ticket. So members rank applicants by the network that they connect from.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -9,8 +9,6 @@ the timeout for those peers only, and further each time that it was too short. I
 repeatedly fails to answer (I4). A busy line delays `coming` too; stragglers.py adds the time for that.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 
 from swarm.averaging.state import policy

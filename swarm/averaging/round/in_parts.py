@@ -4,8 +4,6 @@ Neither a large drift nor its quantization error is copied. A commit takes off t
 stays in the working weights and enters the next round. If the method whitens, that is undone before the subtraction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import NamedTuple

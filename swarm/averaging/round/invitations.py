@@ -4,8 +4,6 @@ It ends early if the round cannot succeed: a reducer has failed, a member is at 
 opener was first. The timeouts are in deadlines.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ A peer is in one round of a fragment at a time. Of two openers every peer prefer
 that there is one whole round and not two halves.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Mapping

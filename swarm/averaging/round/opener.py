@@ -4,8 +4,6 @@ It decides which peers are in a round by their answers: a contribution that not 
 reducer that is gone gets no part in the next attempt. Only the commit changes a peer's ledger.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -10,8 +10,6 @@ are over before a check could start. Nor are private runs: a check downloads as 
 rounds on a home connection, and invited peers could steer the model anyway.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -16,8 +16,6 @@ uplinks.py adapts a round to the rates of the lines, and stragglers.py to their 
 for a few rounds (averaging/lead.py).
 """
 
-from __future__ import annotations
-
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, PartResult, RoundProposal

@@ -7,8 +7,6 @@ averaging/reduce/trust.py weights the contributors. worksheet.py keeps what a re
 check it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Collects a result for each part of a proposal, all of the same contributors."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ to open. It is still invited, so that it receives the results, but a round waits
 text or its tokens. The deadlines of a round grow with the delay of the members for which it waits.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 from collections.abc import Collection, Iterable

@@ -5,8 +5,6 @@ minority would still lengthen every round by its own contribution. So it passes 
 the results, and its work stays in the drift. It contributes to one fragment at a time, while the other fragments go on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections.abc import Collection, Sequence

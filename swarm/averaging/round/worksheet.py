@@ -5,8 +5,6 @@ whose hash it signs together with the result. So it can neither change the list 
 its feedback is that of a result that was open to the same check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Mapping, Sequence

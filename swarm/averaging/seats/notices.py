@@ -4,8 +4,6 @@ A status names the version of the notice that a peer has. A waiting peer draws o
 its notice if that is newer. So a peer is asked at most about once per interval, even if it is the first to have one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -10,8 +10,6 @@ A peer trains all of its fragments or none. The first of them that has a roster 
 trainers of that roster do not keep going, as in a pipeline whose stages overlap. The most active duty counts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

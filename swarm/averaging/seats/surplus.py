@@ -7,8 +7,6 @@ load the lines just as much. It catches up when a trainer leaves, and otherwise 
 A stage beside whole peers stands by in the same way, by the rule of `reason_to_stand_by`.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter, deque
 from collections.abc import Collection, Mapping, Sequence

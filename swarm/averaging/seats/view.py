@@ -5,8 +5,6 @@ peer that knows most of them believes it, and computes the next roster without a
 lets a peer skip commits.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Collection

@@ -6,8 +6,6 @@ leaves changes only its own copies. Where disks are too small for this, fragment
 each gets one copy before any gets a second one, and copies move from full disks to others (by augmenting paths).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

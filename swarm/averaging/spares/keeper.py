@@ -12,8 +12,6 @@ If no peer holds the fragment, or all of its holders are leaving, the copies are
 A copy that should be on other peers by now is deleted only after they have it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

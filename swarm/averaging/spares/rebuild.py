@@ -13,8 +13,6 @@ same moment do it from the same tips, because nothing is trained while a fragmen
 all the same, the state with more tokens wins, then the one with the lower digest (follow.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence

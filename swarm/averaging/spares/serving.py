@@ -5,8 +5,6 @@ cache, so an open copy takes no memory of its own. With a copy a peer can attest
 tip, and pass on the commits that the copy has followed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ changes no seat, vote or progress, since the thresholds were fitted on small mod
 all peers get the same digest.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

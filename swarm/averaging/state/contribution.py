@@ -4,8 +4,6 @@ OfferedContribution     it is being encoded and sent, and cannot be committed ye
 SentContribution        all of it was sent, and only its bytes are kept. A commit may absorb it at any moment
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial

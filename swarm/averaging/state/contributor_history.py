@@ -11,8 +11,6 @@ alone, and has a limited length.
   widen the range of good outer steps: https://arxiv.org/abs/2605.28585. A peer that misses a round or two has not left.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

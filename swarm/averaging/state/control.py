@@ -5,8 +5,6 @@ The owner of a run changes it with an `Amendment`. An opener adds the newest one
 version that this round makes. Each amendment repeats what earlier ones have changed, so only the newest one matters.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Sequence

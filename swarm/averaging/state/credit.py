@@ -9,8 +9,6 @@ not. Each version has a table of its own, so that a commit that is undone takes 
 `OTHERS` are peers that have trained too little to be listed, or whose work predates all known tables.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections import Counter

@@ -9,8 +9,6 @@ A commit usually comes with its shift as a tensor. What is owed is then summed i
 and the training thread only adds it. Without one, the changes stay lazy (vectors.py) until they are written.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Mapping

@@ -8,8 +8,6 @@ outer step makes a new one. So a peer that serves an old version to others only 
 Its vectors are tensors, or are read from files (state_source.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

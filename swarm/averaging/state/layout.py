@@ -5,8 +5,6 @@ Blocks of 256 values are the unit of quantisation. Tensors that need more bits (
 consists of consecutive blocks. All peers derive the same layout from the run config, so shapes are never sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ The ledger of a `local` run changes as soon as a commit can be applied. Its work
 thread pauses for `write_pending_updates` (drift.py). Any thread may call any method.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections import deque

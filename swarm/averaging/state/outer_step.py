@@ -1,7 +1,5 @@
 """Makes the next version of a fragment from the result of a round, by the run's method (averaging/methods/)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

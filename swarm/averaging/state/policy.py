@@ -1,8 +1,6 @@
 """The rules of a round as pure functions: who opens it, who reduces which part, the weight of each contribution, the
 bits of a value, and how long to wait."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import statistics

@@ -10,8 +10,6 @@ limit never stops a round, and a result beyond `TOLERATED` times the limit prove
 Sizes are computed from maxima, order statistics and exactly rounded sums, so they have the same bits everywhere (I1).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 

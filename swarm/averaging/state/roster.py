@@ -15,8 +15,6 @@ The *committee* are the trainers whose work a commit has used. Only they open ro
 a seat passes on only when a successor has joined them. So keys that do not train decide nothing and displace nobody.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import statistics

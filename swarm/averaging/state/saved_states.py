@@ -4,8 +4,6 @@ Checkpoints, snapshots for other peers and finished downloads have one layout, s
 source of a download, the target of a rollback, or the point from which another history is replayed.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from swarm.averaging.state.global_state import GlobalState

@@ -13,8 +13,6 @@ speed-up of a commit times the share of the run that it covers is at most `Limit
 learning rates and the progress thus shrink together, down to those of one peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

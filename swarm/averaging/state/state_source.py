@@ -8,8 +8,6 @@ A version notes a checksum of each window when it is first read, which is for it
 compared with that, also of the checkpoint that is written later. So damage on disk raises OSError, and gets no digest.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 from collections.abc import Callable, Sequence

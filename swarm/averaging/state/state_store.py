@@ -4,8 +4,6 @@ Everything that opens a state or makes the next version asks the `StateStore`, a
 range in either case. The store also has the buffers of rounds, since their limits follow from the same choice.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Chooses the rounds to which a slow member contributes (round/uplinks.py), evenly among its fragments."""
 
-from __future__ import annotations
-
 import math
 import statistics
 

@@ -4,8 +4,6 @@ A `Vector` is a tensor or a `LazyVector`. For both, `vector[start:end]` is a ten
 Files are read rather than mapped, because mapped pages count toward a process's memory.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import itertools

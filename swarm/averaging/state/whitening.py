@@ -8,8 +8,6 @@ gradient of each step (train/optim/muon.py); this costs three matrix products in
 Each peer whitens its own contribution before it is quantised, so the result need not have the same bits everywhere.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ read one text, whoever they belong to. Rows that a person has not brought before
 No version depends on who is online, so two computers with different files do not replace each other in turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ single round without a text can cost it a third of its accuracy.
 Nothing is stored: a peer that returns takes the clock from the others, who have waited for it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

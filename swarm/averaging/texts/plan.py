@@ -4,8 +4,6 @@ Members declare the size of their text in their status, and the owner's peer lis
 can lengthen a run, and the list reaches absent peers as every other change does.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

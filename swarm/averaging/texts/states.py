@@ -4,8 +4,6 @@ A state is not stored. Every peer derives it from the owner's list, the live pee
 state can follow any other.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Mapping, Sequence

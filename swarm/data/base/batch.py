@@ -13,8 +13,6 @@ of 10 tokens with answers of 3 and 4 is (0, 1), (-9, 12), (9, 0), (-1, 5). The s
 the prompt, because a target is predicted from the token before it in the row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,8 +1,6 @@
 """The intermediate forms of training data: samples, which are independent of a data set's column names, and the
 training examples that an objective makes from them."""
 
-from __future__ import annotations
-
 from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Random number generators that are seeded by a string and give the same numbers on every machine."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

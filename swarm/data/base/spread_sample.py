@@ -1,7 +1,5 @@
 """Draws a bounded sample from all parts of a sequence of unknown length, in one pass."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Iterable

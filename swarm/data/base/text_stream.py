@@ -1,8 +1,6 @@
 """The interface through which training reads batches. It is implemented by a stream of concatenated documents
 (concatenated_stream.py) and by a mixture of sources (mixture.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Protocol
 

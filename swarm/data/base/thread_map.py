@@ -1,7 +1,5 @@
 """Overlaps calls that wait for the network."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Rows of prompts with several answers. Tokens that a prompt shares with the one before it are in the row only once."""
 
-from __future__ import annotations
-
 import bisect
 import os
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ A chat that is longer than a row is split between turns, and each part repeats t
 is too long, the middle of the longest messages is removed, down to half a row, and then the answer is truncated.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

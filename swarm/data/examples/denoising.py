@@ -11,8 +11,6 @@ of sentinels allow (many short spans need many sentinels). The share of a denois
 whatever the length of its windows.
 """
 
-from __future__ import annotations
-
 import itertools
 from bisect import bisect
 from collections.abc import Sequence

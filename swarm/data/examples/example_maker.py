@@ -1,7 +1,5 @@
 """Turns samples into training examples, according to the source's format and the phase's objective."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 

@@ -5,8 +5,6 @@ so that a model learns the task rather than the layout. A Natural-Instructions p
 with probability 2/3, and with the list of labels, if there are only a few, with probability 1/2.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -9,8 +9,6 @@ ul2, ul2r   hidden spans, and prefix-LM (denoising.py)
 A document that is longer than a row is cut into several examples. The last one ends with end-of-text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Training examples for DPO and GRPO, from the samples of text/post_training_rows.py."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator, Sequence

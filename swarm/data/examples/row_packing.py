@@ -4,8 +4,6 @@ This is best-fit packing with a bounded number of open rows. If no row has room,
 example is split to fill it, and for any other example the row is padded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -5,8 +5,6 @@ loss about as much as in the mixture. No target is asked blindly: a definition, 
 comes before it. The prompt of a source without definitions is an instruction itself.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

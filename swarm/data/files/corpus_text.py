@@ -1,7 +1,5 @@
 """Reads the documents of a text file."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Collection, Iterator

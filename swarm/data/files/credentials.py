@@ -1,8 +1,6 @@
 """Finds access tokens and private keys in text. A model can repeat what it was trained on, and shared text goes to
 every peer."""
 
-from __future__ import annotations
-
 import re
 
 # Separate patterns that each begin with a literal are searched many times faster than one alternation. A match includes

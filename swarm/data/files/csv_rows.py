@@ -1,7 +1,5 @@
 """Reads the rows of CSV and TSV files. Columns are named by a header, or by their numbers."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -1,7 +1,5 @@
 """Detects from a sample how a corpus marks the ends of its documents, in text files and in tables of lines."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Opens files: decompresses them, and decodes text by its byte-order mark. docs/data.md lists the limits."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

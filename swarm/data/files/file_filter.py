@@ -1,8 +1,6 @@
 """Which files of a folder are not training text: credentials, what .gitignore names, dependencies, and links that lead
 outside. A model can repeat what it was trained on, and shared text goes to every peer."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import fnmatch

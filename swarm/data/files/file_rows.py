@@ -1,8 +1,6 @@
 """Reads the rows of parquet files and of tables saved by `datasets`, one batch at a time, and finds the header of CSV
 files and spreadsheets, possibly below a title."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path

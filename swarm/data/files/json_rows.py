@@ -1,8 +1,6 @@
 """Reads the rows of JSON files: one object per line or a list of objects, regardless of the extension. One row is in
 memory at a time."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import json
@@ -207,7 +205,7 @@ def _squad_questions(table: dict[str, Any]) -> list[dict[str, Any]]:
     try:
         paragraphs = (one for article in table.get("data", [table]) for one in article.get("paragraphs", [article]))
         return [{"context": paragraph["context"], **asked} for paragraph in paragraphs for asked in paragraph["qas"]]
-    except (LookupError, TypeError, AttributeError):
+    except LookupError, TypeError, AttributeError:
         return []
 
 

@@ -4,8 +4,6 @@ The user who starts a run has chosen its patterns, so they may point anywhere. O
 network, and their text reaches other peers. They read only the folder or the single file that their user has named.
 Credentials and similar files are excluded (file_filter.py)."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

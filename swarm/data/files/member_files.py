@@ -1,7 +1,5 @@
 """The files of a member, whose names and columns may differ from those that the run's owner has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tells the training, validation and test parts of a data set apart by their names."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Files that are not plain text: spreadsheets, Word documents, PDFs and notebooks."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import functools

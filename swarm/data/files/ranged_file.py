@@ -1,7 +1,5 @@
 """A file that is read by byte ranges, on this machine or on the hub."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from pathlib import Path, PurePosixPath

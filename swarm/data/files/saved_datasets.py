@@ -7,8 +7,6 @@ letters/train/data-00000-of-00001.arrow
 letters/train/cache-0123456789.arrow  results of later processing
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -63,6 +61,6 @@ def _data_files(path: Path) -> set[str] | None:
 def _load(path: Path) -> dict[str, Any]:
     try:
         document = json.loads(path.read_bytes())
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return {}
     return document if isinstance(document, dict) else {}

@@ -6,8 +6,6 @@ training data, and what is held out depends on the *name* of a document (`swarm/
 peer trains on a document that another one holds out.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sysconfig
@@ -62,7 +60,7 @@ def _modules(root: Path) -> list[tuple[str, str]]:
             path = Path(parent, name)
             try:
                 text = path.read_bytes().decode("utf-8")
-            except (OSError, UnicodeDecodeError):
+            except OSError, UnicodeDecodeError:
                 continue  # a few modules are latin-1 on purpose; a broken link must not stop a run
             found.append((f"stdlib/{path.relative_to(root).as_posix()}", text))
     return found
@@ -72,6 +70,6 @@ def _topics() -> list[tuple[str, str]]:
     """The language reference as plain text, what `help("assert")` prints. Some distributions leave it out."""
     try:
         topics: dict[str, str] = importlib.import_module("pydoc_data.topics").topics
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return []
     return [(f"topics/{name}", text) for name, text in topics.items()]

@@ -5,8 +5,6 @@ natural-instructions/tasks/task001_x.json               {Definition: [..], Insta
 mmlu-cot.json                                           {subject: few-shot text with chains of thought}
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

@@ -2,8 +2,6 @@
 
 A file's name is a hash of its inputs. A stale file is removed when its replacement is written."""
 
-from __future__ import annotations
-
 import contextlib
 import filecmp
 import hashlib

@@ -1,7 +1,5 @@
 """Tells plain text from other files, and cuts long documents into parts."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

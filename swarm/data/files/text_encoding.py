@@ -1,7 +1,5 @@
 """Finds the encoding of a file that is not UTF-8, as spreadsheets and editors on Windows save them."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 from pathlib import Path

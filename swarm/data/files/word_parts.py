@@ -1,7 +1,5 @@
 """The parts of a Word document that mammoth's plain text lacks: line breaks, formulas, notes and unread content."""
 
-from __future__ import annotations
-
 import re
 import zipfile
 from io import BytesIO

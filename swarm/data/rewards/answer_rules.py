@@ -1,7 +1,5 @@
 """The patterns by which answers are read, in any script."""
 
-from __future__ import annotations
-
 import json
 import re
 import unicodedata

@@ -4,8 +4,6 @@ Both texts are read in the same way: a thought is skipped, and a final answer th
 the whole text. Mathematics is compared in math_answers.py.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable
@@ -146,7 +144,7 @@ def _read_json(text: str) -> Any:
     for candidate in (text, reply, *_CODE_BLOCK.findall(reply)[-1:], marked_answer(reply) or ""):
         try:
             return json.loads(candidate)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
     raise ValueError("is not JSON")
 

@@ -4,8 +4,6 @@ Plain numbers are compared exactly. Everything else goes to math-verify, which m
 signals for its timeouts. `is_same_math` therefore belongs in the reward process (worker.py).
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from fractions import Fraction

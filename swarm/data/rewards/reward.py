@@ -4,8 +4,6 @@ A run config names a built-in function, or a file by its digest. Code runs only 
 the file. It runs in a child process (worker.py), so that a function that hangs or crashes cannot take the peer along.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -224,7 +222,7 @@ def _exchange(requests: IO[bytes], replies: IO[bytes], line: bytes, reply: Futur
         requests.write(line)
         requests.flush()
         reply.set_result(replies.readline())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         reply.set_result(b"")
 
 

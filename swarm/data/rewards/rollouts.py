@@ -1,7 +1,5 @@
 """Rollouts: answers that a model has sampled for prompts, with their rewards."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Maps the ways in which scripts and keyboards write the same answer to one form."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from decimal import Decimal

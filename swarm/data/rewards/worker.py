@@ -4,8 +4,6 @@ It reads one JSON request per line and writes one JSON reply per line. The first
 one has the keyword arguments of a call. It runs as a script and imports no large library, so it starts quickly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import importlib.util

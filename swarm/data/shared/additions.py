@@ -4,8 +4,6 @@ An amendment has the SHA-256 of one `TextAdditions`, which lists all parts that 
 and with it the held-out text, never changes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ File names are digests, so no name from the network becomes a path. A chunk is c
 is read. A damaged one is deleted, and is then fetched again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -4,8 +4,6 @@ It uses the mechanism that divides shared text (pass_split.py). A source's key e
 so peers whose files differ ignore each other's reports, and each reads all of its own.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import time

@@ -3,8 +3,6 @@
 So it does not matter which peer sends a chunk. The list has no file names, and keys that are not known are ignored.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Annotated, TypeVar
 

@@ -10,8 +10,6 @@ reads while reports are under way: each peer claims the slots that it will read 
 time land at different places, by their rank. A false report costs nothing but the order of the rows.
 """
 
-from __future__ import annotations
-
 import bisect
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Code that measures a model reads held-out text through it, and so gets the same samples at every peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -4,8 +4,6 @@ People often add a file to which they have appended rows. Its old rows would be 
 be trained on, so that validation figures would not be comparable.
 """
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 from array import array

@@ -6,8 +6,6 @@ a bundle has the n-th step of each of its sections. A block thus mixes text from
 reads consecutive blocks reads each of those places sequentially.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections import defaultdict

@@ -4,8 +4,6 @@ Samples are shuffled over all chunks, so that each chunk is a fair sample even o
 temporary file meanwhile, and memory holds 12 bytes for each. The same files and run give the same chunks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import tempfile

@@ -1,7 +1,5 @@
 """Reads the samples of one local file by its type: rows of tables and JSON, text documents, or tasks."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import re

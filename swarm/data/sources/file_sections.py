@@ -7,8 +7,6 @@ parquet      the number of its row. Sections begin at a row group if one is near
 all others   roughly its offset in the stored, possibly compressed, file. They are read from their beginning
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -2,8 +2,6 @@
 
 It is written into the run config before the run starts, so that all peers agree on it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -85,7 +83,7 @@ def with_found_format(source: SourceConfig) -> SourceConfig:
             reading = _reading_on_hub(source)
     except OtherFormat as other:
         reading = other.format_name, source.text_field
-    except (SwarmError, OSError):
+    except SwarmError, OSError:
         return source
     found = source if reading is None else replace(source, format=reading[0], text_field=reading[1])
     # the only column may hold messages

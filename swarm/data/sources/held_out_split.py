@@ -4,8 +4,6 @@ The side of a sample depends only on the SHA-256 of its prompt, or of its text i
 without communication, whichever files they have and in whatever order, and all copies of a prompt are on one side.
 A long document is split by position instead, and a small text is corrected as a whole (`held_out_percents`)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

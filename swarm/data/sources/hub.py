@@ -7,8 +7,6 @@ The library also loads folders, addresses and formats by name ("json", with any 
 files, too. A malicious run could thus read local files, or hosts that only this machine can reach.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

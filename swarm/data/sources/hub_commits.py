@@ -1,7 +1,5 @@
 """Pins the data sets of a run to commits, so that all peers read the same rows for good."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple

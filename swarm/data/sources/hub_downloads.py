@@ -2,8 +2,6 @@
 
 They are stored in the folder `swarm` of the cache of `datasets`, with a list for each split that works offline."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

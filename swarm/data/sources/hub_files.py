@@ -3,8 +3,6 @@
 `datasets` decides which files belong to a subset and a split. It also reads the few types that swarm cannot.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """Chooses how the files of a data set on the hub are read: streamed, downloaded, or by `datasets`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 Training begins with the start of a text that is not streamed, and validation searches only its first part. In the
 order of the files, both would see few topics."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import islice

@@ -4,8 +4,6 @@ One bad row among millions must not stop training. Which rows are bad depends on
 (file_sections.py) stay exact. A source that is not streamed is read completely at the start, when the user can correct
 it, so there many bad rows are an error."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

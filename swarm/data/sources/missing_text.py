@@ -4,8 +4,6 @@ Rows with a prompt are compared whole. Documents are compared by their lines and
 them in pieces, and because text may have been inserted anywhere.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import re

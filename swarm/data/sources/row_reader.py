@@ -1,7 +1,5 @@
 """Turns the rows of one table into samples, whether it is a file or a part of a data set on the hub."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ The order of the shards and of the samples in them is the same on every machine.
 are asked for.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Estimates the size of a run's text."""
 
-from __future__ import annotations
-
 import heapq
 import json
 from array import array
@@ -172,5 +170,5 @@ def _written_chat(text: str, template: ChatTemplate | None) -> str:
             return str(chat["prompt"] + chat["completion"] + (rejected["completion"] if rejected else ""))
         written = text if template is None else "".join(part.text for part in template.write(chat))
         return written + (str(rejected["messages"][-1]["content"]) if rejected else "")
-    except (ValueError, KeyError, TemplateError):
+    except ValueError, KeyError, TemplateError:
         return text

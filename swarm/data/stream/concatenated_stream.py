@@ -4,8 +4,6 @@ Peers with the same text divide each pass over it (`DividedWindows`). In the mod
 which depends only on (seed, reader, epoch).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator

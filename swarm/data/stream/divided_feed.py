@@ -4,8 +4,6 @@ Each block (sample_blocks.py) has the same number of slots, which its rows divid
 do. A thread loads the current block and those that will probably follow, so a peer reads little more than its part.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

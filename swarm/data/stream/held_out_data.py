@@ -4,8 +4,6 @@ It is the same on every machine. held_out_split.py decides what is held out. A m
 all of that, and the run's seed decides the order and the prompt templates.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import json

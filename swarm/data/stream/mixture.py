@@ -11,8 +11,6 @@ others keep half of their share. Training waits only if all sources stall. Each 
 number of swarm tokens and has its own positions.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Container, Mapping

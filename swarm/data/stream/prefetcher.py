@@ -8,8 +8,6 @@ Python must not end while such a thread is inside pyarrow, as it is when it stre
 with "Fatal Python error". So it first waits a little for these threads.
 """
 
-from __future__ import annotations
-
 import abc
 import atexit
 import threading

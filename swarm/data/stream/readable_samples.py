@@ -1,7 +1,5 @@
 """Formats samples as the model sees them, marking the parts that have a loss."""
 
-from __future__ import annotations
-
 import os
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Each block of samples (sample_blocks.py) is packed separately, and its rows depe
 checkpoint needs no partly packed rows.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain

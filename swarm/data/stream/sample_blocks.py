@@ -1,7 +1,5 @@
 """The training samples of a source as numbered blocks, which are the same at all peers that have that source."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The samples of a source that is not streamed: in memory or in a cache file, and in a new order for each pass."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future

@@ -11,8 +11,6 @@ A row comes from one of three places:
 The swarm is an argument, so a simulation uses the same code as a peer.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, deque

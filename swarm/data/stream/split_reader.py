@@ -5,8 +5,6 @@ what without having tokenised, or even received, the chunks that others read. A 
 tells the store which ones it would like next.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import OrderedDict

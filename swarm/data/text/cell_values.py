@@ -1,7 +1,5 @@
 """The value of a cell as text or as a structure, whether a file stores it typed (JSON, parquet) or as text (CSV)."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import json
@@ -54,7 +52,7 @@ def parse_cell(value: Any) -> Any:
         return value
     try:
         parsed = json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         parsed = _parse_literal(value)
     return value if is_too_deep(parsed) else parsed
 

@@ -2,8 +2,6 @@
 services and public data sets give them. Names match in any letter case, and the first of each list that a row has is
 taken."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@
 text/chat_columns.py finds the columns, and text/messages.py reads the messages in them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

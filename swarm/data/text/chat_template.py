@@ -4,8 +4,6 @@ Every answer follows exactly the prompt that the template writes for it at infer
 text/template_traits.py finds out what a template keeps, and text/template_fitting.py rewrites the rest.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from functools import cached_property

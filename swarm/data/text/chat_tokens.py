@@ -1,8 +1,6 @@
 """Token ids of written chats. Control tokens that were typed inside a message stay text, and a prompt has the tokens
 that it has at inference, whatever follows it."""
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import bisect_left

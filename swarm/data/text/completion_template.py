@@ -3,8 +3,6 @@
 Such a model has seen neither roles nor earlier turns, so the template writes the last question as it is, after any
 system message. The original template stays inside it, for further training and for the option `use_chat_template`."""
 
-from __future__ import annotations
-
 _BEFORE = (
     "{% if not use_chat_template %}{{ start }}{% set last = namespace(text='') %}{% for message in messages %}"
     "{% if message.role == 'system' %}{{ message.content + '\\n\\n' }}"

@@ -1,7 +1,5 @@
 """One passage of general text. It was written for swarm, so it needs no download and is in no user's data."""
 
-from __future__ import annotations
-
 import torch
 from transformers import PreTrainedTokenizerBase
 

@@ -2,8 +2,6 @@
 
 To add a layout, add a function to `_LAYOUTS` that recognises it by its columns and derives the usual ones."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -66,7 +64,7 @@ def _nested_value(column: str, keys: list[str], is_required: bool, row: Cells, n
         value = parse_cell(value)
         try:
             value = value[int(key)] if isinstance(value, list) else value[find_field(key, list(value)) or key]
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             path = ".".join([column, *keys])
             if not is_required:
                 note(f"rows without {path!r} are read without it")

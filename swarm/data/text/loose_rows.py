@@ -1,7 +1,5 @@
 """Rewrites loosely structured cells into the usual form: a text as a list of lines, and turns without roles."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from swarm.data.text.cell_values import Note, normalise_key, parse_cell

@@ -6,8 +6,6 @@
 Only `role` and `content` are always there. Functions raise ConfigError, to which the caller adds the place of the row.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

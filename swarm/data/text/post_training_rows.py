@@ -8,8 +8,6 @@ Both extend the form of chat_rows.py, so whatever reads chats reads the chosen o
 The last message of a prompt is its answer, which may be empty.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Rows to which a chat template or an end token was applied before they were saved. Neither is applied again."""
 
-from __future__ import annotations
-
 import re
 from functools import cached_property
 from typing import Any
@@ -71,7 +69,7 @@ class RenderedRows:
         """What the template writes between a question and its answer, with and without the start of a thought."""
         try:
             asked = TemplateTraits(self._tokenizer).render([{"role": "user", "content": _MARK}], is_question=True)
-        except (TemplateError, ConfigError):
+        except TemplateError, ConfigError:
             return []
         header = asked.rpartition(_MARK)[2]
         return [one for one in (header, header.partition("<think>")[0]) if len(one.strip()) >= _MIN_HEADER_CHARS]

@@ -1,8 +1,6 @@
 """Converts rows of data sets to samples. `FORMATS` in swarm/config/data.py defines the columns of each format; add new
 formats there."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

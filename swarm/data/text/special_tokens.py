@@ -5,8 +5,6 @@ They use rows of the model's embedding that no text needs, so nothing is added t
 tokenizer has tokens with the names of the modes, as that of an exported model does, those are used.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 

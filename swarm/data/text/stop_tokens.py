@@ -1,7 +1,5 @@
 """The tokens at which an answer ends."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any
@@ -38,6 +36,6 @@ def read_model_settings(tokenizer: PreTrainedTokenizerBase, name: str) -> dict[s
         else:  # the cache also remembers which files do not exist
             file = try_to_load_from_cache(source, name) or hf_hub_download(source, name)
         settings = json.loads(Path(file).read_bytes()) if file and isinstance(file, str) else {}
-    except (OSError, ValueError, HfHubHTTPError):
+    except OSError, ValueError, HfHubHTTPError:
         return {}
     return settings if isinstance(settings, dict) else {}

@@ -3,8 +3,6 @@
 Tools, calls and results that a template does not know are written as text, with the tags that Hermes and Qwen use.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

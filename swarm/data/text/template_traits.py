@@ -1,7 +1,5 @@
 """What a chat template does with each part of a chat, found by small probes that are rendered on first use."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import re

@@ -5,8 +5,6 @@ file and no download, fits every language, keeps the embeddings of small models 
 per byte. It is made from parts of the `tokenizers` library, so an exported model works with plain `AutoTokenizer`.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import json

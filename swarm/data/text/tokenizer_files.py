@@ -3,8 +3,6 @@
 Two peers with different tokenizers would train one model on two meanings of each token, and nothing would show it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The rows on which `swarm evaluate` asks or compares models: the held-out ones of a run, or those of a file."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass

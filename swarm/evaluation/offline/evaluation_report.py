@@ -1,8 +1,6 @@
 """The result of an evaluation, which is a dictionary for --json, as lines for a terminal and as a table for a model
 card."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Mapping, Sequence

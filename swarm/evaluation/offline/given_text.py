@@ -1,7 +1,5 @@
 """A file or folder that the user gives to `swarm evaluate`: whether it is the run's text, and else all of its rows."""
 
-from __future__ import annotations
-
 import contextlib
 import filecmp
 import glob

@@ -4,8 +4,6 @@ The harness scores answers by their likelihood in one causal pass over prompt an
 prefix objective shows only when it writes its answers, as in RAFT (task_accuracy.py).
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -10,8 +10,6 @@ the order of the fields and the instructions, by task. Without that file prompts
 score is not HELM's.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence

@@ -10,8 +10,6 @@ The data set has a loading script, which `datasets` does not run. So the files o
 directly, or else its parquet revision is read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import json
@@ -163,7 +161,7 @@ def _parquet(path: Path) -> Table:
     try:  # `datasets` keeps the names of a ClassLabel here
         features = json.loads((schema.metadata or {})[b"huggingface"])["info"]["features"]
         names = list(features[LABEL]["names"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         names = []
     return _named(rows, names, str(path))
 

@@ -1,7 +1,5 @@
 """Scores a model on RAFT, beside the commonest label and optionally beside another model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Accuracy on questions: RAFT with the protocol of HELM, and rows of a run's own tasks or of a file."""
 
-from __future__ import annotations
-
 import re
 import string
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Keeps the checkpoint that did best in validation, and warns when later ones do worse."""
 
-from __future__ import annotations
-
 import math
 
 from swarm.averaging.state.global_state import GlobalState

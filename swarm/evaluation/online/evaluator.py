@@ -3,8 +3,6 @@
 Outcomes are kept for each version of the weights, so the scorecard continues the validation of the same weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

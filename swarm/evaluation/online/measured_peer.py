@@ -1,7 +1,5 @@
 """What measurements may read of a peer. Its averager, trainer and phase change while they run, so they keep no copy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Members with a text of their own send their validation totals to the owner of a private run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

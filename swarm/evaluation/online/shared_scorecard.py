@@ -4,8 +4,6 @@ The owner measures the result, and the others ask for its scorecard. They measur
 has other rows. One that cannot, for want of memory or text, takes the scorecard of any peer that the run trusts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -4,8 +4,6 @@ The peers that the run trusts are in a fixed order: the owner, then by peer id. 
 one before it that validates on the same text, and measures by itself only if there is none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -4,8 +4,6 @@ The peers compute with their working weights, which move on during a measurement
 warn of overfitting, but belong to no checkpoint, and none is kept as the best.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import functools

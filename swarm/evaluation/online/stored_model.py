@@ -5,8 +5,6 @@ layer, and a frozen base is loaded a fragment at a time. That cannot generate, b
 shows whether greedy decoding would reproduce the row's answer.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Sequence

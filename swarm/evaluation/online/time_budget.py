@@ -1,7 +1,5 @@
 """Limits the time that a peer spends on scoring, and shows long measurements in its status."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

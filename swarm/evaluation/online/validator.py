@@ -5,8 +5,6 @@ has, are measured on held-out text: the loss at the start and after each tenth o
 in each quarter. Peers with the same held-out text take one peer's results instead (shared_validation.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

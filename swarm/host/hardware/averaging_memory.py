@@ -1,7 +1,5 @@
 """Estimates the main memory of the global state and of rounds. Each row names the objects that hold it."""
 
-from __future__ import annotations
-
 import math
 
 from swarm.host.hardware.retention import MAX_OWN_CONTRIBUTIONS, ROUND_BUFFER_BYTES

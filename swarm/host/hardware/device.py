@@ -3,8 +3,6 @@
 Only devices that torch can use are considered. Each choice comes with a reason, which matters if a GPU is not used.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
@@ -157,7 +155,7 @@ def _cgroup_room(group: Path) -> int:
         limit, used = (int((group / name).read_text()) for name in ("memory.max", "memory.current"))
         counts = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
         return max(0, limit - used + int(counts.get("inactive_file", 0)))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return -1
 
 

@@ -1,7 +1,5 @@
 """The features of this process's GPU that have failed the device check, and that it therefore does without."""
 
-from __future__ import annotations
-
 import torch
 
 COPY_STREAMS = "copy streams"

@@ -1,7 +1,5 @@
 """Times the largest matrix products of a training step on a device, to compare floating-point types."""
 
-from __future__ import annotations
-
 import time
 
 import torch

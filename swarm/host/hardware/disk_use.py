@@ -1,7 +1,5 @@
 """The disk space of folders. Checkpoints and frozen bases share files through hard links, which count once."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import defaultdict

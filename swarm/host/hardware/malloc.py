@@ -5,8 +5,6 @@ memory, which no plan counts. But it returns the heaps of a thread as soon as th
 step. The kernel then clears their pages again, which takes 5 % of a small model's time.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import sys

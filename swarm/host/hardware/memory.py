@@ -6,8 +6,6 @@ the microbatches in flight. What a block keeps is measured (train/holding/plan/b
 possible, an upper bound over the usual families takes its place.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

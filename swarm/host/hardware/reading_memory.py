@@ -1,7 +1,5 @@
 """Estimates the memory for reading weights outside of training: to load the model, and to validate it."""
 
-from __future__ import annotations
-
 from swarm.host.hardware.workload import StageSize, Workload
 
 LOADER_BYTES = 100_000_000

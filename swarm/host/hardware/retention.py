@@ -11,8 +11,6 @@ A plan starts from the least retention with which its mode fits, which may have 
 (averaging/state/state_source.py). The memory that is left is one budget, which buys `additions` in their order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple

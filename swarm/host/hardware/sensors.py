@@ -1,7 +1,5 @@
 """Reads the battery state, temperatures and other programs' GPU use. A missing sensor is not an error."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -59,7 +57,7 @@ def is_behind_wsl_nat() -> bool:
     try:
         command = [shutil.which("wslinfo") or "/bin/wslinfo", "--networking-mode"]
         return subprocess.run(command, capture_output=True, text=True, timeout=5, check=True).stdout.strip() == "nat"
-    except (OSError, subprocess.SubprocessError):  # versions without wslinfo have no other mode
+    except OSError, subprocess.SubprocessError:  # versions without wslinfo have no other mode
         return True
 
 
@@ -72,6 +70,6 @@ def _nvidia_smi(*arguments: str) -> list[str]:
     program = shutil.which("nvidia-smi") or f"{WSL_FOLDER}/nvidia-smi"
     try:
         done = subprocess.run([program, *arguments], capture_output=True, text=True, timeout=10, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return []
     return done.stdout.strip().splitlines()

@@ -1,7 +1,5 @@
 """Prevents idle sleep of a computer that is plugged in. Its screen still locks, and closing the lid suspends it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

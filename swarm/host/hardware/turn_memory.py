@@ -1,7 +1,5 @@
 """Estimates the memory of training if the layers take turns on the device (train/step/turns.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from swarm.host.hardware.workload import FP32_BYTES, StageSize, Workload

@@ -1,7 +1,5 @@
 """What the memory of a stage depends on: its size, and the work that it does at the same time."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

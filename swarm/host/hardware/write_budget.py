@@ -5,8 +5,6 @@ writes far less. Checkpoints and spare copies that are too large for their pace 
 A peer with its state in files writes more, since each round since its checkpoint slows it down.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reports the progress of long downloads: on stderr, unless a peer has redirected the reports to its status."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -4,8 +4,6 @@ A peer without access gets its config and tokenizer only from a folder that its 
 to the model's licence, so peers do that only if the owner has asked for it (new_run/shared_model.py).
 """
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Its libraries wrap a response in errors of their own, and report a busy hub as u
 retry up to five times, and wait as long as the hub requests.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple

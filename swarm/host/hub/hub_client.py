@@ -5,8 +5,6 @@ cache, and retry each question. After the first such question fails, this client
 HF_HUB_OFFLINE does, so the libraries read the cache. Requests for data sets and for missing weights are always sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging
@@ -206,5 +204,5 @@ def _make_client() -> httpx2.Client:
     make = functools.partial(_HubClient, event_hooks=hooks, follow_redirects=True, timeout=None)
     try:
         return make()
-    except (ValueError, httpx2.InvalidURL):
+    except ValueError, httpx2.InvalidURL:
         return make(transport=_UnusableProxy())

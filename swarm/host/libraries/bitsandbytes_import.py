@@ -4,8 +4,6 @@ On CPUs with AVX-512 bf16, its import fetches and loads a native kernel from the
 Its kernels for Apple's GPU are fetched on first use, and are not affected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

@@ -1,7 +1,5 @@
 """Builds install commands that match this installation: for an optional package, and for a friend who joins."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.machinery
 import importlib.metadata

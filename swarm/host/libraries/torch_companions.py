@@ -4,8 +4,6 @@ Notebook images come with torchvision and torchaudio. Installing swarm may repla
 them fails. transformers imports them whenever they are installed, although swarm needs neither.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import sys

@@ -5,8 +5,6 @@ best/*          the checkpoint that did best on held-out text
 notes/*         the validation record, the scorecard and the contributors' names
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Finds and verifies checkpoints (train/storage/checkpoint.py) without loading their tensors."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

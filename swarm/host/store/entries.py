@@ -1,7 +1,5 @@
 """The kinds of entries that `RunStore` declares, and how a stored file is read and written."""
 
-from __future__ import annotations
-
 import enum
 import json
 import os
@@ -50,7 +48,7 @@ class StoredFile:
         decides between None and a HomeError."""
         try:
             return parse(read_file(self.path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except UNREADABLE as error:
             if isinstance(self.if_damaged, Refuse):

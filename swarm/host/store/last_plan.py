@@ -1,7 +1,5 @@
 """What a run's folder says about the memory plan of the peer's last start."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The owner of a run's folder. No other module spells a name in it, which tests/test_architecture.py checks."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence

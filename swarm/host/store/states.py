@@ -1,7 +1,5 @@
 """Reads and verifies the file of one fragment's state (train/storage/state_file.py) without loading its tensors."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

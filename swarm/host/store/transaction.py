@@ -8,8 +8,6 @@ The changes are prepared elsewhere and synced. Renaming them to `.pending` commi
 instruction, so whoever finds that folder can finish the work.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

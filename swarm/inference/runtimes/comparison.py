@@ -1,7 +1,5 @@
 """Compares the greedy answers of another program with those of swarm."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable, Sequence

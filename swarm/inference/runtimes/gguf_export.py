@@ -1,7 +1,5 @@
 """Exports a run as a GGUF file and into Ollama, and compares the answers there with ours."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

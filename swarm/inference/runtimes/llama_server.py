@@ -1,7 +1,5 @@
 """Runs llama.cpp's `llama-server` on loopback with a GGUF file, to ask it for answers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

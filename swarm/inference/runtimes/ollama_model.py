@@ -3,8 +3,6 @@
 Ollama gets a GGUF file, because its own import of safetensors knows few families and splits text differently for some.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -93,7 +91,7 @@ class OllamaModel:
 def _explained(action: str) -> Iterator[None]:
     try:
         yield
-    except (ConnectionError, httpx.ConnectTimeout):
+    except ConnectionError, httpx.ConnectTimeout:
         why = f"nothing answers at {os.environ.get('OLLAMA_HOST') or '127.0.0.1:11434'} (OLLAMA_HOST)"
         if shutil.which("ollama"):
             raise ConfigError("Ollama is not running", why=why, do="start its app, or run: ollama serve") from None

@@ -4,8 +4,6 @@ Jinja cannot be translated in general. Instead, a few chats are rendered as in t
 messages is copied. Tools are included if calls are JSON inside <tool_call> tags.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -4,8 +4,6 @@ The model has one KV cache, so one thread answers the requests in turn. It stops
 reader does not hold it up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

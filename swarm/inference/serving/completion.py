@@ -1,7 +1,5 @@
 """Generates the answer to one request of `swarm serve`, in pieces of text that are final once they are yielded."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import secrets

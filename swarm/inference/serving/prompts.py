@@ -1,7 +1,5 @@
 """Turns a request of `swarm serve` into the token ids of its prompt."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import threading

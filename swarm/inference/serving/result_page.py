@@ -1,7 +1,5 @@
 """What `swarm serve` adds to a peer's page: the result of the served model's run, and its original for comparison."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 Unknown fields are ignored. A known field that would change the answer and is not supported is refused.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, Json, ValidationError, field_validator, model_validator

@@ -1,7 +1,5 @@
 """Restricts an answer to a JSON schema or to a tool call. llguidance computes which tokens can come next."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import cache, cached_property

@@ -4,8 +4,6 @@ Separate casts would be four launches for each adapted matrix. The unit is a blo
 computes any range of its blocks. The values are those of separate casts, which a recomputed block still makes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

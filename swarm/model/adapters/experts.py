@@ -5,8 +5,6 @@ backward pass never needs the gradient of a whole fused tensor. A and B have PEF
 and B is [out, rank * experts].
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any

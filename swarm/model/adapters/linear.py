@@ -1,7 +1,5 @@
 """Linear layers with a frozen matrix in a compact format (`frozen_matrix.py`) and an optional adapter."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

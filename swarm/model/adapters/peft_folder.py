@@ -3,8 +3,6 @@
 PEFT itself loads the adapter, so that its variants work too: DoRA, rank patterns, saved modules and trained tokens.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

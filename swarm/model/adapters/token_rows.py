@@ -5,8 +5,6 @@ make it prefer one of them, so it could never end an answer. The trained rows re
 `trainable_token_indices`. The layers keep their class and their `weight`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -7,8 +7,6 @@ the panels in float16 and computes in fp32. A frozen matrix needs two sets of th
 The panels are an attribute of the tensor, so every model that shares the tensor uses them.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import NamedTuple
 
@@ -68,7 +66,7 @@ def has_panel_kernel() -> bool:
     matrix, inputs = torch.arange(35.0).view(5, 7), torch.arange(21.0).view(3, 7)
     try:
         return torch.equal(_panels(matrix).product(inputs), inputs @ matrix.T)
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return False
 
 

@@ -10,8 +10,6 @@ A product with such a matrix decodes it in the forward pass and again in the bac
 the codes, and not a decoded copy for each layer.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

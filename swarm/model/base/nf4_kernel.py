@@ -5,8 +5,6 @@ are converted once, when they are loaded. They then have the type int8 instead o
 tells its layout. Whatever hashes, stores or sends a model's frozen tensors takes them through `in_stored_layout`.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

@@ -4,8 +4,6 @@ Names, shapes and dtypes of the tensors follow from the run config, so only thei
 receives as one safetensors file per fragment.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -10,8 +10,6 @@ A matrix is fetched by the product that uses it (`Matrix.fetch`), and no autogra
 an attribute of its tensor, so every model that shares the tensor streams too, such as that of the validation.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future

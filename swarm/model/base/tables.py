@@ -5,8 +5,6 @@ converted: the two tables of Llama-3-8B would take 4.2 GB in fp32, more than all
 They remain parameters of their own modules, so names, fragments and digests do not depend on this.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 from typing import Any

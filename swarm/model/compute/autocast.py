@@ -4,8 +4,6 @@ A GPU needs it to use its tensor cores and fused attention. Cards without bfloat
 loss scale (loss_scale.py).
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 
 import torch

@@ -5,8 +5,6 @@ last block's MLP runs only at the chosen positions. Results and gradients are th
 Parts of a model exchange full rows, and convert them to trees and back (`as_trees`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Compares results, such as a model's gradients, with those of a reference that rounds differently."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

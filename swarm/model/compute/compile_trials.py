@@ -5,8 +5,6 @@ repay a compilation, it is computed both ways, and stays compiled if that gives 
 `--compile`, it is compiled at once, and only its result is checked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import statistics

@@ -3,8 +3,6 @@
 The switch belongs to the process and not to a thread, because a GPU recomputes blocks on a thread of autograd.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib.util

@@ -6,8 +6,6 @@ computes twice the pairs that a causal row of that length needs. A compiled bloc
 queries.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Flash attention on NVIDIA cards, which computes all causal texts of packed rows in one call and without a mask."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ recomputed in the backward pass. So neither the converted weights nor the wider 
 peak exceeds the memory plan of the 16-bit mode only by the converted weights of one part.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The GELU of GPT-2 and GPT-J, with fewer passes over memory than in transformers and only one saved tensor."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -5,8 +5,6 @@ takes those, so other cards, and fp32 on any card, would store all scores. With 
 kernel applies.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

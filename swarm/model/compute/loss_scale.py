@@ -4,8 +4,6 @@ Unlike torch's GradScaler, it repeats a backward pass that overflowed instead of
 and a gradient that is still not finite means the same as on any other device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from typing import TypeVar

@@ -6,8 +6,6 @@ to `scaled_dot_product_attention`. No model is modified: for one that uses its m
 on first use.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Iterator, Sequence

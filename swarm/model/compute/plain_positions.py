@@ -4,8 +4,6 @@ Without a mask, transformers looks for packed texts by taking the differences of
 from the device. These position ids know that they are consecutive, and give their differences in main memory.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

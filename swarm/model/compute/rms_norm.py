@@ -3,8 +3,6 @@
 A GPU uses torch's fused kernel. A CPU has none, so for a frozen weight it gets a backward pass of its own.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -8,8 +8,6 @@ fork, (keep, 0), it continues only the first `keep` tokens of that text. If each
 made: models do that by themselves, and faster. `Structure.obeys_masks` says which models obey the masks.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ online (https://arxiv.org/abs/1805.02867), so the logits never exist all at once
 converted as a whole.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -16,8 +16,6 @@ step.
 The low bits are an attribute of their parameter. A parameter without them is plain fp32.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import torch

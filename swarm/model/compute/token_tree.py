@@ -5,8 +5,6 @@ alike, such as chats with one system prompt, therefore have the same hidden stat
 and the tokens after the last target of a text influence no prediction. The tree omits these tokens and the repetitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

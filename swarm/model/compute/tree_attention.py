@@ -4,8 +4,6 @@ Most of such a mask is empty. If it is faster, attention is computed in blocks o
 own keys and those of its ancestors only, and the square mask is not built.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Checks the free disk space before an export, which would otherwise fail only after minutes."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from pathlib import Path

@@ -4,8 +4,6 @@ Training disables the cache, and transformers writes keys for its newest version
 converter read the same files, so some keys are written under the names that all of them accept.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ An export has the run's config without local folders, and its id. Through the id
 text and the base. The config's last objective determines how the model reads a prompt.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable
@@ -78,6 +76,6 @@ def run_of_model(
         return run_of_export(folder)
     except SwarmError as error:
         warn(f"cannot read {RUN_FILE} of {source}, so the model is assumed to be causal: {error.summary}")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
     return None

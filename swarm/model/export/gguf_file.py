@@ -4,8 +4,6 @@ The `GGUF_FAMILIES` are written with `gguf`, llama.cpp's Python library, one ten
 llama.cpp's convert_hf_to_gguf.py, which is published only with its source.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Quantizes a GGUF file of any model family with the `gguf` library, which can write Q8_0 and Q4_0."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ llama.cpp does not read tokenizer.json. It has its own SentencePiece and byte-le
 latter splits text into words only by name.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The files are written to a temporary folder, which is then renamed. So a crash o
 under the final name. An earlier export is replaced; other files are not touched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import os

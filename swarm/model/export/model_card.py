@@ -5,8 +5,6 @@ of the run have at the same version. See https://arxiv.org/abs/1810.03993; the H
 Names come from other people, so they are cleaned before they are written.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """What llama.cpp, Ollama and vLLM get wrong without an error. The start of a run tells it, and so does the export."""
 
-from __future__ import annotations
-
 from transformers import PreTrainedConfig
 
 from swarm.config import RunConfig

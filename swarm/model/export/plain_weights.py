@@ -4,8 +4,6 @@ At most the tensors of one block are in memory at a time: transformers stores so
 computes with, and converts the tensors of a block together. Trained weights that it stores as they are pass in slices.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

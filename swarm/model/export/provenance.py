@@ -3,8 +3,6 @@
 That card is the only source. So a name that was removed there stays removed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
@@ -116,7 +114,7 @@ def _origin(card: str) -> str:
     config = _section(card, "## Training").partition("```json\n")[2].partition("\n```")[0]
     try:
         run = run_from_dict(json.loads(config), origin="a model card")
-    except (SwarmError, ValueError, RecursionError):
+    except SwarmError, ValueError, RecursionError:
         return ""
     names = ", ".join(f"`{name}`" for name in data_names(run))
     base = f", starting from `{run.model.source}`" if run.model.source else ""

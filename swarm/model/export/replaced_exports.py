@@ -1,7 +1,5 @@
 """Keeps the exports that later ones replace, in a folder beside them: my-model.replaced/ for my-model."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The safetensors library needs all tensors of a file in memory at once. Here the 
 shapes and types, and the values follow in any order.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ Sequences that are equal so far share a row of the cache. So the tokens that all
 each prompt is computed once, and answers cost a row of their own only from the token at which they differ.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable, Collection, Sequence

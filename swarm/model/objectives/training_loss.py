@@ -7,8 +7,6 @@ Each segment of a row that has targets is an *answer* (data/base/batch.py). Batc
 answers that a loss compares with each other are packed into one row.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ DeepSeek-V3 (https://arxiv.org/abs/2412.19437), and averaged with the model's ow
 same for any division into stages and microbatches. Only the gradient is added: reported losses are cross-entropies.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

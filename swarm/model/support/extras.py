@@ -8,8 +8,6 @@ They are read from the hub or from the model's folder. For a run from a folder t
 the run config names by `extras_digest` and which peers send to each other.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Callable, Iterator, Mapping

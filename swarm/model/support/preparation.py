@@ -1,7 +1,5 @@
 """Changes a model of transformers into the one that a peer trains."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from transformers import PreTrainedModel

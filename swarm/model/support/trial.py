@@ -4,8 +4,6 @@ The reference is plain transformers in fp32 (`trial_model.py`), which computes t
 ways to compute them is used only if it gives the same outputs and gradients, and all of them are finite.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import dataclasses

@@ -4,8 +4,6 @@ All large matrices are views of one small buffer, and their products read only `
 model takes a few megabytes whatever its size, and no family's sizes need to be understood and narrowed.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from typing import Any, NamedTuple

@@ -9,8 +9,6 @@ Padding takes memory, and some layers pad even the shortest text to a whole chun
 tokens as the rows have, and the blocks of the remaining groups are recomputed in the backward pass.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ that all new rows were given. In the head it has received the same gradient as a
 are almost equal. (Land and Bartolo 2024, https://arxiv.org/abs/2405.05417)
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Collection, Sequence
 from typing import Any

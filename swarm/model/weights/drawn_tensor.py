@@ -4,8 +4,6 @@ The library's initialization is traced on the meta device. In most families it f
 distribution and may clear a padding row, which can be replayed for any range of the matrix.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import defaultdict
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A whole file is stored as a blob of the hub's cache (https://huggingface.co/docs
 where the library and other programs find it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

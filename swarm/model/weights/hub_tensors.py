@@ -5,8 +5,6 @@ byte ranges. Downloaded tensors are kept in the hub's assets cache (~/.cache/hug
 safetensors file of its own.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -119,7 +117,7 @@ def open_large(source: str, name: str, *, revision: str | None = None) -> HubFil
             fresh.write_text(json.dumps(_fetch_header(url)), encoding="utf-8")
             replace_path(fresh, folder / HEADER)
         return HubFile(url, folder, json.loads((folder / HEADER).read_text(encoding="utf-8")))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -4,8 +4,6 @@ The values have the same bits as those of `build_model` and `build_stage`. These
 slices: families that cannot be cut into stages, unusual initializations, and checkpoints without safetensors.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable, Mapping

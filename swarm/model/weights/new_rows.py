@@ -6,8 +6,6 @@ indistinguishable at first. Peers compare digests of the result, so it uses only
 any hardware.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Loads a folder or hub id with transformers' own loader, for inference."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForMultimodalLM, PreTrainedModel

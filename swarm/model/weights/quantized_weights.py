@@ -7,8 +7,6 @@
 The values are those that transformers gives with `dequantize=True`. An export has them in a plain floating-point type.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Collection, Sequence

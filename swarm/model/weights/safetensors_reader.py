@@ -8,8 +8,6 @@ From the hub only the files with needed tensors are downloaded, and of large one
 wrapper (`wrappers.py`). Values become fp32, except those of a frozen base.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import re
@@ -55,7 +53,7 @@ def check_has_safetensors(source: str, *, revision: str | None) -> None:
             return
         except EntryNotFoundError:
             continue
-        except (OSError, ValueError, httpx2.HTTPError):  # the hub is unreachable, which reading the weights reports
+        except OSError, ValueError, httpx2.HTTPError:  # the hub is unreachable, which reading the weights reports
             return
     raise ConfigError(
         f"the weights of {source} are not in safetensors",

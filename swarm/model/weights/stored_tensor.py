@@ -3,8 +3,6 @@
 The library either reads the whole tensor for each slice, or maps the file, whose pages then count as used memory.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each module has its own generator, seeded by the run's seed and the module's nam
 library's. So a peer draws only the blocks that it holds, and a fragment's digest at version 0 is the same at all peers.
 """
 
-from __future__ import annotations
-
 import hashlib
 from itertools import chain
 from typing import Any

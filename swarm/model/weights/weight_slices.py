@@ -1,7 +1,5 @@
 """Reads the parameters of a model in slices, wherever they are stored, so that no large one is ever whole in fp32."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import torch

@@ -9,8 +9,6 @@ valid when these peers meet (discovery/key_exchange.py). A stage may have stored
 addresses. So such a run also admits the peers in the address book, if they prove that they have its config.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import secrets

@@ -5,8 +5,6 @@ does, so it needs no lookup and works while its sender is offline. Each key is w
 invitation is derived from its secret.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import hashlib
@@ -122,7 +120,7 @@ def decode_invitation(word: str) -> Invitation:
         if data[-_CHECKSUM_BYTES:] != _checksum(data[:-_CHECKSUM_BYTES]):
             raise ValueError("wrong checksum")
         return _Reader(data[:-_CHECKSUM_BYTES]).invitation()
-    except (ValueError, IndexError, BadMessage):
+    except ValueError, IndexError, BadMessage:
         raise ConfigError(
             "the invitation is damaged",
             why="a part of the word is missing or has changed",

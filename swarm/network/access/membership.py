@@ -14,8 +14,6 @@ peers that have not met the others before. A peer remembers the last `MAX_MET` p
 them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

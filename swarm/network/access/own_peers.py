@@ -1,7 +1,5 @@
 """Tells the peers that one command starts on this machine who the others are. They all belong to one user."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How a warning names another peer, and what it tells the owner of the run to do about it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ and sends microbatches to. They never decide which commits are valid, so peers w
 weights.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

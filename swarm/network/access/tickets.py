@@ -14,8 +14,6 @@ A ticket is written as one word of lowercase letters and digits, because chat pr
 characters.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import functools
@@ -155,7 +153,7 @@ def decode(word: str) -> tuple[Ticket, bytes]:
                 "grants": tuple(_unpacked(rest[size * index : size * (index + 1)]) for index in range(num_grants)),
             },
         )
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise _damaged("a grant has an unknown kind or an invalid key") from None
     secret = rest[size * num_grants :]
     if encode(ticket, secret) != word:

@@ -15,8 +15,6 @@ The DHT answers and stores only for admitted peers. hivemind's calls do not go t
 of them carries what a hello does. In a private run, each record also has its signer's ticket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -161,7 +159,7 @@ def _plain(data: bytes, kind: type) -> Any:
         value = msgpack.unpackb(
             data, max_str_len=200, max_bin_len=records.MAX_RECORD_BYTES, max_array_len=0, max_map_len=0, max_ext_len=0
         )
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return None
     return value if isinstance(value, kind) else None
 

@@ -7,8 +7,6 @@ is sent again; so nothing needs to be agreed on or repaired. Addresses of third 
 `REPEAT_CONTACTS_S`, or when they have changed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Container, Mapping

@@ -5,8 +5,6 @@ chosen by a person. Joining never starts a run. If none is found by the deadline
 own reason, because the reasons usually differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -3,8 +3,6 @@
 keys   {run_id, keys}  ->  {run_id, keys}
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -5,8 +5,6 @@ listener learns that some peer runs there, and recognizes it only if it knows th
 is dialled and admitted like any other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -8,8 +8,6 @@ The paths cover the tree completely down to depth 6, so the count is exact up to
 spread between the paths gives the error bar.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

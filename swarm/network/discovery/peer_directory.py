@@ -8,8 +8,6 @@ By default a peer exchanges heartbeats with every peer that it learns of. After 
 peers named there and a few others, so that its links do not grow with the swarm.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

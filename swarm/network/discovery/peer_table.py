@@ -7,8 +7,6 @@ it is forgotten.
 The table sends nothing and reads no clock of its own; peer_directory.py fills it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 

@@ -20,8 +20,6 @@ Anybody can generate keys until one falls into a chosen neighbourhood. What a ne
 its peers chose it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ A peer sends a newer notice to all others at once, and exchanges notices with ev
 was away learns of a removal when it comes back, also while the owner is away.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

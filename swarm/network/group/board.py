@@ -7,8 +7,6 @@ Rendezvous peers have a board, and so has the peer of a group's owner. It lives 
 every few seconds, and the owner posts its letters again whenever the board's version changes.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Calls to a board (board.py). They raise NetworkError."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import time

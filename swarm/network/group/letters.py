@@ -5,8 +5,6 @@ and a public encryption key. A letter holds the member's own invitation to the c
 and encrypted for one member, so the board that passes it on can neither read nor forge it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated
 
@@ -89,7 +87,7 @@ def open_letter(sealed: bytes, member: Keypair, *, owner: str) -> Letter:
     """Raises BadMessage unless `owner` has written it to this member."""
     try:
         signed = _cipher(_private_key(member), sealed[:_KEY_BYTES]).decrypt(_NONCE, sealed[_KEY_BYTES:], None)
-    except (ValueError, InvalidTag):
+    except ValueError, InvalidTag:
         raise BadMessage("a letter that is damaged, or for another member") from None
     signature, text = signed[:_SIGNATURE_BYTES], signed[_SIGNATURE_BYTES:]
     if not verify(owner, _letter_bytes(member.peer_id, text), signature):

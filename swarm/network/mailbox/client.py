@@ -1,8 +1,6 @@
 """A member's calls to the box of its run (server.py). All methods run on the network's event loop, and raise
 NetworkError."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Collection, Sequence

@@ -10,8 +10,6 @@
 The ticket selects the box, so that only members reach it, and the owner's removal notice shuts removed members out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection

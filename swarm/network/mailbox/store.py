@@ -8,8 +8,6 @@ A writer uploads pieces and then replaces the head in one step, so an interrupte
 stay for a day, so that it can continue, but give way to any other upload. A new head deletes those that it replaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

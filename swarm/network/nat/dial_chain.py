@@ -1,7 +1,5 @@
 """The ways to reach a peer, in the order in which they are tried: directly, through a forwarder, through a relay."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from swarm.network.nat.forwarded_links import ForwardedLinks

@@ -1,8 +1,6 @@
 """Checks the addresses of a join command while the libraries load, so that the user learns of a wrong address at once
 and not after the join timeout."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket
@@ -59,7 +57,7 @@ def _problem(maddr: str) -> str:
             socket.create_connection((host, int(port)), FIRST_CONTACT_S).close()
     except ConnectionRefusedError:
         return f"{host} refuses connections to port {port}"
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return f"the host name {host} cannot be resolved"
     except OSError as error:
         return f"{host} does not answer on port {port} ({error.strerror or error})"

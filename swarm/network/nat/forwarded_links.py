@@ -4,8 +4,6 @@ A direct connection always gets the first try. While a link is forwarded, both e
 growing intervals. If that succeeds, new calls use the direct link, and the forwarder closes the idle one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -11,8 +11,6 @@ It reads a chunk only after the previous one was written, so a slow receiver slo
 peer's memory. Forwarded bytes count against the user's upload limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

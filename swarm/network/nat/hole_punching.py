@@ -15,8 +15,6 @@ passes on two addresses; if that is not enough, it forwards the link (forwarder.
 answering from another does not work, because Linux routers check sequence numbers (measured).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

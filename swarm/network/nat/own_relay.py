@@ -1,7 +1,5 @@
 """A peer's use of its relay: follows the user's choice while the peer runs, and explains what does not connect."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ end.
 The mapping is a lease that is renewed, so that it also ends after a peer was killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import threading

@@ -12,8 +12,6 @@ other machines. Their answers give one of three results:
                contributes in full, and leaves opening rounds and reducing parts to public peers if there are any
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Decides whether a peer contacts a relay: only one that its user has chosen, or has named by using an invitation."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

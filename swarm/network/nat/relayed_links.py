@@ -4,8 +4,6 @@ iroh only carries the bytes. As on a forwarded link, both ends run this program'
 and keep trying to connect directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -62,7 +60,7 @@ class RelayedLinks:
         """Stay connected to the relay from now on. Returns whether it answers."""
         try:
             await wait_for((await self._started()).wait_until_online(), ONLINE_S)
-        except (TimeoutError, PeerGone):
+        except TimeoutError, PeerGone:
             return False
         return True
 

@@ -8,8 +8,6 @@ run, unless it offers a mailbox (mailbox/server.py).
 A peer connects only to rendezvous peers that its user has named, with `--rendezvous` or in a join command.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

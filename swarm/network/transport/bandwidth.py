@@ -10,8 +10,6 @@ of that share and the share of its own line.
 The clock is an argument.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Hashable

@@ -5,8 +5,6 @@ peer with the most bytes are closed, unknown peers first: a contribution that is
 because another peer leaves its requests unfinished.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Protocol

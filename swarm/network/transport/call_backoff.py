@@ -4,8 +4,6 @@ Callers choose deadlines for a usual line. Behind a queue of several seconds, ev
 answer that does arrive counts as a miss, so a peer gains no time by ignoring requests.
 """
 
-from __future__ import annotations
-
 MAX_BACKOFF = 8
 REMEMBERED_CALLS = 64
 

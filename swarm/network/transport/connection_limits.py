@@ -6,8 +6,6 @@ slots, so that one network cannot lock out all others. Many peers behind one add
 that half as soon as it has sent its status.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import ipaddress

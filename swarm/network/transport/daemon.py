@@ -1,8 +1,6 @@
 """The libp2p host of a peer, which links and the DHT use: p2pd on Linux and macOS, and py-libp2p on Windows, for which
 p2pd is not built. Both speak the same protocols, and both have the interface of hivemind's `P2P`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterable

@@ -10,8 +10,6 @@ router does not connect them through its outside address. So addresses in this m
 anywhere, with ports that no system service has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket
@@ -66,7 +64,7 @@ async def look_up(maddrs: Iterable[str]) -> list[str]:
         try:
             looking = loop.getaddrinfo(parts[2], None, type=socket.SOCK_STREAM)
             hosts = {str(place[0]) for *_, place in await wait_for(looking, LOOK_UP_S)}
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             continue
         found += ["/".join(["", f"ip{6 if ':' in host else 4}", host, *parts[3:]]) for host in sorted(hosts)]
     return found

@@ -1,7 +1,5 @@
 """Opens a libp2p stream to another peer, over an existing connection or a new one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

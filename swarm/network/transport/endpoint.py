@@ -5,8 +5,6 @@ the streams, so the second one is refused here while the first is alive. Clocks 
 records of a peer whose clock is seconds off expire at the wrong time for all others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

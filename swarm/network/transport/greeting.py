@@ -4,8 +4,6 @@ Peers link only if their protocol numbers are equal. Raise `PROTOCOL_NUMBER` wit
 rule that all peers of a run must apply alike. No other code asks which release another peer has.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ If p2pd's answer arrives just as its call is cancelled, the client stops reading
 on, and no error is shown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

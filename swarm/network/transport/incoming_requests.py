@@ -5,8 +5,6 @@ the size and duration of their bodies (body_budget.py), and the answers that it 
 BadMessage, which closes the link.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

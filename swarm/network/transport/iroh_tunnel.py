@@ -7,8 +7,6 @@ Each relay gets an iroh endpoint of its own, with the same key. Within one endpo
 blocks the traffic to all others. A peer thus also listens at every relay, and can be reached while any of them works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

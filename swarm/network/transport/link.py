@@ -7,8 +7,6 @@ the call. This file has the calls that this peer makes; incoming_requests.py han
 send_queue.py what waits to be sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -254,7 +252,7 @@ class Link:
                     self._outbox.on_ack(*frames.parse_ack(payload), now=self.last_heard)
                 else:
                     self._on_answer(kind, call, payload)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             self.close("the connection ended")
         except NetworkError as error:
             log.warning("closing the link to %s: %s", self.peer_id, error)

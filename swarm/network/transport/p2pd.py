@@ -5,8 +5,6 @@ process.
 killed parent. Here it is started through `watchdog.py`, and `P2P.replicate` attaches to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -162,7 +160,7 @@ async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str,
             p2p = await wait_for(attach.replicate(Multiaddr(control)), max(deadline - loop.time(), 0.1))
             patch_client(p2p)
             return p2p
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             if loop.time() > deadline:
                 raise NetworkError(
                     "libp2p's daemon did not start",

@@ -6,8 +6,6 @@ and streams are not visible through p2pd's interface, so the system's limit on i
 limit on its memory bound those.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -25,8 +25,6 @@ bandwidth.py.
 The clock is an argument, so a link, a test and a simulation run the same code.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Bodies leave as fast as the pacing and the user's upload limit allow, so that he
 wait behind tensors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from dataclasses import dataclass

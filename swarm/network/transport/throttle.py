@@ -4,8 +4,6 @@ Only bodies wait. Heartbeats and other envelopes are counted and sent at once; o
 be considered dead. To other peers the limit looks like a slow line. The clock is an argument.
 """
 
-from __future__ import annotations
-
 import math
 
 ON_TOP = 1.06

@@ -7,8 +7,6 @@ their private keys, so a forwarder can drop the stream but cannot read it, chang
 All cryptography is OpenSSL's, through Python's `ssl` module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import functools

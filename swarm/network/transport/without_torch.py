@@ -4,8 +4,6 @@ The `__init__` files of its packages import torch, which takes 250 MB or more, a
 which Windows lacks. The client and the node need none of these. Here the packages are created without running them.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.metadata
 import importlib.util

@@ -1,7 +1,5 @@
 """Coroutines that are not awaited and whose failure is ignored, such as notices to peers that may be gone."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -7,8 +7,6 @@ These are token buckets (RFC 2697 has the idea): a bucket of `burst` calls refil
 kept by peer id, so that a new link does not reset the limit. The clock is an argument.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable
 from dataclasses import dataclass

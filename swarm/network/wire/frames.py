@@ -14,8 +14,6 @@ Frames in a raw stream reach 350-380 MB/s on loopback. One long message is four 
 takes five to ten times the CPU time. Bodies are sent in frames of 64 KiB, which take 50 ms on 10 Mbit/s.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """The addresses of this machine that other machines can use."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

@@ -3,8 +3,6 @@
 libp2p peer id spec: https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md (identity multihash, key type 1).
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 
@@ -67,7 +65,7 @@ def verify(peer_id: str, message: bytes, signature: bytes) -> bool:
         if signed in _verified:
             return True
         key.verify(signature, message)
-    except (InvalidSignature, ValueError, TypeError):
+    except InvalidSignature, ValueError, TypeError:
         return False
     if len(_verified) >= MAX_VERIFIED:
         _verified.clear()

@@ -6,8 +6,6 @@ A forwarded address names a forwarder and then the peer behind it: FORWARDER/p2p
 full address, or only /p2p/FORWARDER_ID. The notation is libp2p's; the forwarding is not (nat/forwarder.py).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import shlex

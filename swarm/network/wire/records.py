@@ -5,8 +5,6 @@ and bounded: a message that does not fit is dropped, never repaired. A signature
 status is a peer's own unverified claim. Tips and run configs are checked by their hashes.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import math
@@ -399,7 +397,7 @@ def unseal(
         document = frames.parse_json(value)
         payload, signature = document["payload"], bytes.fromhex(document["sig"])
         signed = _signed_bytes(key, payload, expires)
-    except (BadMessage, ValueError, KeyError, TypeError, AttributeError):
+    except BadMessage, ValueError, KeyError, TypeError, AttributeError:
         return None
     is_valid = verify(peer_id, signed, signature) and not admit(peer_id, document.get("ticket", ""))
     return payload if is_valid else None

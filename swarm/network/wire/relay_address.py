@@ -4,8 +4,6 @@
 /p2p-circuit/p2p/PEER_ID                            in a status, which must not make others contact a relay
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Socket operations that need care on some system."""
 
-from __future__ import annotations
-
 import socket
 import sys
 

@@ -4,8 +4,6 @@ Before Python 3.12, `asyncio.wait_for` loses a cancellation that arrives togethe
 runs forever. `asyncio.timeout` misbehaves in a cancelled task before Python 3.11.3, and Debian 12 has 3.11.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import TypeVar, cast
 

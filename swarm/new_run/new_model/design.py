@@ -4,8 +4,6 @@ The model is the largest one that fits this machine, and for which both the time
 there on, the run is one with `--from-scratch` and that folder.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import json

@@ -1,7 +1,5 @@
 """How long a model of a given shape would train, on this machine and on equal machines of friends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Checks a command that asks for a new model or a recipe. It imports no large library, so that advice is quick."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarm.config import PeerConfig

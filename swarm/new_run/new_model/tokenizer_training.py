@@ -1,7 +1,5 @@
 """Trains the tokenizer of a new model: byte-level BPE without normalization, which keeps any text unchanged."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from collections import Counter

@@ -1,7 +1,5 @@
 """A peer's stored access data for a run: its ticket, the peers that it has admitted, and the removal notice."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

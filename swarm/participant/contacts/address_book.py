@@ -1,7 +1,5 @@
 """The addresses of other peers in the home folder."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

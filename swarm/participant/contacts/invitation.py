@@ -1,7 +1,5 @@
 """The command with which a friend joins the run of a home folder, with a new ticket if the run needs one."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 

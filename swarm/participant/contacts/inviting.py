@@ -1,7 +1,5 @@
 """Who may invite friends, and what to tell them along with an invitation."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import textwrap

@@ -1,7 +1,5 @@
 """The command with which a friend joins, emitted at the start and whenever this peer's addresses change."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

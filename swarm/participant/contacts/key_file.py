@@ -1,7 +1,5 @@
 """The stored keys of an open run (network/access/address_keys.py), and the stored contributors, who need none."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -4,8 +4,6 @@ A line does not name its run. So its key is kept only once a peer that has the k
 Otherwise the members of one run would get the key of another.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

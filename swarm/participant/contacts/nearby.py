@@ -1,7 +1,5 @@
 """Links to peers of the run that mDNS finds in the local network."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The forwarders through which others can reach this peer: rendezvous peers, a relay, and public peers of its run."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 

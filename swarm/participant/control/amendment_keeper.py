@@ -1,7 +1,5 @@
 """Loads and saves a peer's amendments, and reports them to the user."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

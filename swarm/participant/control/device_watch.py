@@ -1,8 +1,6 @@
 """What a peer does with its device while the run lasts: it times it once seats are scarce, and checks it again when its
 updates stop agreeing with the others' (averaging/state/agreement.py)."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compares a peer's training losses with the best one that the run has had on the same text."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

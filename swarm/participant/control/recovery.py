@@ -9,8 +9,6 @@ The owner has one vote like any other peer. In an open run only contributors vot
 own loss is normal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -5,8 +5,6 @@ asks every peer that it has ever met. If it has a checkpoint, it continues alone
 was switched off comes back in any order of its peers (I5).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Tells a peer that its disk is too small, before it downloads or writes a model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which part of the model a peer will hold, and what of it is built before the peer joins."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Pins a new run to the hub commits of its model, tokenizer and data, so that all peers read the same files."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """The state that a peer begins with: from its own checkpoints and spare copies, from other peers, or the run's
 start."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 A peer starts a new run from a run file, resumes the run that its home folder remembers, or asks the swarm (arrive.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import secrets

@@ -1,7 +1,5 @@
 """What this computer has stored of a run: which one to resume, its base model, its text files and trusted peers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

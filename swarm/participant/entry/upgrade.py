@@ -1,7 +1,5 @@
 """The part of the migration (config/migration.py) that concerns a run's folder, and the notice of what has changed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 The owner commits one large file at a time, so that checkpoints get their turn and an interrupted upload resumes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarm.config import RunConfig

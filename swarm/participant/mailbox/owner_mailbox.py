@@ -1,7 +1,5 @@
 """The mailbox of a run, for the owner's commands while the owner's peer is not running that run."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import time

@@ -1,7 +1,5 @@
 """The box of one run in a mailbox, as a member sees it: a verified snapshot, and files that are read and written."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Mapping, Sequence

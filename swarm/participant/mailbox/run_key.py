@@ -5,8 +5,6 @@ mailbox without having met a peer of the run. The second half is random, and kee
 is against other members. The key is not derived from the run config, because every export contains that.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 

@@ -5,8 +5,6 @@ checkpoint while it trains and when it leaves. The mailbox is not a peer of the 
 peer trains on without it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

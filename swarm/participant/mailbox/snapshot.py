@@ -7,8 +7,6 @@ The nonce is a keyed hash of the content, so an interrupted upload makes the sam
 The index names each piece by the hash of its sealed bytes, so the signature covers all files.
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import Annotated
 
@@ -103,7 +101,7 @@ class RunCipher:
         """Raises WrongRunKey."""
         try:
             return self._aes.decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], self._run_id.encode())
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise WrongRunKey("its content is damaged, or encrypted with another key") from None
 
     def seal_index(self, snapshot: RunSnapshot, keypair: Keypair) -> bytes:
@@ -117,7 +115,7 @@ class RunCipher:
         try:
             snapshot = RunSnapshot.model_validate_json(document)
             run = snapshot.run(self._run_id)
-        except (ValueError, ConfigError):
+        except ValueError, ConfigError:
             raise BadMessage("its content is malformed, or belongs to another run") from None
         if decode(snapshot.ticket)[0].chain not in PEERS or not verify(snapshot.signer, _signed(document), signature):
             raise BadMessage("its content is not signed by a member")

@@ -9,8 +9,6 @@
 The functions use the disk, so they should not run on an event loop. They raise OSError and HomeError.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

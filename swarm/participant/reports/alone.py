@@ -1,7 +1,5 @@
 """Warns a peer that resumes without the peers that it has trained with."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from swarm.averaging.averager import Averager

@@ -3,8 +3,6 @@
 Names are kept in names.json of the run's folder, so that a peer that has left keeps its name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tells the user whose connection delays the rounds, and why training has paused."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 

@@ -1,7 +1,5 @@
 """Tells observers how many layers each fragment has, which they could otherwise learn only by building the model."""
 
-from __future__ import annotations
-
 from itertools import accumulate, pairwise
 from typing import Annotated, Any
 

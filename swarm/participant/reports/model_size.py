@@ -1,7 +1,5 @@
 """The size of a run's model, for invitations and monitors. A peer stores it, since counting needs transformers."""
 
-from __future__ import annotations
-
 import contextlib
 
 from swarm.config import RunConfig

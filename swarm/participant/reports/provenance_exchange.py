@@ -3,8 +3,6 @@
 It is not in the run config, because editing a model card must not change the run's id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Reports a peer's view of itself and the swarm to the user: progress, contributors and missing fragments."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Describes who holds which part of the model. All views name a part by its layers, counted from 1: "layers 3-4"."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The rules by which complete peers reach the same result (R2 to R6 in docs/protocol.md), without any I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ The ticket, which is the owner's or its guest's, selects the run. The files are 
 The member keeps them until the next `stored_state`, and the owner keeps their chunks, so either may be restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

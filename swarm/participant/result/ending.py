@@ -3,8 +3,6 @@
 Trainers, collectors, training scripts and the fault simulator share both, and differ only in their `EndingEffects`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Set
 from dataclasses import dataclass

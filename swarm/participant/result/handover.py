@@ -1,7 +1,5 @@
 """Exchanges, downloads, signs and serves the result of a complete run. agreement.py has the rules."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

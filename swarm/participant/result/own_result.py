@@ -1,7 +1,5 @@
 """The result that a peer proposes when its run is complete, from its own states and measurements."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Exchanges results (train/storage/result_file.py) with the other peers of a run."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -3,8 +3,6 @@
 To other peers it looks like a holder that is leaving, so they catch up with it in the usual way.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

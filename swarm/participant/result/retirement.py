@@ -1,7 +1,5 @@
 """Turns a training peer into one that serves the result of its run."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 

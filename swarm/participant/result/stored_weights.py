@@ -1,7 +1,5 @@
 """Finds the states of a run's result in its folder, and stores those that are downloaded."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shutil

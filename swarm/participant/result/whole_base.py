@@ -1,7 +1,5 @@
 """A stage has only its own part of a frozen base from a folder, and needs the rest to export the result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

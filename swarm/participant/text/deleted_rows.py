@@ -6,8 +6,6 @@ the rows again or the owner chooses `--keep-text`. An amendment tells the other 
 A file or folder that is gone as a whole counts as moved, and changes nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib
@@ -179,7 +177,7 @@ def _find(files: LocalFiles, pattern: str, source: SourceConfig) -> list[Path] |
         return [path for _, path in files.find([pattern], all_files=source.all_files)]
     except NoFileMatches:
         return None
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return [] if files.problem() is None else None
 
 

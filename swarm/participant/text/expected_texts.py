@@ -1,7 +1,5 @@
 """Remembers who was invited to bring a text, so that the end of the run can name those who have not come."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection

@@ -4,8 +4,6 @@ Such an example gets a row of its own (data/examples/row_packing.py). Rounds cou
 other peer, and only the member needs the memory. Pipeline stages exchange rows of the run's length, and cannot do it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import replace

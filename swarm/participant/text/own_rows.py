@@ -4,8 +4,6 @@ The hashes of single rows would confirm a guessed row, so they stay in the run's
 digest of all rows together, which differs between runs, and the number of new tokens.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from array import array

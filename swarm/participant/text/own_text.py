@@ -1,7 +1,5 @@
 """A peer's own text: its files in a run that shares none, or those that it adds to a shared text."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 
@@ -46,7 +44,7 @@ def _added_digest(run_store: RunStore, *, with_held_out: bool = False) -> str:
     """The digest of what this peer has added to a shared text; empty if nothing."""
     try:
         digest: str = json.loads((run_store.own_text / OWN_TEXT_NOTE).read_bytes())["digest"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return ""
     store = ChunkStore.open(run_store.own_text, digest)
     sources = store.manifest.sources.values() if store is not None else ()

@@ -4,8 +4,6 @@ A paused peer is offline. So every peer stores the announcements and repeats the
 those who start later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -1,7 +1,5 @@
 """Carries the reports of who has read which rows (data/shared/pass_split.py) in the statuses of peers."""
 
-from __future__ import annotations
-
 from swarm.data.shared.pass_split import ReadingReport, ReadingReports
 from swarm.network.network import Network
 from swarm.network.wire.records import MAX_TEXT_READINGS, TextReading, TextStatus

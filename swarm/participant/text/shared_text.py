@@ -1,7 +1,5 @@
 """A peer's part in a run with shared text: it gets the text, serves it, trains on it, and says what it has read."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import json
@@ -263,7 +261,7 @@ class SharedText:
         try:
             noted = json.loads((folder / OWN_TEXT_NOTE).read_bytes())
             store = ChunkStore.open(folder, noted["digest"]) if noted["stamps"] == stamps else None
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             store = None
         if store is None or not store.is_complete:
             shutil.rmtree(folder, ignore_errors=True)

@@ -1,7 +1,5 @@
 """At the owner's machine: turns files into a new part of the run's shared text, for `swarm run add-text`."""
 
-from __future__ import annotations
-
 import dataclasses
 import tempfile
 from collections.abc import Callable

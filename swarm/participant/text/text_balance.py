@@ -1,8 +1,6 @@
 """A peer's part in a run that balances its members' texts (averaging/texts/): it follows the state of each text, keeps
 pace with the other peers, and decides how long to wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -3,8 +3,6 @@
 Both are remembered in the run's folder. Nothing in a run config counts as consent, since another person wrote it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 

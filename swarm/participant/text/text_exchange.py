@@ -11,8 +11,6 @@ refused for peers that the run does not admit, and their answers count towards t
 all peers while the owner withholds the text (deleted_rows.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Whether this machine has text that fits a run, asked before the run's model or state is downloaded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from swarm.config import RunConfig, SourceConfig

@@ -1,7 +1,5 @@
 """What `swarm run texts` and `swarm run without` show and change."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The owner's part in a run that balances its members' texts: it lists them, and signs the run's length for them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 

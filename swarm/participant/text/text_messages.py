@@ -1,7 +1,5 @@
 """Tells the user the state of the members' texts: for whom the run waits, and what it goes on without."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shlex

@@ -4,8 +4,6 @@ The shared text is a snapshot. It stays as it is when the files change, since it
 The owner can add to it (text_addition.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shutil

@@ -1,7 +1,5 @@
 """Warns the user when the text has changed, and when the model may be memorising a small text."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex
@@ -80,7 +78,7 @@ class TextWatch:
     def _scan(self) -> TextStamps | None:
         try:
             return text_stamps(self._run, self._files)
-        except (SwarmError, OSError):  # such as a disk that is not plugged in; training has its own copy or says so
+        except SwarmError, OSError:  # such as a disk that is not plugged in; training has its own copy or says so
             return None
 
     def _warn(self, changes: str, *, is_complete: bool) -> None:

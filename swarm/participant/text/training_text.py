@@ -1,7 +1,5 @@
 """The text that a peer trains on: one packed stream, a mixture of sources, or its part of a shared text."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path

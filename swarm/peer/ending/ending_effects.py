@@ -1,7 +1,5 @@
 """Performs the actions of an ending (participant/result/ending.py) that all real peers have in common."""
 
-from __future__ import annotations
-
 import time
 
 from swarm.participant.result.ending import Action, EndingEffects, EndingView

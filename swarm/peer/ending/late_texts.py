@@ -4,8 +4,6 @@ The newcomer declares it in its status as usual. The owner's peer lists it while
 that amendment makes the result obsolete, every peer that has ended joins again (participant/result/ending.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """What a peer does after training: it saves its last checkpoint, and at the end of a run hands over the result."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

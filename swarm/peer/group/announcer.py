@@ -1,7 +1,5 @@
 """The owner's side of a group while its peer runs: admit members, invite each to this run, and apply removals."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

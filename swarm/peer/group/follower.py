@@ -4,8 +4,6 @@ It never imports torch. While it waits, it holds the home folder and answers `sw
 `stop`. During a run the peer does that, and this process only watches the letters and the limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """What a member stores about the owner that it follows, and what it allows that owner's runs."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from collections.abc import Mapping

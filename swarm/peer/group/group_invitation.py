@@ -1,7 +1,5 @@
 """The command with which a friend joins the group of a home folder's owner."""
 
-from __future__ import annotations
-
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.network.access.invitation_word import Invitation

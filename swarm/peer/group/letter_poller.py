@@ -1,7 +1,5 @@
 """Asks a group's boards for a member's letter, for as long as the member follows."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

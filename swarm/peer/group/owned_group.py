@@ -4,8 +4,6 @@ Commands write `removed.txt` while the peer runs, and `members.json` only while 
 lock.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import secrets
 import time

@@ -1,7 +1,5 @@
 """The calls of an owner's commands to the boards of its group."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

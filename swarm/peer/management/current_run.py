@@ -1,7 +1,5 @@
 """Finds the run that a command acts on. While a peer starts, its home folder still names the previous run."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a new friend needs before they can train: how long it takes, and the download ahead of a run's start."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

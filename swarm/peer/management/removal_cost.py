@@ -1,7 +1,5 @@
 """Tells the owner what the model loses if a member with a text of their own is removed."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import textwrap

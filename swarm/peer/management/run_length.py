@@ -1,7 +1,5 @@
 """Checks a new length that the owner gives a run, and plans the short decay with which a run can end early."""
 
-from __future__ import annotations
-
 import math
 
 from swarm.averaging.decisions.finality import total_tokens

@@ -1,8 +1,6 @@
 """What a command learns before it changes or deletes a run: how far the mailbox and the live peers are, and who else
 may be further. The copy in the home folder is stale whenever friends have trained without its peer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Iterator

@@ -4,8 +4,6 @@ The code is the password of a key exchange, so the server sees only ciphertext, 
 no default server: the user names one. Twisted's reactor cannot be restarted, so a process has one transfer.
 """
 
-from __future__ import annotations
-
 import argparse
 import concurrent.futures
 import re

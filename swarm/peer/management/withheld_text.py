@@ -1,7 +1,5 @@
 """Tells a run's members and its mailbox that the shared text is withheld, while the owner's peer is not in the run."""
 
-from __future__ import annotations
-
 import contextlib
 
 from swarm.config import RunConfig

@@ -1,7 +1,5 @@
 """Keeps a join command in the home folder until it has worked, so that a start without arguments tries it again."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

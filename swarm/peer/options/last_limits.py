@@ -1,7 +1,5 @@
 """The limits of a home folder's last start. `swarm start` and `swarm join` keep them if they are given no option."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Decides `--mdns auto`."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from pathlib import Path

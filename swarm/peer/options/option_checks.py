@@ -1,7 +1,5 @@
 """Checks the options of `swarm peer`: values that are out of range, and options that exclude each other."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from swarm.config import PeerConfig

@@ -4,8 +4,6 @@ The options are declared in config/peer.py, and option_checks.py refuses those t
 mistake is a `ConfigError` that says what to do. Nothing heavy is imported: `--help` must not wait for torch.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import io

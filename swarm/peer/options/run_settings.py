@@ -1,7 +1,5 @@
 """Errors for settings of the run config that are given as options of a peer. All peers of a run must agree on those."""
 
-from __future__ import annotations
-
 import dataclasses
 import typing
 from typing import Any

@@ -1,7 +1,5 @@
 """Keeps `--role` with the run, so that a peer that trains nothing does not begin to train when it is resumed."""
 
-from __future__ import annotations
-
 import contextlib
 
 from swarm.config import PeerConfig

@@ -1,7 +1,5 @@
 """Reads the command lines of `swarm start` and `swarm join`, which stand for options of `swarm peer`."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import shlex

@@ -4,8 +4,6 @@ The process that the user started only waits. It starts the peer again after a p
 of torch and the GPU's driver, and with `--restart` after a crash. Ctrl+C reaches both processes through the console.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import subprocess

@@ -4,8 +4,6 @@ The first has the home folder and the screen. The others have the folders gpu-1,
 first. They follow its pauses and limits, share its main memory and upload equally, and finish when it does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """The signals that end a peer: Ctrl+C, SIGTERM, and SIGHUP when its terminal is closed."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import faulthandler

@@ -6,8 +6,6 @@ home folder. After the first crash this process keeps the libraries loaded, whic
 peer is not started again after Ctrl+C, a complete run, or a mistake on the command line.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import mmap
 import os

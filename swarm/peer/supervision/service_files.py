@@ -1,7 +1,5 @@
 """A peer as a service of its user: the file that systemd or launchd reads, and the commands that start and stop it."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Ends a process whose shutdown is stuck, for example because its training thread never returns from a GPU call."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import sys

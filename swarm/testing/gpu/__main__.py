@@ -4,8 +4,6 @@ python -m swarm.testing.gpu --capability 7 swarm peer --new-swarm
 python -m swarm.testing.gpu python -m pytest tests/gpu
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

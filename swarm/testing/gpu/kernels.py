@@ -1,7 +1,5 @@
 """The operators of the stand-in device: each one runs the CPU's kernel on the same memory, and is counted."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import weakref

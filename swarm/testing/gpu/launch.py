@@ -4,8 +4,6 @@ The environment names a folder with the compiled guard and a `sitecustomize` mod
 as well, as does a peer that replaces its process for a pause, and a process that never imports torch stays small.
 """
 
-from __future__ import annotations
-
 import ctypes
 import dataclasses
 import hashlib

@@ -5,8 +5,6 @@ with meter.measure() as used:
 assert used.waits.total() <= 1, used.waits
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import Counter

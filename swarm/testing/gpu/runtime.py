@@ -1,7 +1,5 @@
 """`torch.accelerator` and the module of the stand-in device. Kernels run at once, so streams only count waits."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Flash attention over texts of different lengths, for which torch has no CPU kernel. It is computed text by text."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import Any

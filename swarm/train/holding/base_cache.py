@@ -7,8 +7,6 @@ what the tensors were made from, by which a new run finds them before it has dig
 all. Any of them may be deleted at any time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -96,7 +94,7 @@ def source_key(run: RunConfig, weights_from: str | None, layout: Mapping[str, to
     source = weights_from or run.model.source
     try:
         origin = None if source is None else _version_of(source, run.model.revision)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     shapes = {name: [str(tensor.dtype), *tensor.shape] for name, tensor in layout.items()}
     described = json.dumps([origin, run.model.config, run.seed, shapes], sort_keys=True)

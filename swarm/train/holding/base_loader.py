@@ -5,8 +5,6 @@ run's source. Files are read a tensor at a time, and a source is read and quanti
 goes to the device before the next one is read. Every fragment is checked against its digest.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from pathlib import Path

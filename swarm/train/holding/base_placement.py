@@ -1,8 +1,6 @@
 """Where a peer keeps the matrices of a frozen base: also as panels for a CPU with memory to spare
 (model/base/cpu_panels.py), or partly in main memory for a GPU with too little (model/base/streaming.py)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

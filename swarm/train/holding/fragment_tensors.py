@@ -4,8 +4,6 @@ A stage shares its parameters with its fragments. So a stage can grow or shrink 
 the inner optimizer continue with the same tensors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The model as this peer holds it: all fragments of the run, or some of them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -137,7 +135,7 @@ def start_from_hub(run: RunConfig, fragments: Sequence[FragmentSpec], index: int
     try:
         state = open_initial_state(run, fragments[index], None)
         return state if is_run_start(run, state) else None
-    except (SwarmError, OSError):  # other peers have them too
+    except SwarmError, OSError:  # other peers have them too
         return None
 
 

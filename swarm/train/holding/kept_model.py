@@ -4,8 +4,6 @@ The starter stores the same files that its friends receive (model_sharing.py). R
 fragments that have the same digest through hard links, so the file system frees a base together with its last run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path
@@ -80,5 +78,5 @@ def link_base(run: RunConfig, index: int, folder: Path, home: Path) -> bool:
 def has_base_digest(file: Path, digest: str) -> bool:
     try:
         return base_digest(load_file(file).items()) == digest
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return False

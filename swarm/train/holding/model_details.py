@@ -3,8 +3,6 @@
 These details change which tensors are trained or handed on, so all peers must agree on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

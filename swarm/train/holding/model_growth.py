@@ -1,7 +1,5 @@
 """Enlarges the vocabulary and the context of a pretrained model to what a new run needs."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable

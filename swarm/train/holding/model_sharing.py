@@ -8,8 +8,6 @@ The run config has the digests of all three, so it does not matter who sends the
 long as that sends, so that a wrong digest identifies the sender.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

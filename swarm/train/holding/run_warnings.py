@@ -1,7 +1,5 @@
 """Warnings about a run that is valid, but unlikely to do what its author intends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarm.config import RunConfig

@@ -1,7 +1,5 @@
 """Converts between named parameters and the flat weights of global states, in slices."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 import torch

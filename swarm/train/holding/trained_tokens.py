@@ -1,7 +1,5 @@
 """Chooses the tokens whose rows in the embedding and the head a LoRA run trains."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

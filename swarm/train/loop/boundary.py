@@ -6,8 +6,6 @@ turns on the device, there is a boundary only between two steps. Without trainin
 wait for a boundary (averaging/state/drift.py), except on a device that only one thread may use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

@@ -1,7 +1,5 @@
 """What a node knows of the loop that trains its weights: tokens, throughput and loss."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from typing import Any

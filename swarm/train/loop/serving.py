@@ -4,8 +4,6 @@ Peers with the whole model serve as well: between two microbatches of their own 
 peers with only the first fragments find the next stage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

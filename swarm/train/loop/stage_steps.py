@@ -6,8 +6,6 @@ with fewer tokens has a lower learning rate (`OwnStep.scale_of`). In a `sync` ru
 instead, and the next step waits for the round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

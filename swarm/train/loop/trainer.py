@@ -4,8 +4,6 @@ It draws text and takes steps if it holds the whole model, computes the microbat
 write to the weights in between. It waits for a round only if several are overdue (I3), or in a `sync` run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

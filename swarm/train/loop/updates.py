@@ -4,8 +4,6 @@ It takes an optimizer step at the swarm's learning rate, and tells the averager.
 to the next round instead, which takes the step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass

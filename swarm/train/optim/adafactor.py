@@ -8,8 +8,6 @@ Without momentum, the weights oscillate along the direction of the highest curva
 So the update's largest singular value is reduced, which needs no state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import torch

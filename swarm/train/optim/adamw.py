@@ -8,8 +8,6 @@ Averaging the moments among peers (DES-LOC) gained nothing in small models: for 
 `embedding_rate` gain more, for no bytes. With a slow first moment (MT-DAO), the demo ends at a loss of 2.15, not 1.84.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -11,8 +11,6 @@ lately has a tiny gradient, which makes that token less likely. For a rare token
 the few that have seen it. With `train.embedding_epsilon`, such rows move in proportion to their gradient instead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides whether a new run on all weights is a long run, and gives it the defaults of its method."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The interface of an inner optimizer for the matrices of a model's blocks. config/optimizers.py lists them."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Callable, Hashable, Sequence
 from typing import Protocol, runtime_checkable

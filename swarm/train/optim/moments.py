@@ -5,8 +5,6 @@ functions. Its optimizers are not used: they make temporary fp32 copies of a who
 large embedding that takes more memory than the 8 bits save. Here, a step goes through the parameter in strides.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any, Protocol
 

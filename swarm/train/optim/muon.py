@@ -11,8 +11,6 @@ much arithmetic as training on three to five tokens for each unit of the model's
 of many thousand tokens.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ Small steps parallelize best, but a step of Muon costs as much as training on th
 model's width. So the step grows once the run has enough steps, until Muon is a tenth of the arithmetic.
 """
 
-from __future__ import annotations
-
 import math
 
 from swarm.config import RunConfig

@@ -1,7 +1,5 @@
 """The fragments that a peer holds, and their optimizer steps. Fragments may come and go while the peer trains."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext

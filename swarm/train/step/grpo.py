@@ -1,7 +1,5 @@
 """Inner steps of GRPO: sample a group of answers for each prompt, score them, and reinforce the better ones."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import threading

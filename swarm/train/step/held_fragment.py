@@ -8,8 +8,6 @@
 What changes only once a round belongs to the fragment's ledger (averaging/state/), in main memory or in files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager

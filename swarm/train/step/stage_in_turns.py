@@ -6,8 +6,6 @@ and runs the training step on them once enough microbatches are confirmed. That 
 little where the line limits a pipeline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace

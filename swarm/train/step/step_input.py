@@ -1,7 +1,5 @@
 """Rows on their way through the spans of a training step."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 

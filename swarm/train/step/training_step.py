@@ -7,8 +7,6 @@ is a single span, which makes this the usual step with gradient accumulation. In
 microbatches it has. The order is that of GreedySnake (https://arxiv.org/abs/2512.17570).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Divides the fragments of a step into spans, and has each span on the device when the step reaches it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future

@@ -3,8 +3,6 @@
 `swarm run` writes the file and the owner's peer reads it. Every peer keeps there what it hears from others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

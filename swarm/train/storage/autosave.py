@@ -7,8 +7,6 @@ a checkpoint do not count, so a long pause deletes nothing.
 A state in files reads from the newest checkpoint, which is thus its only copy (averaging/state/state_source.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -19,8 +19,6 @@ in memory. Text that was drawn after the checkpoint is drawn again, even where a
 counts every token once, because tokens are counted by commits, and a contribution is in exactly one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Keeps the peers that have trained with this one (averaging/commits/colleagues.py) in a run's folder."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -5,8 +5,6 @@
 Three are kept: the newest, and the two older ones with the most tokens that the other history lacked.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from collections.abc import Sequence

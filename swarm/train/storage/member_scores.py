@@ -3,8 +3,6 @@
 The owner stores the totals of all such members, and a member only its own (evaluation/online/score_exchange.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Annotated
 

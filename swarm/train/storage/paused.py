@@ -10,8 +10,6 @@ It is used at most once. The manifest is deleted before the peer takes part in a
 back a drift that a commit has absorbed meanwhile (I2).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil
@@ -66,7 +64,7 @@ class PausedState:
             self._manifest = _Manifest.model_validate_json((self._folder / MANIFEST).read_bytes())
         except FileNotFoundError:
             return None
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             self._warn(f"{self._folder / MANIFEST} is damaged and was ignored; this peer continues without its drift")
             return None
         saved, self._manifest.fragments = self._manifest.fragments, {}

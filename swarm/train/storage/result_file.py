@@ -5,8 +5,6 @@ final until the owner changes the run. The exception is a run that was stopped e
 trained further, and that work is not given up for an older copy.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`SavedStates` in a run's folder. A state that is needed in two places is a hard link."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

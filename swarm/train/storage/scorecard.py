@@ -4,8 +4,6 @@ A peer stores one in the run's folder when the run is complete (evaluation/onlin
 another peer, so its size is bounded and its texts are not safe to print.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field

@@ -7,8 +7,6 @@ the old and the new file are both there for a moment. A damaged copy is deleted 
 copies, too. On a full disk no copy is written, and nothing else fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

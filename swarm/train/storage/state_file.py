@@ -8,8 +8,6 @@ Writing goes window by window, so that it needs no memory. Reading maps the file
 by range. The digest is computed from what was read, and compared.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -226,7 +224,7 @@ def read_control(path: Path) -> ControlState:
 def _metadata(path: Path) -> Iterator[dict[str, str]]:
     try:
         yield read_header(path, MAX_HEADER_BYTES).metadata
-    except (ValueError, KeyError, TypeError, RecursionError, BadMessage):
+    except ValueError, KeyError, TypeError, RecursionError, BadMessage:
         raise StateError(f"{path.name} has no valid state metadata") from None
 
 

@@ -1,8 +1,6 @@
 """What a peer has measured of a run's model on its held-out text (evaluation/online/validator.py), and which of two
 results is the better one."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

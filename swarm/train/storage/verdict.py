@@ -3,8 +3,6 @@
 The rule needs only sums over the rows. Those of several texts can be added, so members need not reveal their rows.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Small worlds for averaging: one thread for torch, a run config, a layout of three tensors, signed commits."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterator

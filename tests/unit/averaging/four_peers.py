@@ -1,7 +1,5 @@
 """Four peers in a made-up world that have met and have each learnt something; nobody opens rounds by itself."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Swarms of peers that hold some of three fragments each: A {0}, B {0, 1}, C {1, 2}, D {2} unless said otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Collection

@@ -1,8 +1,6 @@
 """Fragments come and go while a peer runs: what comes is downloaded before it is served, what goes is in commits first,
 and the rounds of all the others take no notice."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Error feedback: what quantising loses in one round is said in the next, so nothing is lost over many."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,8 +1,6 @@
 """Coming level with whoever is ahead, by commits or by a download, and what is thought of those who only say that they
 are."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -1,8 +1,6 @@
 """What a peer says to those who ask for a fragment: that it does not hold it, has not got it yet, or that there is no
 such one. Nothing of another fragment is ever given in its place."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine

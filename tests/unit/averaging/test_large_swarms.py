@@ -1,7 +1,5 @@
 """Honest swarms get commits at sizes where not every holder is a reducer, a member or a voter."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable

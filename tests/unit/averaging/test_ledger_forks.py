@@ -1,7 +1,5 @@
 """A swarm that was parted comes together: what only the losing side had committed goes into the next round (I2)."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

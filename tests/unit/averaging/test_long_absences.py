@@ -1,7 +1,5 @@
 """A peer that lost contact in the middle of a round counts its contribution once, however long it stays away (I2)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Rounds of several peers without a network: ledgers, codec, reduction and outer step together keep I1 and I2."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,8 +1,6 @@
 """Swarms in which most is new at once: the real protocol, and everybody takes the same step, those too who have just
 downloaded the version before (I1)."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

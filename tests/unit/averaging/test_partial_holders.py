@@ -2,8 +2,6 @@
 among its holders (I1), no token lost or counted twice (I2), nobody waits for the dead (I3), or for non-holders.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

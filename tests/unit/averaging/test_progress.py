@@ -1,7 +1,5 @@
 """How many tokens the others have for the next round: statuses, the time since, and what commits took off."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

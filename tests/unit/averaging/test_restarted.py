@@ -1,8 +1,6 @@
 """Who is started again remembers which contributions led to its checkpoint, so that it can tell others what of theirs
 is in it (fates.py). In whole swarms: faults/test_schedules.py, seeds 9374 and 11456."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """How often waiting peers ask a neighbour for its notice."""
 
-from __future__ import annotations
-
 import random
 import zlib
 from types import SimpleNamespace

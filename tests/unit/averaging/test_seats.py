@@ -1,7 +1,5 @@
 """Simulated swarms with more peers than seats. `advance` checks I1 and I2 with the checker of the fault schedules."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

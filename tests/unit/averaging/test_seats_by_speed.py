@@ -1,7 +1,5 @@
 """On a common text the fastest peers keep the seats: the rules alone, and in simulated swarms."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from types import SimpleNamespace

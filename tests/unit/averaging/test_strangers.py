@@ -1,7 +1,5 @@
 """Peers without a part in the training of a protected run, who lie or do nothing, in a simulated swarm."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import Counter

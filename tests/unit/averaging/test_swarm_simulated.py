@@ -1,8 +1,6 @@
 """Swarms under dozens of schedules of delay, loss, partition and death: one truth (I1), no token lost or counted
 twice (I2), nobody waits for the dead (I3). The protocol is the real one, see simulation.py."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """swarm chat as people use it: one answer, a conversation, Ctrl+C, nonsense."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

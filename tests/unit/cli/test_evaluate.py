@@ -1,7 +1,5 @@
 """swarm evaluate as people use it: on an export and on a home, with RAFT, with nonsense."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

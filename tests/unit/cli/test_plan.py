@@ -1,7 +1,5 @@
 """swarm plan: GPT-J on usual machines, with and without adapters, and what it says to nonsense."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

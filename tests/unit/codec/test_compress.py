@@ -1,7 +1,5 @@
 """What travels in a round: the codec's values, squeezed; and what a stranger may send instead."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import zstandard

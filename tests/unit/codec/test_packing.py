@@ -1,7 +1,5 @@
 """Numbers of 2, 4 and 8 bits into bytes and back: by hand, every byte, every number, any shape."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

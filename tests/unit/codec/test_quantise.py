@@ -1,7 +1,5 @@
 """1 to 4 and 8 bits and fp32 on the wire: sizes, bounds of errors, what is refused, the same bits for all (I1, I4)."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct

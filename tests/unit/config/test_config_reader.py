@@ -1,7 +1,5 @@
 """Plain data becomes dataclasses; whatever does not fit is an error that names its key, however deep it lies."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,8 +1,6 @@
 """Every run that is ready-made can be loaded and started as far as a machine without internet can tell; the recipe is
 as it was published; the small run learns from the data that its script writes."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A small tokenizer with words and markers, and chat templates of the kinds that models have."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The whole text of a run in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING

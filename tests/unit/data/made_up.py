@@ -1,7 +1,5 @@
 """Sources made up for tests of the mixture: rows that say where they are from, and that fail or hang when told to."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """RAFT's files as they are published, with made-up rows: for tests here and in tests/unit/inference."""
 
-from __future__ import annotations
-
 import csv
 import json
 from collections.abc import Sequence

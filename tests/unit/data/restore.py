@@ -1,7 +1,5 @@
 """The way back: the text that an example was made of, to hold objectives against."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from swarm.data.base.sample import TrainingExample

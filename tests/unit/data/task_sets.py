@@ -1,7 +1,5 @@
 """Small data sets in exactly the published formats, and a run over them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

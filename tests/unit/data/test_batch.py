@@ -1,7 +1,5 @@
 """A batch: parts of it add up, its targets are counted, segments that make no rows are refused."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

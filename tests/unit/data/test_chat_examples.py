@@ -1,7 +1,5 @@
 """Of a chat only the assistant's turns are learnt, each with what ends it, whatever the chat template makes of them."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Rows of the usual columns become chats in one form; what cannot be learnt from is refused by name."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

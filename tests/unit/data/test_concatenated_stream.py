@@ -1,7 +1,5 @@
 """The packed stream: every window once a pass, the same after a restart, different for each reader."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """UL2 and UL2R: every token comes back, rates and spans are as published, and Together's bugs are not here."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Few-shot packs: every sample once, tasks apart, wordings as published, all of it determined by the seed."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The same rows from every type of file that has some, packed or not; what is damaged is named with its place."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import io

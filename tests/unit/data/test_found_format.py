@@ -1,7 +1,5 @@
 """A run file need not say what its files hold: it is written into the run before it starts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

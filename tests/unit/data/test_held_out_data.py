@@ -1,7 +1,5 @@
 """What is held out: never trained on, the same on every machine, bounded."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

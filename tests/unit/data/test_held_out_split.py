@@ -1,7 +1,5 @@
 """Documents from real files, the standard library and a data set; the held-out side is the same everywhere."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

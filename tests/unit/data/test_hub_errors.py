@@ -1,7 +1,5 @@
 """The hub as it is on a bad day: busy, out of order, closed to strangers. And GPT-JT's recipe on a good one."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections import Counter

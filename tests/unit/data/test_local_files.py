@@ -1,8 +1,6 @@
 """Which files of a machine a run may read: all that its owner has named, and of a stranger's run only what is below one
 folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

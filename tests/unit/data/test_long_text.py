@@ -1,7 +1,5 @@
 """Long text is read in parts, from files, and from where a peer was: it comes out as if all of it were in memory."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Shares by tokens to half a percent; the same rows again from the same position; what stalls is never replaced."""
 
-from __future__ import annotations
-
 import json
 import threading
 

@@ -1,7 +1,5 @@
 """Causal and prefix-LM: nothing is lost, splits are where they should be, what is wrong is said."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

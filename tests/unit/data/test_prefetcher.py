@@ -1,7 +1,5 @@
 """A feeder has rows ready, and keeps trying what fails."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

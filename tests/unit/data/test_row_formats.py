@@ -1,7 +1,5 @@
 """Columns of the published data sets become samples; others are refused with what was found."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarm.data.base.sample import Sample

@@ -1,7 +1,5 @@
 """Rows: every example is in them, whole (or cut, if causal), nothing overlaps, little is empty."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

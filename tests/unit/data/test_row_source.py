@@ -1,7 +1,5 @@
 """Rows of a source: what is in them, what is not, and that they follow from the mark."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

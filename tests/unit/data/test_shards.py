@@ -1,7 +1,5 @@
 """Sources of every format and place, in parts, each sample with the same name on every machine."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

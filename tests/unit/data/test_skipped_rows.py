@@ -1,8 +1,6 @@
 """Bad rows and files are left out, counted and said in one warning. Only if nothing is left, or many rows of a source
 that is read whole are bad, is it an error."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

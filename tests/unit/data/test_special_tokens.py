@@ -1,7 +1,5 @@
 """Marks are taken from rows of the embedding that no text uses, the same ones on every machine."""
 
-from __future__ import annotations
-
 from tokenizers import AddedToken, Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 

@@ -1,7 +1,5 @@
 """Natural-Instructions as its repository has it, and a JSON of chains of thought."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

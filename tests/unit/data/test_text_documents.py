@@ -1,7 +1,5 @@
 """Documents of text files, whatever programs have saved them; what is not text is named with the way out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The byte tokenizer is exact on every text; other tokenizers load with errors that help."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import random

@@ -1,7 +1,5 @@
 """What a run holds out: by content, or the validation files."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

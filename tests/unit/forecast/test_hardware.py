@@ -1,7 +1,5 @@
 """What machines compute with: the known ones, what is said of others, and what is refused."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """How many machines a run needs, and what each sends: the arithmetic by hand, and what must hold for any run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Speed, rounds, days and money of runs that can be reckoned by hand, and what must hold for any."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

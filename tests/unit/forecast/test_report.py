@@ -1,7 +1,5 @@
 """What people read of a plan, from figures that no run has: units, plurals, and what is left out."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

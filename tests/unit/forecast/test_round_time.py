@@ -1,7 +1,5 @@
 """The time of a round: against rounds that were measured, by hand where that is easy, and what must hold for any."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Lines as people say them and as topologies have them; nonsense; and that the lab reads the same files alike."""
 
-from __future__ import annotations
-
 import re
 from itertools import combinations
 from pathlib import Path

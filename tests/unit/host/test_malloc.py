@@ -1,7 +1,5 @@
 """Freed memory is returned or kept. In a process of its own: how memory is handed out stays so for its life."""
 
-from __future__ import annotations
-
 import re
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The memory plan: every row by hand, the sum against real tensors, and how many fragments fit."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

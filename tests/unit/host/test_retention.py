@@ -1,7 +1,5 @@
 """How much a peer keeps in memory of rounds that are over."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

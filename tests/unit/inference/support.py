@@ -1,7 +1,5 @@
 """Tiny runs with a checkpoint on disk, made without a peer: what is asked in these tests."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Adapters leave the swarm alone: in PEFT's layout, without their base, and with the answers that they gave in it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

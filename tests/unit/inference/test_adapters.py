@@ -1,8 +1,6 @@
 """A run of adapters on an nf4 base: exported, evaluated and talked to, with the base where the peer had it, where
 `--base` says, or nowhere."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

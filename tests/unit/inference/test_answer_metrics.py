@@ -1,7 +1,5 @@
 """Answers are compared as HELM compares them: by hand-made cases, and macro-F1 by its definition."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

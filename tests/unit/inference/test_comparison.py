@@ -1,7 +1,5 @@
 """Two models on the same rows: which rows `swarm evaluate` takes, what counts as a gain, and the scorecard."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

@@ -1,7 +1,5 @@
 """What is remembered of a conversation, and what is forgotten."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One report, as lines for a terminal and as tables for a card."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

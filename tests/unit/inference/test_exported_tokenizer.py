@@ -1,7 +1,5 @@
 """What a tokenizer came with goes on with it, and other programs can read it: older transformers, llama.cpp, vLLM."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Writing by asking for a token at a time: what is shown to an answerer, and when it ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

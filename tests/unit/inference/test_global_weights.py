@@ -1,7 +1,5 @@
 """Weights are found wherever a peer keeps them: its home, a run's folder, one checkpoint. Else an error that helps."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Loss by source and objective: over targets, per byte of what they stand for, and all together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """lm-evaluation-harness is an extra: without it an error says what to install, with it its results come through."""
 
-from __future__ import annotations
-
 import sys
 import types
 from pathlib import Path

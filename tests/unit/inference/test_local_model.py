@@ -1,7 +1,5 @@
 """A model at hand says what plain transformers says, with a prefix, too; its cache changes nothing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

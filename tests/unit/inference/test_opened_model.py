@@ -1,7 +1,5 @@
 """What TARGET may be: an export, any Hugging Face folder, a home, a checkpoint; all answer alike, bit for bit."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How a run's model is asked follows from its last phase; marks are no text, whatever they are called."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarm.data.text.special_tokens import SpecialTokens

@@ -1,7 +1,5 @@
 """Prompts, split and drawing of examples are HELM's: against `datasets` itself, and cases worked out by hand."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

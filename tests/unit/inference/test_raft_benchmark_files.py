@@ -1,7 +1,5 @@
 """RAFT is read in each form in which it is published, to the same rows; what is no RAFT gets an error that helps."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """A run of GPT-JT's shape: what its last phase taught decides how it is asked, wherever its weights are."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What goes out is what the swarm has: bits, card, tokenizer; and what comes in from plain transformers, too."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """RAFT's protocol end to end, with models that know, guess, or know nothing; and the run's own tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

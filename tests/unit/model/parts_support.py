@@ -1,7 +1,5 @@
 """Tiny models of several families, and the whole one to compare parts with."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The run config that newcomers start with: it loads, is as large as it says, and learns at once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

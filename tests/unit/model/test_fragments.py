@@ -1,7 +1,5 @@
 """Cutting: every parameter in exactly one fragment, in the same order everywhere, and parts as equal as can be."""
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import replace

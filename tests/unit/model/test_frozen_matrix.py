@@ -1,7 +1,5 @@
 """Frozen matrices: their codes against the definition of NF4, their products and gradients against plain torch."""
 
-from __future__ import annotations
-
 from statistics import NormalDist
 
 import pytest

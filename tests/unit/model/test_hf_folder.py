@@ -1,7 +1,5 @@
 """An export must work with plain transformers, bit for bit, and never destroy anything."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Downloads from a hub on loopback: a peer fetches only what it holds, and only once, also over a bad connection."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import re

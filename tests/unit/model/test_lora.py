@@ -1,7 +1,5 @@
 """Adapters on a frozen base: the base's own values at the start, nothing else trained, and plain weights at the end."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import hashlib

@@ -1,7 +1,5 @@
 """Loss and samples: right against plain transformers, repeatable, and without a trace on the training."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Run config -> model: real Hugging Face models of three families, tiny, on the CPU."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The model card says what the run was, whom it thanks, and how to use it; strangers' words stay harmless in it."""
 
-from __future__ import annotations
-
 import ast
 import json
 from pathlib import Path

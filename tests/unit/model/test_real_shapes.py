@@ -4,8 +4,6 @@ The files have holes where the values would be: 12 GB of bfloat16 in two files, 
 As old ones do, they also hold mask tables, which no model of today has.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Blocks that are computed again for their backward: the same gradients bit for bit, and little kept meanwhile."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

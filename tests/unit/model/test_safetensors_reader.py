@@ -1,7 +1,5 @@
 """Reading parts of checkpoints: only the bytes that are needed, under whatever names, and every fault has its words."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Rows cut into segments: who sees whom, where positions begin, of what a loss is taken, and that models heed it."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Who learns from segments: as the trial says, and not where layers or windows of a config would spoil it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

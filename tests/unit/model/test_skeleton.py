@@ -1,7 +1,5 @@
 """Skeletons, and drawing by name: shapes without memory, and values that depend on the seed and the name alone."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

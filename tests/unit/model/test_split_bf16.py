@@ -1,7 +1,5 @@
 """bfloat16 weights with 8 further bits: close to fp32, seen as bfloat16 by the model, and no small step is lost."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Chained stages against the whole model: equal to the last bit, logits and gradients, however it is cut."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A stage that is built by itself is the part of the whole model, to the last bit, wherever its weights come from."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

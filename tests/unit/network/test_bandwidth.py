@@ -1,7 +1,5 @@
 """What a line can carry is found from what passes while it is busy, and divided among the streams that are there."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Holders of fragments: each renewed in time, found by who needs them, and only as many as need be."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

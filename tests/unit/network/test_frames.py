@@ -73,7 +73,7 @@ def test_a_stream_that_ends_within_a_frame_is_an_end(data):
 def test_arbitrary_bytes_never_crash_the_frame_reader(data):
     try:
         kind, _, payload = read(data)
-    except (BadMessage, asyncio.IncompleteReadError):
+    except BadMessage, asyncio.IncompleteReadError:
         return
     assert kind in KINDS and len(payload) <= len(data)
 

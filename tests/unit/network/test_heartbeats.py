@@ -1,7 +1,5 @@
 """What two peers tell each other of themselves: all of it once, then differences, and all where one has forgotten."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """hivemind's client of p2pd, mended: nothing stays open, and it does not stop listening."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

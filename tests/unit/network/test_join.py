@@ -1,7 +1,5 @@
 """Dialling all that are known: who is gone does not hold up who comes back."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Who is alive: a directory's patience in a crowd and among a few, and what it makes of silence."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,8 +1,6 @@
 """Records on a tree of keys, in a DHT that is a dictionary: whoever comes and goes, no record grows with the swarm, and
 neighbours find each other."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """What a machine's user allows: bodies of all links share it, envelopes never wait, and a pause is not saved up."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

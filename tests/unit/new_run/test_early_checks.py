@@ -1,7 +1,5 @@
 """What is said before anything large is loaded: names, paths and run files with mistakes, and too little text."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

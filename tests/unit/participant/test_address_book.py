@@ -1,7 +1,5 @@
 """Whom a peer ever met: it must find back, however many others it has met since."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Meeting the others: who has met them begins, and tells the DHT of the run meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from types import SimpleNamespace

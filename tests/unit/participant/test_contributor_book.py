@@ -1,7 +1,5 @@
 """Names of contributors outlast their presence, and the restarts of the peer that knows them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """When a stage considers a move, and what it tells other peers and its user."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What a peer says of itself while it lives."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 from typing import Any

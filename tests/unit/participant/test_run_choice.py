@@ -1,7 +1,5 @@
 """Which files of this machine a run may read: what the home folder remembers of it from start to start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Which text a run's peers get, from where, and that an event loop never stands still for it."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import threading

@@ -1,7 +1,5 @@
 """The process's end: what the signals do at which time."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

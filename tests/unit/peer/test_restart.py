@@ -1,7 +1,5 @@
 """Who ends is started again, unless somebody wanted the end: real processes, whose lives are scripted."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

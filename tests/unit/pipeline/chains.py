@@ -5,8 +5,6 @@ after its death is put on its books all the same: in a swarm that is what is hel
 the sums be compared to the last token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """What a peer refuses: microbatches of impossible sizes, training for strangers, and more than there is room for."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

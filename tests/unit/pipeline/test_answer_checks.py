@@ -1,7 +1,5 @@
 """Answers to microbatches are checked: peers that invent gradients are caught, and honest ones are not."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Collection

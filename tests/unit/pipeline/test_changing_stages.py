@@ -3,8 +3,6 @@
 The simulated peers do what participant/mover.py does: refuse what is let go of, end it, exchange the stage, take on the
 new."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import random

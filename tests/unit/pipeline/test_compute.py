@@ -1,7 +1,5 @@
 """Forward and backward on one stage: which weights a backward uses, and when gradients count."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

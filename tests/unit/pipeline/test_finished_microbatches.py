@@ -1,7 +1,5 @@
 """Which microbatches are done is remembered for each origin by itself."""
 
-from __future__ import annotations
-
 from swarm.pipeline.admission import MAX_NUMBERS, MAX_ORIGINS, FinishedMicrobatches
 
 

@@ -1,7 +1,5 @@
 """Holders of a real stage that have trained apart for a round: their gradients are checked, and nobody is blamed."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

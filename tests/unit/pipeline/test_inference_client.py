@@ -1,7 +1,5 @@
 """Questions of guests through the chain: what one process would say; nothing of it stays, or is in training's way."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

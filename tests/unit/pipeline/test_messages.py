@@ -1,7 +1,5 @@
 """What chains say: malformed words and paths that are none are refused (I4)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Token ids and activations as bytes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """The chain: exact gradients whatever the cut, and whatever happens on the way (I2, I6)."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

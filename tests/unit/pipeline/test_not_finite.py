@@ -1,7 +1,5 @@
 """Microbatches whose loss, hidden states or gradients are not finite: left out at once, and nobody is to blame."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Out of memory at a stage: the same gradients from ever smaller pieces, with one word about it each time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

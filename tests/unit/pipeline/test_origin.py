@@ -1,7 +1,5 @@
 """The origin: how many microbatches are under way, and its verdicts."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Steps that are cut into pieces: stages overlap, and train exactly as one process does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

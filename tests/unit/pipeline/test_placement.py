@@ -1,7 +1,5 @@
 """Where newcomers go, when peers move, and that they do it one at a time, with snapshots that differ."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 

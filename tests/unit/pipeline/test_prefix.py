@@ -1,7 +1,5 @@
 """Segments and prefixes through the chain: each stage makes the mask itself, and all is as in one process (I6)."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

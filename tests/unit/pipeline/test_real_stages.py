@@ -1,7 +1,5 @@
 """I6 with a real model: every cut of the demo's architecture into stages has the gradients of one process."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

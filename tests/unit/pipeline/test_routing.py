@@ -1,7 +1,5 @@
 """Routing by the sender's own estimates, on a made-up clock."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """What is loaded next and what is served meanwhile, and the snapshot that tells: newcomers grow, gaps go first."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Peers that do not train, that are new, or that make their answers up, on a simulated network."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Flow against the linear program it is the dual of; fair rates against flow; what worth prefers."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from scipy.optimize import linprog

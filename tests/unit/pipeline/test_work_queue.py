@@ -1,7 +1,5 @@
 """The training thread's queue: the most urgent first, and whatever goes wrong belongs to who asked."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """A model small enough to train thousands of microbatches in a test: what a stage needs, and nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

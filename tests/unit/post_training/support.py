@@ -1,7 +1,5 @@
 """A tiny model with adapters, and runs that train it on pairs or prompts."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

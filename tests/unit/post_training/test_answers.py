@@ -1,7 +1,5 @@
 """The comparison of answers: the reference earns 1 in each usual spelling, and another value earns 0."""
 
-from __future__ import annotations
-
 import random
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """Losses and gradients equal those of TRL's trainers, from the same rows of data and the same adapters."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

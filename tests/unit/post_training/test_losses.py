@@ -1,7 +1,5 @@
 """Answers that share a prompt are computed as they would be alone, by a whole model and by a chain of stages."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """From a command to a run that learns from pairs or rewards, and what its user sees."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

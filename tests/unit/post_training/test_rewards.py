@@ -1,7 +1,5 @@
 """Reward processes: which functions run, and what happens when they fail."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

@@ -1,7 +1,5 @@
 """Rows of pairs and of prompts, in each convention."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

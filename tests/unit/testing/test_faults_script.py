@@ -1,7 +1,5 @@
 """The command that plays schedules of faults: what it prints of a sum, of one, of a failure, and of nonsense."""
 
-from __future__ import annotations
-
 import importlib
 from types import ModuleType
 

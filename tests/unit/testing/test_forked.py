@@ -1,7 +1,5 @@
 """Peers that are forked from a process with everything loaded."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A run of adapters: a chain of stages against one process, a round of two peers, and the base that all must share."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a peer that holds some fragments makes of what others say: whether it may join, and whether it may leave."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarm.network.wire.records import Spare, Status, Tip

@@ -1,7 +1,5 @@
 """The page: what it is told it shows, to browsers on this machine and to nobody else."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

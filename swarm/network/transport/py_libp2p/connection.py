@@ -5,8 +5,6 @@ write that has waited 5 s for the other side, and discards unread data when the 
 read its buffers and grant the windows themselves, and the limits are checked after each frame.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Accepts and dials connections, keeps their number within limits, and gives each stream to its protocol's handler."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections import Counter

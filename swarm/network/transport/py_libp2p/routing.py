@@ -4,8 +4,6 @@ Like p2pd, this exchanges addresses with libp2p's identify protocol, and looks p
 libp2p's own DHT (https://github.com/libp2p/specs: identify, kad-dht). Every address passes the dial guard.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

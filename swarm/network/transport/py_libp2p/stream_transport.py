@@ -1,7 +1,5 @@
 """A stream of trio's thread as a reader and a writer of asyncio, with flow control in both directions."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """Tasks of trio that end together, and whose errors end nothing else."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A TCP connection in the form that py-libp2p's handshake takes."""
 
-from __future__ import annotations
-
 import trio
 
 from swarm.network.transport.py_libp2p.tasks import Condition

@@ -1,7 +1,5 @@
 """The host on trio's thread, behind the interfaces of `Daemon` and of hivemind's `P2P`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """A thread that runs trio, and calls between it and an asyncio loop."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

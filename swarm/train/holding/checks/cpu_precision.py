@@ -3,8 +3,6 @@
 Products in bfloat16 are several times as fast with AMX or AVX-512 bf16, but casts and attention can use up that gain.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

@@ -6,8 +6,6 @@ drivers and builds of torch that fail in an operator or compute something else. 
 is left to precision_check.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

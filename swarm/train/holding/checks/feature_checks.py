@@ -1,7 +1,5 @@
 """Compares the code that only a GPU runs with the CPU. A peer does without each feature that fails, and is slower."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable

@@ -8,8 +8,6 @@ A peer with the first layer checks a passage of general text before it trains or
 with the first row that reaches them, since only earlier stages can compute their inputs.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import math

@@ -1,7 +1,5 @@
 """The result of the precision check (precision_check.py), and its file in the home folder. Imports no torch."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

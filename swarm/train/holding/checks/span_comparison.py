@@ -4,8 +4,6 @@ A span is one layer, or all of them if the model cannot be cut. Only one span at
 fp32, and only samples of the gradients are kept, so this fits into any memory plan that trains the model.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

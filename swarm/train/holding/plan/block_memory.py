@@ -7,8 +7,6 @@ their square, or not at all. The last kind, such as gradients and copies of weig
 weights by a prime number of rows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -3,8 +3,6 @@
 The text, spare copies and exports are not counted: each has its own limit or check.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """The sizes of a model's fragments that its memory plan and its placement depend on, read from its skeleton."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

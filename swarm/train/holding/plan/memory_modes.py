@@ -6,8 +6,6 @@ memory (turn_modes.py, or streaming for a frozen base). Adapters and their momen
 precision that would be many times slower on this device is used only on request.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import timeit

@@ -1,7 +1,5 @@
 """Counts all that training and averaging keep in memory, for a part of the model in one memory mode."""
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """How the batch of one inner step is cut into microbatches."""
 
-from __future__ import annotations
-
 import math
 
 from swarm.config import RunConfig

@@ -6,8 +6,6 @@ device, and a frozen base is streamed. A stage takes a mode with less memory bef
 microbatches in flight, without which stages would wait for each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial

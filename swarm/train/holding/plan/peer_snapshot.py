@@ -4,8 +4,6 @@ and how fast they are.
 Peers that are about to leave are left out. A peer that has not reported its speed counts as fast as the median. Pure.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping
 

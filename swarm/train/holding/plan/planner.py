@@ -10,8 +10,6 @@ A new version can plan more memory for the same layers. A peer then exceeds its 
 has held within that limit, since the run would wait for a friend.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 forecast/outlook.py describes a whole swarm in more detail, with the same costs of turns.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -3,8 +3,6 @@
 Only a peer with fragment 0 reads text. Unless it holds the whole model, it sends its token ids to the later stages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

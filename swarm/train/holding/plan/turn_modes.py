@@ -1,7 +1,5 @@
 """The memory modes in which the trained layers take turns on the device (train/step/turns.py)."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import replace

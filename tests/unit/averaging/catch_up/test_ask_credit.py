@@ -1,7 +1,5 @@
 """A peer with a part of the model learns from others who has trained the rest."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

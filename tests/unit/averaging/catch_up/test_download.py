@@ -3,8 +3,6 @@
 The donors are real; what carries their answers is a loop in this process, so that each can fail at a chosen chunk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import weakref

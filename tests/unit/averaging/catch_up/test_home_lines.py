@@ -1,7 +1,5 @@
 """Catching up where a download takes many rounds, and no peer has memory for old states or results."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

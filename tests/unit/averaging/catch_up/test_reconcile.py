@@ -1,7 +1,5 @@
 """What of a peer's own is in another history: who can tell, what is common, and that silence is no answer."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from typing import Any

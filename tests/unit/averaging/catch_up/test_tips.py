@@ -1,7 +1,5 @@
 """Which tip to believe: who is asked, whose word counts, and that the silent and the liars know nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -2,8 +2,6 @@
 calls is a loop. Who hears what first, and who misses what, is up to each test.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

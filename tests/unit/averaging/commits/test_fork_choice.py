@@ -1,7 +1,5 @@
 """The choice of history: one example of each rule in docs/protocol.md, and all small cases."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a peer keeps of past rounds for those who are behind: bounded, and without a gap."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

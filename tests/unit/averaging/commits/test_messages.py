@@ -1,7 +1,5 @@
 """Openings and commits: what is malformed or forged is refused, whoever carries it (I4)."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Whose word moves a peer to another version: that of peers that have trained, and are not outvoted by others alive."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 from types import SimpleNamespace

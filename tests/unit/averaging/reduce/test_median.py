@@ -1,7 +1,5 @@
 """The median by a sorting network: of each coordinate, for any number of rows, with nothing left out that counts."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 

@@ -1,7 +1,5 @@
 """Tokens are believed up to what a peer has had before; lies leave no past behind, and no history grows for ever."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

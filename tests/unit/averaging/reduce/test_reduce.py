@@ -1,8 +1,6 @@
 """What the reducer of a part computes: a mean by weights and by verdict, said in so many bits. How far each one is
 believed: test_robust.py."""
 
-from __future__ import annotations
-
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """How far a contribution is believed: honest swarms lose nothing, and no minority can carry the average away."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

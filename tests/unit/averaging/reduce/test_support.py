@@ -1,7 +1,5 @@
 """Tokens count as far as their update supports them, and updates that disagree are flagged."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from dataclasses import replace

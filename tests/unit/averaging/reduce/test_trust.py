@@ -1,7 +1,5 @@
 """What a reducer makes of its contributors, from commit to commit, and what people hear of it."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

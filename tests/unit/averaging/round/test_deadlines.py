@@ -1,7 +1,5 @@
 """Slow is not gone: who is waited for, for how long, and who is believed."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarm.averaging.round.deadlines import BELIEVED, MIN_REPLY_S, OPENING_S, RoundDeadlines

@@ -1,8 +1,6 @@
 """Who is waited for: a member whose microbatches are long gets into rounds, one that says nothing holds nobody up, and
 one that promises for ever is found out. Real peers on a made-up clock (simulation.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A member of a round: what it sends, in which order and how often; which of two openers gets it; what it believes."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Coroutine

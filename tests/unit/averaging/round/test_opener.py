@@ -1,8 +1,6 @@
 """One opener and what befalls its round: who is left out, who is asked again, when it gives up. The protocol is the
 real one on a made-up clock and network (simulation.py); nobody opens rounds by itself here."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

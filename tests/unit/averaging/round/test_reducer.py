@@ -1,8 +1,6 @@
 """The reducer of a part: makes a result unasked once all have spoken, a smaller one when asked, and nothing of
 nonsense."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import hashlib

@@ -1,7 +1,5 @@
 """How many tickets win, and how a member ranks the applicants."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 

@@ -1,8 +1,6 @@
 """Every fragment is on two disks beside its holders' where that can be, no disk is overfull, and who comes or goes
 changes as little as can be."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 

@@ -2,8 +2,6 @@
 holder goes on. Real files, real rounds, a made-up network and clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

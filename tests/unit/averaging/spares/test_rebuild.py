@@ -2,8 +2,6 @@
 hold it then agree.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a state remembers of those who contributed: the same for everybody, bounded, and no lever for a liar."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import statistics

@@ -1,7 +1,5 @@
 """Who has trained how much: sums of commits, of a bounded length, which no single peer can change."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What is compared with the global weights: working weights of any precision, told of before they are written."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A ledger keeps the values of a few failed contributions, and the tokens of many (I2)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A final version, and the age at which work is stale."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Global state: its digest names every bit, its chunks tile it."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import struct

@@ -1,7 +1,5 @@
 """A fragment as one flat vector: everything has its place, once, and comes back from it."""
 
-from __future__ import annotations
-
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st

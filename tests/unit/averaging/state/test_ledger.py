@@ -4,8 +4,6 @@ A state machine plays one peer and compares with books kept in float64 beside it
 public side only: what the peer would offer now.
 """
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, replace
 

@@ -1,8 +1,6 @@
 """The outer step against independent references, with the same bits on every machine (I1), and its rate and momentum
 where the run config leaves them open."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import namedtuple
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A round's decisions: pure functions that all peers must answer alike, and that no peer can bend."""
 
-from __future__ import annotations
-
 import dataclasses
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """How commits change a roster."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 

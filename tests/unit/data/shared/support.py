@@ -1,7 +1,5 @@
 """A shared text whose rows can be recognised, and simulated peers that read it."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """The chunks of a shared text hold each sample once, and only chunks with the right digest are kept."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import zlib

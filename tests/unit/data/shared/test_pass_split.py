@@ -1,7 +1,5 @@
 """Peers divide each pass, which is shown by counting how often each row is read."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A peer's batches: from the chunks that it has, with its own text, and with sources that are not shared."""
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 from collections import Counter

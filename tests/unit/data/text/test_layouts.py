@@ -1,7 +1,5 @@
 """Files in the layouts of trainers, tuning services and public data sets, read as a new run reads them."""
 
-from __future__ import annotations
-
 import csv
 import json
 import random

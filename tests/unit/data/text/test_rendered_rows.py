@@ -1,7 +1,5 @@
 """No marker or template is applied twice, no cut goes unreported, and answers end where `generate` ends them."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

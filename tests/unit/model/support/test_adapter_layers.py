@@ -1,7 +1,5 @@
 """Adapters on every kind of layer: GPT-2's Conv1D, fused experts, layers whose weight is read, and rows of tokens."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

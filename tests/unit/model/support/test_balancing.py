@@ -1,7 +1,5 @@
 """The routers' balancing loss has the same gradient in one process, in microbatches and in stages."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

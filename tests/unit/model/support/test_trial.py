@@ -1,7 +1,5 @@
 """The trial of a config: what it finds, what it refuses, and that it does not build the model."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Models that a mask cannot control compute each text of a packed row alone, whole or in stages."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

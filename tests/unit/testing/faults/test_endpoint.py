@@ -1,7 +1,5 @@
 """Calls over the simulated network: answered, refused, lost, given up, and ended with the link."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """That the checks would find it: each of these bugs, put into the product, breaks what it should break."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Schedules with amendments and with liars that take part in rounds. Each also fails without its safeguard."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Absences and partitions that outlast what peers remember: one history in the end, and never a rollback."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Processes on a clock of their own: stopped, frozen and ended between two steps."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

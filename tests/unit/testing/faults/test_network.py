@@ -1,7 +1,5 @@
 """Links between two processes: lost, late, twice, cut, and ended with their peers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """No event harms the model, and a complete model changes only if its owner says so (I2)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

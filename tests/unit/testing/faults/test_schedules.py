@@ -4,8 +4,6 @@ Some thirty of them have every kind of fault. They are the same ones as those of
 among any number of them and shows one by its seed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Fragments of a peer, built apart or at once, and the stages made of them: the same bits, the same memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What a peer holds of a run: all fragments, or some, each under its index in the run."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the starter writes into a new run's config, and which runs stay as they are."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What placement is told of the others: from statuses alone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

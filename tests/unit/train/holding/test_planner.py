@@ -1,7 +1,5 @@
 """What a peer holds at its start: by what it was told, by its memory, and by where the swarm needs it."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The boundary between two microbatches: what others want done with the weights happens there and nowhere else."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """What a stage's fragment steps with: the mean over all targets; and in `sync` runs sums that add up over peers."""
 
-from __future__ import annotations
-
 import dataclasses
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """AdamW in 8 bits and on bfloat16 weights: as torch's own where nothing is rounded, and it trains as well."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 

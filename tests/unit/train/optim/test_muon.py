@@ -1,7 +1,5 @@
 """Muon: what its iterations make of a matrix, how long its steps are, in every precision."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

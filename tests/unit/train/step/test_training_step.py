@@ -1,7 +1,5 @@
 """Inner steps of a real model: pieces add up to the whole, clipping is by fragment, too little memory is survived."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any

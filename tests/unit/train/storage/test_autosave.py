@@ -1,7 +1,5 @@
 """Checkpoints are written one at a time, when something has changed, and seldom where they are large."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import os

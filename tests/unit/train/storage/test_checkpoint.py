@@ -1,7 +1,5 @@
 """Checkpoints come back bit for bit, or the one before does, and what was damaged is named."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

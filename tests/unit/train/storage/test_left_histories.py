@@ -1,7 +1,5 @@
 """A peer that moves to another history keeps the model that it leaves, within a limit, and says where."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

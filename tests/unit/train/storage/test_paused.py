@@ -1,7 +1,5 @@
 """A peer that stops and starts again continues exactly where it was, and uses what it has saved at most once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

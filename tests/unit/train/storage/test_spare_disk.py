@@ -1,7 +1,5 @@
 """Spare copies on a disk: within their room, checked when read, and no trouble to anybody when the disk is full."""
 
-from __future__ import annotations
-
 import resource
 import signal
 from pathlib import Path

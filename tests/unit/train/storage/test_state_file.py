@@ -1,7 +1,5 @@
 """A state comes back from its file bit for bit, or not at all; and others' readers can read the file."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json
