@@ -8,7 +8,7 @@ import asyncio
 import dataclasses
 import random
 from collections.abc import Callable, Collection, Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -20,8 +20,6 @@ from swarm.config import RunConfig
 from swarm.events import Round
 from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
-
-T = TypeVar("T")
 
 
 class World(Network):
@@ -111,7 +109,7 @@ class Peer(peer.Peer):
         if held := [index for index in self.averager.held() if index not in self.untrained]:
             self.learn(self._tokens * len(held), rng.choice(held))
 
-    async def at_boundary(self, function: Callable[[], T]) -> T:
+    async def at_boundary[T](self, function: Callable[[], T]) -> T:
         return function()
 
     async def notify(self, *arguments: Any, **options: Any) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -33,8 +33,6 @@ from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Contact, Status
-
-T = TypeVar("T")
 
 BOUNDARY_S = 0.2
 """The longest wait for the training thread to reach a boundary"""
@@ -283,7 +281,7 @@ class Peer(Endpoint):
         unfinished = {index: ledger.unfinished() for index, ledger in self.averager.ledgers().items()}
         self.disk.paused = self, {index: replace(work, drift=work.drift[:]) for index, work in unfinished.items()}
 
-    async def at_boundary(self, function: Callable[[], T]) -> T:
+    async def at_boundary[T](self, function: Callable[[], T]) -> T:
         done: asyncio.Future[T] = self.around.loop.create_future()
         self.boundaries.add(done)
 

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest import mock
 
 from simulators.faults.fragments import layouts_with, starts_of
@@ -38,8 +38,6 @@ from swarm.participant.result import delivery
 from swarm.train.storage import checkpoint
 from swarm.train.storage.autosave import Autosave
 
-T = TypeVar("T")
-
 ACTIONS = 14
 ROUND_S = 4.0
 GO_ON_S = 240.0
@@ -58,7 +56,7 @@ LAYOUTS = layouts_with(Schedule.rows[: RUN.fragments])
 class SlowSpool(DiskSpool):
     delay_s = 0.0
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         await asyncio.sleep(self.delay_s)
         return work()
 

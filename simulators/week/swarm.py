@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest import mock
 
 import torch
@@ -41,8 +41,6 @@ from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
 from swarm.participant import leave
-
-T = TypeVar("T")
 
 MINUTE = 60
 HOUR = 3600
@@ -313,7 +311,7 @@ def _charged_arithmetic(real: RealRun) -> AbstractContextManager[object]:
     return mock.patch.object(Applier, "_make_state", make_state_slowly)
 
 
-def play(story: Callable[[HomeSwarm], Awaitable[T]], real: RealRun, *, seed: int = 0, join: str = "invite") -> T:
+def play[T](story: Callable[[HomeSwarm], Awaitable[T]], real: RealRun, *, seed: int = 0, join: str = "invite") -> T:
     """Returns the result of `story`, which adds the friends. Raises AssertionError if a task of a peer has failed."""
     results = []
 

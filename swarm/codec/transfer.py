@@ -11,14 +11,12 @@ import functools
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Literal, TypeVar
+from typing import Literal
 
 import torch
 
 from swarm.host.hardware.device import has_own_memory
 from swarm.host.hardware.device_faults import COPY_STREAMS, fault_of
-
-T = TypeVar("T")
 
 PINNED_BYTES = 2**23
 """size of one pinned buffer"""
@@ -64,7 +62,7 @@ def reading_stream(device: torch.device) -> Iterator[None]:
         yield
 
 
-def read_in_background(read: Callable[[torch.Tensor], T], values: torch.Tensor) -> Future[T]:
+def read_in_background[T](read: Callable[[torch.Tensor], T], values: torch.Tensor) -> Future[T]:
     """Wait until `values` are computed, then run `read(values)` on another thread and stream."""
     if not _has_streams(values.device):
         done: Future[T] = Future()
@@ -178,7 +176,7 @@ class Copier:
 
         return self._submit(copy)
 
-    def _submit(self, copy: Callable[[], T]) -> Future[T]:
+    def _submit[T](self, copy: Callable[[], T]) -> Future[T]:
         if has_own_memory(self.device):
             return self._thread.submit(copy)
         done = Future[T]()

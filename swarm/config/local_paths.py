@@ -11,7 +11,7 @@ import re
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import PurePosixPath
-from typing import Any, TypeVar
+from typing import Any
 
 from swarm.config.data import DataConfig, SourceConfig
 from swarm.config.run import RunConfig, canonical_json, stored_as
@@ -23,7 +23,6 @@ _SHARED_HUB_MODEL = re.compile("hub-[0-9a-f]{40}(-config)?")
 """The folder in which `--share-model` keeps a model under its public name"""
 
 _Places = dict[PurePosixPath, PurePosixPath]
-Source = TypeVar("Source", DataConfig, SourceConfig)
 
 
 def published(run: RunConfig) -> RunConfig:
@@ -68,7 +67,7 @@ def _places(run: RunConfig) -> _Places:
     return places if len(places) > 1 else dict.fromkeys(places, PLACEHOLDER)
 
 
-def _hidden_source(source: Source, places: _Places) -> Source:
+def _hidden_source[Source: (DataConfig, SourceConfig)](source: Source, places: _Places) -> Source:
     if source.hub is not None:  # its `files` are inside the data set
         return replace(source, hub=str(PLACEHOLDER)) if is_path(source.hub) else source
     if all(map(is_hidden, source.files)):

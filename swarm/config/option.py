@@ -7,11 +7,9 @@ import re
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from swarm.units import parse_count, parse_number
-
-T = TypeVar("T")
 
 
 class Group(NamedTuple):
@@ -46,7 +44,7 @@ class Option:
     help: str = ""
 
 
-def option(default: T, group: Group, value: Value = SWITCH, *, sets: str = "", alias: str = "") -> T:
+def option[T](default: T, group: Group, value: Value = SWITCH, *, sets: str = "", alias: str = "") -> T:
     """Declare a dataclass field as an option. The field's docstring is its help.
 
     `sets` is the key of a new run's config that receives the value, and `alias` is a second flag."""

@@ -6,7 +6,7 @@ import re
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from transformers import PreTrainedTokenizerBase
@@ -33,7 +33,6 @@ _EMPTY_THOUGHT = re.compile(r"\s*(<[^<>]+>\s*)?</[^<>]+>\s*")
 Row = dict[str, Any]
 """A chat, pair or prompt as the readers write it (data/text/), a task as {"task": its prompt, "answer": ..}, or a
 sequence of text as {"opening": its first words}"""
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -225,7 +224,7 @@ def translate_dataset(
     return Dataset(dataset.tokenizer, [one for one, _ in both]), Dataset(tokenizer, [one for _, one in both], unusable)
 
 
-def spread(items: Sequence[T], count: float) -> list[T]:
+def spread[T](items: Sequence[T], count: float) -> list[T]:
     """At most `count` of the items, evenly spaced, since files are often sorted."""
     wanted = len(items) if count >= len(items) else math.ceil(count)
     return [items[index * len(items) // wanted] for index in range(wanted)]

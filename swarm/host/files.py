@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from swarm.errors import DiskFull, HomeError
 from swarm.host import system
@@ -28,12 +28,11 @@ BINARY: int = getattr(os, "O_BINARY", 0)
 """Without this flag, `os.read` and `os.write` on Windows change line ends"""
 TENSOR_BACKEND: Literal["pread", "mmap"] = "pread" if system.IS_WINDOWS else "mmap"
 """How safetensors reads files that are replaced or deleted while their tensors live, which a mapping would prevent"""
-_T = TypeVar("_T")
 _position_lock = threading.Lock()
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 
 
-def when_not_in_use(operation: Callable[[], _T]) -> _T:
+def when_not_in_use[T](operation: Callable[[], T]) -> T:
     """Run a file operation, on Windows repeatedly until no other program is in its way. Raises OSError."""
     deadline = time.monotonic() + IN_USE_S
     while True:

@@ -13,12 +13,10 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from swarm.events import Operations
 from swarm.units import format_bytes, format_seconds, format_time_left
-
-T = TypeVar("T")
 
 READ = "bytes read"
 WRITTEN = "bytes written"
@@ -99,7 +97,7 @@ def track(what: str = "", total: int = 0, unit: str = "", *, topic: str = _ALL) 
         _current.set(parent)
 
 
-def each(what: str, items: Collection[T], unit: str) -> Iterator[T]:
+def each[T](what: str, items: Collection[T], unit: str) -> Iterator[T]:
     """Track a `for` loop over the items."""
     with track(what, len(items), unit):
         for item in items:

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
@@ -40,7 +40,6 @@ else:
 
 STOPS = (signal.SIGINT, signal.SIGTERM, HANG_UP)
 SIGNAL_POLL_S = 0.2
-_T = TypeVar("_T")
 
 
 def unblock_stops() -> None:
@@ -56,7 +55,7 @@ def terminate_main_thread() -> None:
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
 
-def interruptible_result(future: concurrent.futures.Future[_T], timeout_s: float | None) -> _T:
+def interruptible_result[T](future: concurrent.futures.Future[T], timeout_s: float | None) -> T:
     """`future.result`, during which signal handlers run on every system."""
     if not system.IS_WINDOWS:
         return future.result(timeout_s)

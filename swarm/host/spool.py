@@ -14,13 +14,11 @@ import weakref
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from swarm.host.blobs import Blob, LazyBytes, open_blob, sha256_of
 from swarm.host.files import open_private, remove_file
 from swarm.host.hardware.write_budget import ALL_WRITES
-
-T = TypeVar("T")
 
 SCRATCH_PREFIX = "scratch-"
 """Such files are of no use after a restart"""
@@ -44,7 +42,7 @@ class Spool(Protocol):
 
     def remove(self, *names: str) -> None: ...
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Call `work`, which uses this spool, without making the event loop wait for a disk."""
 
 
@@ -86,7 +84,7 @@ class DiskSpool:
             with contextlib.suppress(OSError):
                 remove_file(self._folder / name)
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         return await asyncio.to_thread(work)
 
 
@@ -120,7 +118,7 @@ class MemorySpool:
         for name in names:
             self._files.pop(name, None)
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         return work()
 
 

@@ -10,7 +10,7 @@ import copy
 import dataclasses
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from safetensors import SafetensorError
@@ -45,7 +45,7 @@ NOISE = frozenset(
 """Keys of config.json that describe where the model came from or how it was run, not its architecture."""
 
 
-CausalModel: TypeAlias = PreTrainedModel
+type CausalModel = PreTrainedModel
 """An alias for the packages that must not import transformers."""
 
 

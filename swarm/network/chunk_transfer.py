@@ -14,15 +14,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import TypeVar
 
 from swarm.errors import BadMessage, DiskFull, NetworkError, PeerGone, StateError
 from swarm.host import operations
 from swarm.host.partial_file import PartialFile
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.units import format_bytes
-
-T = TypeVar("T")
 
 SOURCE_RETRY_S = 2.0
 MAX_SOURCE_RETRY_S = 30.0
@@ -73,7 +70,7 @@ class Patience:
         await asyncio.sleep(RETRY_S)
         return self._stalled_s < (operations.STALL_S if self.is_long and has_donors else SHORT_STALL_S)
 
-    async def repeat(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def repeat[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Make attempts for as long as only links fail. Until this or an earlier transfer has moved a chunk, the first
         failure is final, since there may be no source at all."""
         self._most_chunks = 0

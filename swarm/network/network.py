@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, PeerGone
@@ -49,9 +49,6 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import forwarders_in, host_and_port, is_forwarded, located_forwarders
 from swarm.network.wire.records import Status
 from swarm.network.wire.timeouts import wait_for
-
-T = TypeVar("T")
-P = TypeVar("P", bound="_Part")
 
 WATCH_S = 0.5
 STEP_S = 5.0
@@ -109,10 +106,10 @@ class Network:
         self._thread = threading.Thread(target=self._loop.run_forever, name="network", daemon=True)
         self._thread.start()
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
-    def run(self, coroutine: Coroutine[Any, Any, T], *, timeout_s: float | None = None) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T], *, timeout_s: float | None = None) -> T:
         """Run a coroutine on the network's thread and wait for its result. Not to be called from that thread."""
         future = self.submit(coroutine)
         try:
@@ -209,7 +206,7 @@ class Network:
         await _ask_daemon(endpoint.start())
         return endpoint
 
-    def _own(self, part: P) -> P:
+    def _own[P: _Part](self, part: P) -> P:
         self._parts.append(part)
         return part
 
@@ -375,7 +372,7 @@ async def _as_given(peer_id: str, maddrs: list[str]) -> list[str]:
     return maddrs
 
 
-async def _ask_daemon(request: Coroutine[Any, Any, T]) -> T:
+async def _ask_daemon[T](request: Coroutine[Any, Any, T]) -> T:
     try:
         return await wait_for(request, STEP_S)
     except Exception as error:  # it answered a moment ago, so it must have died since

@@ -18,7 +18,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.catch_up.tips import attested_tokens
@@ -63,8 +63,6 @@ from swarm.train.storage.autosave import Autosave, save_position
 from swarm.train.storage.paused import PausedState
 from swarm.units import format_bytes
 from swarm.version import VERSION
-
-T = TypeVar("T")
 
 PROGRESS_S, REACHABILITY_CHECK_S = 1.0, 15.0
 MAX_OWN_MADDRS = 8
@@ -208,7 +206,7 @@ class BaseParticipant(ABC):
         self._install(restored.averager)
         return restored.stream_position
 
-    async def _at_boundary_in_thread(self, function: Callable[[], T]) -> T:
+    async def _at_boundary_in_thread[T](self, function: Callable[[], T]) -> T:
         """Without training, a function runs at once. For a large fragment, that would stall the event loop."""
         return await asyncio.wrap_future(await asyncio.to_thread(self.boundary.submit, function))
 

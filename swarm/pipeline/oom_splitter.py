@@ -1,11 +1,8 @@
 """Repeats a computation that ran out of memory: with half as many sequences at once, then in the next memory mode."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from swarm.host.hardware.device import is_out_of_memory, release_cached_memory
-
-T = TypeVar("T")
 
 
 class OomSplitter:
@@ -16,7 +13,7 @@ class OomSplitter:
         """switches to a mode that takes less memory and returns its description; "" if there is none"""
         self.warn = warn
 
-    def run(self, sequences: int, compute: Callable[[int], T]) -> T:
+    def run[T](self, sequences: int, compute: Callable[[int], T]) -> T:
         """Call `compute(sequences at once)` until it fits; later calls begin with that number. Raises the device's
         error if one sequence does not fit in the last mode."""
         while True:

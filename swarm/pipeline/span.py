@@ -7,7 +7,7 @@ spans (train/step/), and a pipeline stage is a span whose neighbors are on other
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.func import functional_call
@@ -28,8 +28,6 @@ from swarm.model.recompute import make_blocks_compilable
 from swarm.model.stage import Stage
 from swarm.model.support.balancing import with_balancing
 from swarm.pipeline.oom_splitter import OomSplitter
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, eq=False)
@@ -106,7 +104,7 @@ class SpanCompute:
         self.precision = MixedPrecision(device, autocast, self.oom_splitter.warn)
         self.trials = trials or CompileTrials(device)
 
-    def retrying(self, attempt: Callable[[int], T], is_finite: Callable[[T], bool], *, rows: int, tokens: int) -> T:
+    def retrying[T](self, attempt: Callable[[int], T], is_finite: Callable[[T], bool], *, rows: int, tokens: int) -> T:
         """Call `attempt(rows at once)`, and repeat it if memory runs out, float16 overflows or compiled code fails.
 
         `rows` is the size of the largest microbatch, and `tokens` is what the attempt trains."""

@@ -18,10 +18,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
-
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
+from typing import Any, Protocol
 
 VERDICT, BACKWARD, REPAIR, FORWARD, OWN, INFERENCE = range(6)
 """The priorities. This peer's own new microbatches come after those of others, because other peers wait for theirs"""
@@ -34,8 +31,8 @@ SAVINGS_S = 1.0
 
 
 @dataclass(frozen=True)
-class TimedResult(Generic[T_co]):
-    value: T_co
+class TimedResult[T]:
+    value: T
     waited_s: float
     """time spent waiting for the processor"""
     service_s: float
@@ -49,7 +46,7 @@ class TrainingThreadExecutor(Protocol):
     def num_waiting(self) -> int:
         """the number of functions that wait, without those for inference"""
 
-    def __call__(self, function: Callable[[], T], *, urgency: int, origin: str = "") -> Awaitable[TimedResult[T]]:
+    def __call__[T](self, function: Callable[[], T], *, urgency: int, origin: str = "") -> Awaitable[TimedResult[T]]:
         """`origin`: of the microbatch that the function belongs to."""
         ...
 
@@ -118,7 +115,7 @@ class WorkQueue:
     def num_waiting(self) -> int:
         return len(self._waiting)
 
-    def __call__(self, function: Callable[[], T], *, urgency: int, origin: str = "") -> Awaitable[TimedResult[T]]:
+    def __call__[T](self, function: Callable[[], T], *, urgency: int, origin: str = "") -> Awaitable[TimedResult[T]]:
         """Called on the event loop. If the caller stops waiting, a function that has not begun is dropped."""
         future: concurrent.futures.Future[TimedResult[T]] = concurrent.futures.Future()
         with self._changed:

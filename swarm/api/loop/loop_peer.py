@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -47,8 +47,6 @@ from swarm.peer.taking_turns import deposit_work
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal
 from swarm.units import DURATIONS
-
-T = TypeVar("T")
 
 JOIN_VARIABLE = "SWARM_JOIN"
 PEER_OPTIONS = (
@@ -225,7 +223,7 @@ class LoopPeer:
         until = time.time() + 7 * DURATIONS["d"]
         return shortened(invite_line(self.participant.home, self.participant.run, until=until, uses=uses).command)
 
-    def step(self, optimizer_step: Callable[[], T], loss: torch.Tensor | float | None = None) -> T | None:
+    def step[T](self, optimizer_step: Callable[[], T], loss: torch.Tensor | float | None = None) -> T | None:
         """Call `optimizer_step` unless the peer has finished, and finish it if the run is complete."""
         if self._refusal is not None:
             raise self._refusal

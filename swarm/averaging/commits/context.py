@@ -9,7 +9,7 @@ import random
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from swarm.averaging.commits.amendments import KnownAmendments
@@ -39,7 +39,6 @@ from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 INLINE_VALUES = 100_000
@@ -58,7 +57,7 @@ class DiskUnusable(PeerRefused):
 class AtBoundary(Protocol):
     """Runs a function between two microbatches of the training thread (at once where nothing trains)."""
 
-    def __call__(self, function: Callable[[], T]) -> Awaitable[T]: ...
+    def __call__[T](self, function: Callable[[], T]) -> Awaitable[T]: ...
 
 
 @dataclass
@@ -156,7 +155,7 @@ class Context:
         """Whether there is memory for a round of this fragment in addition to those in progress."""
         return len(set(self._in_rounds()) - {fragment}) < self.retention.max_rounds
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start work in the background. It is cancelled when the peer stops."""
         task = asyncio.create_task(coroutine)
         self.tasks.add(task)
@@ -194,7 +193,7 @@ class Context:
         with self.upload_meter.timing(peer_id, len(body), is_linked=self.endpoint.is_responsive, clock=clock):
             await self.endpoint.notify(peer_id, method, header, body, deadline_s=deadline_s)
 
-    async def compute(self, function: Callable[[], T], *, num_values: int) -> T:
+    async def compute[T](self, function: Callable[[], T], *, num_values: int) -> T:
         """Do arithmetic on `num_values` values, in another thread where it would delay the event loop."""
         with self.using_disk():
             return function() if num_values < INLINE_VALUES else await asyncio.to_thread(function)

@@ -5,7 +5,6 @@ import hashlib
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import torch
 
@@ -22,8 +21,6 @@ from swarm.codec.seekable import KeptPart, WirePart, to_seekable
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.blobs import Blob, sha256_of
-
-T = TypeVar("T")
 
 PUSHED_S, SLOW_BYTES_PER_S = 3.0, 128e3
 """a result that its reducer pushes is fetched after this time, and the time that its bytes take at 1 Mbit/s"""
@@ -149,7 +146,7 @@ class ResultFetcher:
         return compress.max_size(fine, part.end - part.start - fine, proposal.bits)
 
 
-async def _all_or_none(fetches: Iterable[Awaitable[T]]) -> list[T]:
+async def _all_or_none[T](fetches: Iterable[Awaitable[T]]) -> list[T]:
     """Like `asyncio.gather`, but a failure cancels the rest, which would fill the line in vain."""
     tasks = [asyncio.ensure_future(fetch) for fetch in fetches]
     try:

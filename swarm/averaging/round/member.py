@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -43,8 +43,6 @@ from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import shield
 from swarm.network.wire.records import Status
-
-T = TypeVar("T")
 
 PUSH_RETRY_S = 0.5
 """delay before a contribution is sent again after its link closed"""
@@ -293,7 +291,7 @@ class Member:
         self._was_broken = False
         return contribution.tokens
 
-    async def _read_weights(self, read: Callable[[], T]) -> T:
+    async def _read_weights[T](self, read: Callable[[], T]) -> T:
         if self._applier.ledger.contributes_at_boundary:
             with self._context.using_disk():
                 return await self._context.at_boundary(read)

@@ -17,7 +17,6 @@ import hashlib
 import logging
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from typing import TypeVar
 
 from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.averaging.catch_up.replay import replay_commits
@@ -51,12 +50,11 @@ SOURCES = 2
 """peers that are asked for commits before the state is downloaded"""
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 OpenStart = Callable[[int], GlobalState | None]
 """Reads version 0 of a fragment without other peers, if that is possible. It may take long"""
 
 
-async def _run_now(function: Callable[[], T]) -> T:
+async def _run_now[T](function: Callable[[], T]) -> T:
     return function()
 
 

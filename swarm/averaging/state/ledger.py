@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate
 
 import torch
 
@@ -44,9 +44,6 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.errors import PeerRefused
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 MIN_OPEN_CONTRIBUTIONS = 8
 """contributions to failed proposals of one version that are kept at least; there are more where fragments are small"""
 MAX_UNSETTLED = 1024
@@ -62,7 +59,7 @@ class _Applied:
     contribution: Contribution | None
 
 
-def _alone(method: Callable[Concatenate[Ledger, P], T]) -> Callable[Concatenate[Ledger, P], T]:
+def _alone[T, **P](method: Callable[Concatenate[Ledger, P], T]) -> Callable[Concatenate[Ledger, P], T]:
     """Hold the ledger's lock while `method` runs."""
 
     @functools.wraps(method)

@@ -3,14 +3,12 @@
 import heapq
 import random
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 GOLDEN_RATIO = (5**0.5 - 1) / 2
 EVEN_ITEMS = 256
-T = TypeVar("T")
 
 
-def spread_sample(items: Iterable[T], budget: int, size: Callable[[T], int] = lambda item: 1) -> list[T]:
+def spread_sample[T](items: Iterable[T], budget: int, size: Callable[[T], int] = lambda item: 1) -> list[T]:
     """The fewest items whose sizes reach `budget`, or all, in their order.
 
     Multiples of the golden ratio cover a sorted file more evenly than random numbers do. They get a new random

@@ -2,14 +2,11 @@
 
 import threading
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 THREADS = 8
-T = TypeVar("T")
-R = TypeVar("R")
 
 
-def thread_map(function: Callable[[T], R], items: Sequence[T], *, is_parallel: bool = True) -> list[R]:
+def thread_map[T, R](function: Callable[[T], R], items: Sequence[T], *, is_parallel: bool = True) -> list[R]:
     """`map` on several threads. After an error, it starts no further call, and raises the error.
 
     Python joins the threads of a `ThreadPoolExecutor` at exit, so a peer could not stop during an outage of the hub."""

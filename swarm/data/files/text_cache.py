@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from swarm.errors import DiskFull
 from swarm.host.files import BINARY, read_at, replace_path
@@ -21,7 +21,6 @@ from swarm.host.files import BINARY, read_at, replace_path
 CACHE_VERSION = 2
 """Version of the file format and of the way long texts are split."""
 _PARTIAL = ".partial"
-T = TypeVar("T")
 
 
 class TextCache:
@@ -63,7 +62,7 @@ class TextCache:
             with contextlib.suppress(OSError):
                 partial.unlink(missing_ok=True)
 
-    def write_in_background(self, ending: str, blocks: Iterable[bytes], open_file: Callable[[Path], T]) -> Future[T]:
+    def write_in_background[T](self, ending: str, blocks: Iterable[bytes], open_file: Callable[[Path], T]) -> Future[T]:
         """Write the file on a thread. The result is `open_file(path)`; cancelling it abandons the file."""
         result: Future[T] = Future()
 

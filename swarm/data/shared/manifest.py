@@ -4,7 +4,7 @@ So it does not matter which peer sends a chunk. The list has no file names, and 
 """
 
 import functools
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -53,10 +53,7 @@ class TextManifest(ManifestRecord):
         return list({chunk.digest: chunk for chunk in [*held_out, *train]}.values())
 
 
-Record = TypeVar("Record", bound=ManifestRecord)
-
-
-def parse_list(kind: type[Record], content: bytes) -> Record:
+def parse_list[Record: ManifestRecord](kind: type[Record], content: bytes) -> Record:
     """Raises ConfigError. Check the digest first: then the error is not the sender's."""
     try:
         return kind.model_validate_json(content)

@@ -3,15 +3,12 @@
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from swarm.config import SourceConfig
 from swarm.data.sources import hub, hub_files
 from swarm.data.sources.hub_downloads import download_split, find_downloaded_parts, split_names
 from swarm.data.sources.hub_files import HubPart
 from swarm.errors import ConfigError
-
-T = TypeVar("T")
 
 
 def find_parts(source: SourceConfig, cache: Path | None, warn: Callable[[str], None]) -> list[HubPart]:
@@ -45,7 +42,9 @@ def _validation_split(source: SourceConfig, cache: Path | None) -> str | None:
     return hub_files.validation_split(source, cache)
 
 
-def _at_existing_commit(ask: Callable[[SourceConfig, Path | None], T], source: SourceConfig, cache: Path | None) -> T:
+def _at_existing_commit[T](
+    ask: Callable[[SourceConfig, Path | None], T], source: SourceConfig, cache: Path | None
+) -> T:
     """The hub squashes the branch of a conversion whenever it changes, so any commit with the same files will do."""
     try:
         return ask(source, cache)

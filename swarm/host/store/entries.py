@@ -6,13 +6,12 @@ import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from swarm.errors import BadMessage, HomeError
 from swarm.host.files import atomic_write, read_file, remove_file
 from swarm.host.store.transaction import finish_pending
 
-T = TypeVar("T")
 UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError, BadMessage)
 """What reading and parsing a damaged file can raise"""
 
@@ -43,7 +42,7 @@ class StoredFile:
     def exists(self) -> bool:
         return self.path.is_file()
 
-    def read(self, parse: Callable[[bytes], T]) -> T | None:
+    def read[T](self, parse: Callable[[bytes], T]) -> T | None:
         """The parsed content, or None if there is no file. If it cannot be read or `parse` fails, the declaration
         decides between None and a HomeError."""
         try:

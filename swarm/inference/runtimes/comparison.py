@@ -4,7 +4,6 @@ import contextlib
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from swarm.data.stream.held_out_data import held_out_chats
 from swarm.data.text.completion_template import original_template
@@ -14,9 +13,9 @@ from swarm.inference.conversation import chat_prompt_ids
 from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler, text_to_ids
 from swarm.inference.opened_model import OpenedModel
 
-ProbePrompt: TypeAlias = list[Message] | str
+type ProbePrompt = list[Message] | str
 """The messages of a chat, or a text to continue"""
-AskProgram: TypeAlias = Callable[[ProbePrompt, int], str]
+type AskProgram = Callable[[ProbePrompt, int], str]
 """(prompt, maximum number of tokens) -> the program's greedy answer"""
 
 COMPARED_TOKENS = 32

@@ -160,7 +160,7 @@ class _Api:
         elif self._is_local and not is_loopback_host(request.url.hostname or ""):
             raise RequestError("use the host name localhost, or start swarm serve with --api-key", status=403)
 
-    async def _generate(self, completion: ServedAnswer, request: Request) -> AsyncGenerator[Delta, None]:
+    async def _generate(self, completion: ServedAnswer, request: Request) -> AsyncGenerator[Delta]:
         loop, abandoned, pieces = asyncio.get_running_loop(), threading.Event(), asyncio.Queue[Delta | None]()
 
         def work() -> None:
@@ -208,7 +208,7 @@ class _Reply:
         return self._with_choice(content, completion.finish_reason) | kind | {"usage": completion.usage}
 
     async def events(
-        self, pieces: AsyncGenerator[Delta, None], completion: ServedAnswer, *, with_usage: bool
+        self, pieces: AsyncGenerator[Delta], completion: ServedAnswer, *, with_usage: bool
     ) -> AsyncIterator[str]:
         """Server-sent events."""
         if self._is_chat:

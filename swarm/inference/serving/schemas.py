@@ -3,7 +3,7 @@
 Unknown fields are ignored. A known field that would change the answer and is not supported is refused.
 """
 
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, Json, ValidationError, field_validator, model_validator
 
@@ -199,10 +199,7 @@ class CompletionRequest(GenerationRequest):
         return value[0] if isinstance(value, list) else value
 
 
-_Request = TypeVar("_Request", bound=GenerationRequest)
-
-
-def parse_request(kind: type[_Request], body: bytes) -> _Request:
+def parse_request[Request: GenerationRequest](kind: type[Request], body: bytes) -> Request:
     """Raises RequestError, which names the first wrong field."""
     try:
         request = kind.model_validate_json(body)

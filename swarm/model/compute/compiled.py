@@ -14,14 +14,11 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 
 from swarm.host.system import IS_WINDOWS
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 CACHE_IN_HOME = Path("cache", "compiled")
 MAX_SHAPES = 32
@@ -46,7 +43,7 @@ def enabled(is_on: bool = True) -> Iterator[None]:
         _switch.clear()
 
 
-def if_enabled(function: Callable[P, T]) -> Callable[P, T]:
+def if_enabled[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     return _compile_once(function) if is_enabled() else function
 
 
@@ -84,7 +81,7 @@ def missing_tool(device: torch.device) -> str:
     return "" if has_own_compiler or any(map(shutil.which, compilers)) else "a C++ compiler (g++ on Debian and Ubuntu)"
 
 
-def compile_static(function: Callable[P, T]) -> Callable[P, T]:
+def compile_static[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """`torch.compile` for each shape by itself."""
     warnings.filterwarnings("ignore", "Dynamo detected a call to a `functools.lru_cache`")  # NF4's constant table
     warnings.filterwarnings("ignore", "TensorFloat32 tensor cores")

@@ -6,13 +6,10 @@ and a gradient that is still not finite means the same as on any other device.
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from typing import TypeVar
 
 import torch
 
 from swarm.model.compute.autocast import fast_half_dtype, half_autocast
-
-T = TypeVar("T")
 
 MAX_SCALE, BACKOFF, GROWTH_INTERVAL = 2.0**15, 8.0, 1000
 
@@ -34,7 +31,7 @@ class MixedPrecision:
     def autocast(self) -> AbstractContextManager[object]:
         return half_autocast(self._device, self.is_enabled)
 
-    def run(self, compute: Callable[[], T], is_finite: Callable[[T], bool]) -> T:
+    def run[T](self, compute: Callable[[], T], is_finite: Callable[[T], bool]) -> T:
         """Call `compute`, a forward and backward pass. With float16, repeat it with smaller scales and finally in fp32
         until its result `is_finite`. If that never happens, the last result is returned and no setting changes."""
         if not self.is_scaled:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx2
 import huggingface_hub.utils
@@ -37,7 +37,6 @@ OUTAGE_S = 600.0
 """how long a download waits for a hub that has answered before; a router needs minutes to restart"""
 FIRST_CONTACT_S = 7.0
 LONGEST_PAUSE_S = 15.0
-T = TypeVar("T")
 
 install_hub_client()
 
@@ -139,7 +138,7 @@ def _move_into_snapshot(places: Mapping[Path, Path]) -> None:
             replace_path(blob, place)
 
 
-def with_retries(request: Callable[[], T]) -> T:
+def with_retries[T](request: Callable[[], T]) -> T:
     """Repeat a request during an outage. Raises its last error."""
     outage = _Outage()
     while True:

@@ -13,7 +13,7 @@ The ticket selects the box, so that only members reach it, and the owner's remov
 import asyncio
 import logging
 from collections.abc import Callable, Collection
-from typing import Annotated, Any, ParamSpec, TypeVar
+from typing import Annotated, Any
 
 from pydantic import Field
 
@@ -34,9 +34,6 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import BackgroundTasks, shield
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, parse
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 MAILBOX_HINT = "mailbox"
 """in the greeting of a peer that has one; other rendezvous peers are sent no tickets"""
@@ -171,7 +168,7 @@ class MailboxServer:
             await asyncio.sleep(EXPIRE_EVERY_S)
             await self._on_disk(self._store.expire)
 
-    async def _on_disk(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _on_disk[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call the store in a thread, one call at a time, even if the caller is cancelled meanwhile."""
         await self._disk.acquire()
         work = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))

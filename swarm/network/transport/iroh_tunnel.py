@@ -12,7 +12,7 @@ import contextlib
 import ctypes
 import socket
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import iroh
 
@@ -31,7 +31,6 @@ CHUNK_BYTES = 256 * 1024
 COALESCE_S = 0.025
 """Pause after a short read. A call into the library costs as much for one packet as for a hundred."""
 
-T = TypeVar("T")
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 StreamHandler = Callable[[str, str, Stream], Awaitable[None]]
 """Called with the peer id and the protocol of each incoming stream, which it must close if it fails."""
@@ -90,7 +89,7 @@ class IrohTunnel:
         except (iroh.IrohError, OSError, ValueError) as error:
             raise PeerGone(error.message() if isinstance(error, iroh.IrohError) else str(error)) from None
 
-    async def _race(self, attempt: Callable[[iroh.Endpoint], Awaitable[T]]) -> T:
+    async def _race[T](self, attempt: Callable[[iroh.Endpoint], Awaitable[T]]) -> T:
         """The result of the first endpoint that succeeds. Raises the last error if none does."""
         tasks = {asyncio.ensure_future(attempt(endpoint)): endpoint for endpoint in self._endpoints}
         try:

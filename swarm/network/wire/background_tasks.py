@@ -4,13 +4,12 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Collection, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from swarm.errors import NetworkError
 
 CANCEL_ATTEMPTS, CANCEL_INTERVAL_S = 4, 1.0
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
@@ -41,7 +40,7 @@ class BackgroundTasks:
         await cancel_and_wait(self._tasks)
 
 
-def shield(awaitable: Awaitable[T]) -> asyncio.Future[T]:
+def shield[T](awaitable: Awaitable[T]) -> asyncio.Future[T]:
     """Like `asyncio.shield`, but an error that follows the caller's cancellation is not reported as unretrieved."""
     work = asyncio.ensure_future(awaitable)
     work.add_done_callback(lambda done: done.cancelled() or done.exception())

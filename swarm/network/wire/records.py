@@ -10,7 +10,7 @@ import json
 import math
 import operator
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import (
     BaseModel,
@@ -349,10 +349,7 @@ class Contact(Strict):
     reach: Reach = ""
 
 
-Model = TypeVar("Model", bound=Strict)
-
-
-def parse(model: type[Model], document: Any) -> Model:
+def parse[Model: Strict](model: type[Model], document: Any) -> Model:
     """Parse a message from plain data. Raises BadMessage with the first validation error."""
     try:
         return model.model_validate(document, context=RECEIVED)

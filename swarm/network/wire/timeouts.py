@@ -5,13 +5,11 @@ runs forever. `asyncio.timeout` misbehaves in a cancelled task before Python 3.1
 """
 
 from collections.abc import Awaitable
-from typing import TypeVar, cast
+from typing import cast
 
 import wait_for2
 
-T = TypeVar("T")
 
-
-async def wait_for(awaitable: Awaitable[T], timeout_s: float | None) -> T:
+async def wait_for[T](awaitable: Awaitable[T], timeout_s: float | None) -> T:
     """Like `asyncio.wait_for` of Python 3.12: raises `asyncio.TimeoutError`, and never loses a cancellation."""
     return cast(T, await wait_for2.wait_for(awaitable, timeout_s))

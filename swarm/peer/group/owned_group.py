@@ -9,7 +9,6 @@ import secrets
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TypeVar
 
 from swarm.config import PeerConfig
 from swarm.errors import BadMessage, HomeError, one_line
@@ -22,8 +21,6 @@ from swarm.network.wire.records import PeerIdText, Strict
 
 GROUP_FOLDER = "group"
 REMOVED_FROM_GROUP = "its owner has removed you from the group"
-
-Stored = TypeVar("Stored", bound=Strict)
 
 
 class Roster(Strict):
@@ -38,7 +35,7 @@ class Roster(Strict):
         return self.model_copy(update={"number": max(self.number + 1, time.time_ns() // 10**6), "run_id": run_id})
 
 
-def read_stored(file: Path, model: type[Stored], *, do: str) -> Stored | None:
+def read_stored[Stored: Strict](file: Path, model: type[Stored], *, do: str) -> Stored | None:
     """None if there is no such file. Raises HomeError, with the advice `do`, if it is damaged."""
     try:
         return model.model_validate_json(file.read_bytes())

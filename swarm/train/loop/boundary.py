@@ -11,11 +11,9 @@ import concurrent.futures
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from swarm.host import operations
-
-T = TypeVar("T")
 
 
 class Boundary:
@@ -26,11 +24,11 @@ class Boundary:
         """held while a function runs; not the same lock as `_changed`, so that adding a function never waits"""
         self._training = False
 
-    def __call__(self, function: Callable[[], T]) -> Awaitable[T]:
+    def __call__[T](self, function: Callable[[], T]) -> Awaitable[T]:
         """From the event loop: run `function` at the next boundary. Await the result."""
         return asyncio.wrap_future(self.submit(function))
 
-    def submit(self, function: Callable[[], T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, function: Callable[[], T]) -> concurrent.futures.Future[T]:
         """From any thread: run `function` at the next boundary. One that takes long should call `run_pending` now and
         then."""
         future: concurrent.futures.Future[T] = concurrent.futures.Future()

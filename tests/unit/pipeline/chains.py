@@ -9,7 +9,7 @@ import asyncio
 import itertools
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -28,7 +28,6 @@ from swarm.pipeline.routing import Router, StagePeer
 from swarm.pipeline.work_queue import TimedResult
 from tests.unit.pipeline.toy import HIDDEN, LENGTH, VOCABULARY, Toy, fragments_of
 
-T = TypeVar("T")
 A_TARGET = LENGTH / (LENGTH - 1)
 """tokens of plain rows"""
 
@@ -103,10 +102,10 @@ class Processor:
     def num_waiting(self) -> int:
         return len(self._waiting)
 
-    def __call__(self, function: Callable[[], T], *, urgency: int, origin: str = "") -> Awaitable[TimedResult[T]]:
+    def __call__[T](self, function: Callable[[], T], *, urgency: int, origin: str = "") -> Awaitable[TimedResult[T]]:
         return self._run(function, urgency)
 
-    async def _run(self, function: Callable[[], T], urgency: int) -> TimedResult[T]:
+    async def _run[T](self, function: Callable[[], T], urgency: int) -> TimedResult[T]:
         clock = asyncio.get_running_loop().time
         queued = clock()
         self.urgencies.add(urgency)

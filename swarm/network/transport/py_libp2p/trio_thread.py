@@ -5,13 +5,11 @@ import concurrent.futures
 import contextlib
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from swarm.errors import NetworkError, one_line
-
-T = TypeVar("T")
 
 END_S = 5.0
 
@@ -59,7 +57,7 @@ class TrioThread:
         with contextlib.suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(function, *arguments)
 
-    async def run_in_trio(self, function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    async def run_in_trio[T](self, function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """For the asyncio loop. A cancellation is passed on. Raises ConnectionError if trio ends first."""
         future: asyncio.Future[T] = self._loop.create_future()
         scope = trio.CancelScope()
@@ -86,7 +84,7 @@ class TrioThread:
         finally:
             self._waiting.discard(future)
 
-    async def run_in_asyncio(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run_in_asyncio[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """For trio. A cancellation is passed on."""
         done = trio.Event()
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
