@@ -18,7 +18,7 @@ class CountHistory:
 
     def add(self, time_s: float, peers: int) -> None:
         if self._num_counts == CHART_COLUMNS * self._counts_per_column:
-            self._columns = list(map(min, self._columns[::2], self._columns[1::2]))
+            self._columns = list(map(min, self._columns[::2], self._columns[1::2], strict=False))
             self._counts_per_column *= 2
         if self._num_counts % self._counts_per_column == 0:
             self._columns.append(peers)

@@ -154,7 +154,7 @@ def _is_same_json(found: Any, wanted: Any) -> bool:
     if isinstance(found, dict) and isinstance(wanted, dict):
         return found.keys() == wanted.keys() and all(_is_same_json(found[key], wanted[key]) for key in wanted)
     if isinstance(found, list) and isinstance(wanted, list):
-        return len(found) == len(wanted) and all(map(_is_same_json, found, wanted))
+        return len(found) == len(wanted) and all(map(_is_same_json, found, wanted, strict=True))
     if isinstance(found, str) and isinstance(wanted, str):
         return composed(found) == composed(wanted)
     return bool(found == wanted) and isinstance(found, bool) == isinstance(wanted, bool)

@@ -121,7 +121,9 @@ class StoredModel:
                     break
                 if held.stage.is_last and index in subset.answers and examples[index].is_scored:
                     into.answers[index] = self._answer(held, examples[index], inputs[index][0], into.dataset.tokenizer)
-                outputs[index] = [*map(partial(self._forward, held), examples[index].sequences, inputs.pop(index))]
+                outputs[index] = [
+                    *map(partial(self._forward, held), examples[index].sequences, inputs.pop(index), strict=True)
+                ]
                 num_bytes += sum(values.nbytes for values in outputs[index])
             return outputs
 

@@ -52,7 +52,7 @@ def build_trial_model(config: PreTrainedConfig) -> TrialModel:
     drawn = [buffer.clone() for buffer in buffers]
     others = set(allocate(model))
     init_weights(model, 0, includes_meta=True)
-    keeps_loaded_weights = all(map(torch.equal, buffers, drawn))
+    keeps_loaded_weights = all(map(torch.equal, buffers, drawn, strict=True))
     with torch.no_grad():
         for buffer, values in zip(buffers, drawn, strict=True):
             buffer.copy_(values)

@@ -66,7 +66,10 @@ def test_pairs_of_one_prompt_are_held_out_together_and_equal_answers_are_left_ou
 
 @pytest.mark.parametrize(("sizes", "kept"), [((200, 3, 4), [4, 5]), ((1, 200, 200), [22, 22]), ((1, 3, 200), [4, 40])])
 def test_a_long_pair_is_shortened_with_a_warning(sizes, kept):
-    row, warnings = dict(zip(("prompt", "chosen", "rejected"), map(str.__mul__, "Qyn", sizes), strict=True)), []
+    row, warnings = (
+        dict(zip(("prompt", "chosen", "rejected"), map(str.__mul__, "Qyn", sizes, strict=True), strict=True)),
+        [],
+    )
     maker = PairRows(TOKENIZER, length=64, end=END, warn=warnings.append)
     assert to_batch(list(maker.make([SampleGroup((sample_of("pairs", row),))], None))).answer_lengths == [kept]
     assert sum("longer than sequence_length" in warning for warning in warnings) == 1

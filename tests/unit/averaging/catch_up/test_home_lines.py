@@ -48,7 +48,9 @@ def downloads(*friends):
 
 async def contributes(friend, witness, limit_s):
     before = witness.credit_of(friend)
-    return await friend.swarm.until(lambda: all(map(int.__gt__, witness.credit_of(friend), before)), limit_s)
+    return await friend.swarm.until(
+        lambda: all(map(int.__gt__, witness.credit_of(friend), before, strict=True)), limit_s
+    )
 
 
 async def half_joined(swarm):

@@ -386,4 +386,4 @@ def test_a_run_of_few_rounds_keeps_no_momentum_and_a_longer_one_that_of_the_rule
         said = make_run(
             {"total_tokens": 35_000}, tokens_per_round=1000, outer_learning_rate=1.0, outer_momentum=momentum
         )
-        assert all(map(torch.equal, stepped(longer, tokens), stepped(said, tokens))), tokens
+        assert all(map(torch.equal, stepped(longer, tokens), stepped(said, tokens), strict=True)), tokens
