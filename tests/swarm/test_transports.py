@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from hivemind.p2p import P2PHandlerError, PeerID
-from hivemind.proto import dht_pb2
+from hivemind.proto import crypto_pb2, dht_pb2
 
 from swarm.errors import ConfigError, NetworkError, PeerGone
 from swarm.network.discovery import join
@@ -35,10 +35,7 @@ from tests.swarm.network_support import (
     until,
 )
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(sys.version_info >= (3, 14), reason="py-libp2p needs coincurve, which has no wheels for it"),
-]
+pytestmark = pytest.mark.slow
 PAIRS = [(P2PD, PY_LIBP2P), (PY_LIBP2P, P2PD), (PY_LIBP2P, PY_LIBP2P)]
 PACKAGE = "swarm.network.transport.py_libp2p"
 RAW = "/test/1"
@@ -336,10 +333,19 @@ def test_an_unknown_transport_is_refused(start):
         start("quic")
 
 
+def test_a_secp256k1_key_is_refused(start):
+    start()
+    from libp2p.crypto.serialization import deserialize_public_key
+
+    key = crypto_pb2.PublicKey(key_type=crypto_pb2.Secp256k1, data=bytes(33))
+    with pytest.raises(ValueError, match="not supported"):
+        deserialize_public_key(key.SerializeToString())
+
+
 AS_ON_WINDOWS = """
 import multiprocessing.context, pathlib, sys
 del multiprocessing.context.ForkProcess
-sys.modules["uvloop"] = None
+sys.modules["uvloop"] = sys.modules["coincurve"] = None
 from swarm.network.transport.without_torch import skip_hivemind_init
 skip_hivemind_init()
 from tests.swarm.network_support import Nets

@@ -9,10 +9,20 @@ own; only `trio_thread.py`, `stream_transport.py` and `thread_daemon.py` have co
 import logging
 import sys
 import types
+from typing import NoReturn
 
 from hivemind.proto import crypto_pb2
 
 from swarm.network.transport.without_torch import skip_init
+
+
+class _Secp256k1Key:
+    """Replaces py-libp2p's classes for such keys, which need coincurve. Its current releases have no wheels for this
+    Python, and peers use only Ed25519 keys."""
+
+    @staticmethod
+    def from_bytes(data: bytes) -> NoReturn:
+        raise ValueError("secp256k1 keys are not supported")
 
 
 def _prepare_import() -> None:
@@ -26,6 +36,9 @@ def _prepare_import() -> None:
     key_type = types.SimpleNamespace(**dict(crypto_pb2.KeyType.items()), ECC_P256=4, ValueType=int)
     vars(keys).update(PublicKey=crypto_pb2.PublicKey, PrivateKey=crypto_pb2.PrivateKey, KeyType=key_type)
     sys.modules[keys.__name__] = keys
+    secp256k1 = types.ModuleType("libp2p.crypto.secp256k1")
+    vars(secp256k1).update(Secp256k1PublicKey=_Secp256k1Key, Secp256k1PrivateKey=_Secp256k1Key)
+    sys.modules[secp256k1.__name__] = secp256k1
     logging.getLogger("libp2p").setLevel(logging.CRITICAL)  # it logs an error for each malformed message of a stranger
 
 
