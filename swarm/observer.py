@@ -41,7 +41,6 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
 from swarm.network.wire.records import Status, Tip
 from swarm.network.wire.relay_address import relay_in
-from swarm.network.wire.timeouts import wait_for
 from swarm.participant.contacts.access_file import prepare_guest
 from swarm.participant.reports.layer_exchange import ask_blocks
 from swarm.participant.reports.stage_map import Blocks
@@ -235,8 +234,8 @@ class Observer:
     async def _ask_everybody(self, at_least: int, wait_s: float) -> None:
         directory, loop = self._network.directory, asyncio.get_running_loop()
         deadline = loop.time() + wait_s
-        with contextlib.suppress(asyncio.TimeoutError):  # the initial peers are known even without the DHT
-            await wait_for(directory.refresh(), wait_s)
+        with contextlib.suppress(TimeoutError):  # the initial peers are known even without the DHT
+            await asyncio.wait_for(directory.refresh(), wait_s)
         asked: set[str] = set()
         while loop.time() < deadline:
             new = set(directory.known()) - asked  # answers bring the addresses of others

@@ -14,7 +14,6 @@ from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.transport.call_backoff import CallBackoff
 from swarm.network.transport.incoming_requests import Handler
 from swarm.network.wire.call_rates import CallRate
-from swarm.network.wire.timeouts import wait_for
 
 Answer = tuple[dict[str, Any], bytes]
 
@@ -111,7 +110,7 @@ class Endpoint:
             partial(other.process.post, other.serve, self.id, waiting, method, dict(header or {}), body, answer),
         )
         try:
-            return await wait_for(waiting, factor * deadline_s)
+            return await asyncio.wait_for(waiting, factor * deadline_s)
         except TimeoutError:
             backoff.on_timeout(call, method, factor)
             raise PeerGone(f"{method}: no answer within {deadline_s:.1f} s") from None
@@ -150,7 +149,7 @@ class Endpoint:
         is_sent = asyncio.Event()
         queued = uplink.put(peer_id, method, len(body), is_sent.set)
         try:
-            await wait_for(is_sent.wait(), deadline_s)
+            await asyncio.wait_for(is_sent.wait(), deadline_s)
         except TimeoutError:
             raise PeerGone(f"{method}: it did not take it within {deadline_s:.1f} s") from None
         finally:

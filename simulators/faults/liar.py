@@ -34,7 +34,6 @@ from swarm.errors import NetworkError, PeerRefused
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.network.wire.timeouts import wait_for
 
 KEY = Keypair(b"liar" * 8)
 CLAIMED_TOKENS = 10**13
@@ -91,7 +90,7 @@ class Liar(Endpoint):
                 index, tip = self._rng.choice(sorted(status.held().items()))
                 lie = self._rng.choice((self._sign_alone, self._open_and_fall_silent))
                 try:
-                    await wait_for(lie(index, tip), 5.0)
+                    await asyncio.wait_for(lie(index, tip), 5.0)
                 except TimeoutError, NetworkError:
                     continue
 

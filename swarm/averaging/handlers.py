@@ -26,7 +26,6 @@ from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Contact
-from swarm.network.wire.timeouts import wait_for
 
 CATCH_UP_S = 5.0
 """time for an invited peer to catch up before the round proceeds without it"""
@@ -154,8 +153,9 @@ class RequestHandlers:
             await directory.exchange_status(opener)
         if fragment.ledger.state.version < proposal.version - 1:
             limit_s = CATCH_UP_S + fragment.rounds.member.stragglers.extra_s([opener])
-            with contextlib.suppress(asyncio.TimeoutError, NetworkError):
-                await wait_for(replay_commits(fragment.applier, link.peer_id), min(limit_s, proposal.push_s / 2))
+            with contextlib.suppress(TimeoutError, NetworkError):
+                async with asyncio.timeout(min(limit_s, proposal.push_s / 2)):
+                    await replay_commits(fragment.applier, link.peer_id)
             if fragment.ledger.state.version < proposal.version - 1 and opener in fragment.applier.known:
                 self._context.delays.measure([opener])
         state = fragment.ledger.state

@@ -48,7 +48,6 @@ from swarm.network.wire.interfaces import with_usable_addresses
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import forwarders_in, host_and_port, is_forwarded, located_forwarders
 from swarm.network.wire.records import Status
-from swarm.network.wire.timeouts import wait_for
 
 WATCH_S = 0.5
 STEP_S = 5.0
@@ -314,7 +313,7 @@ class Network:
         """Update `maddrs`, because a laptop moves from one network to another."""
         assert self._daemon is not None
         with contextlib.suppress(Exception):  # the next refresh comes soon
-            maddrs = with_usable_addresses(await wait_for(self._daemon.addresses(), STEP_S), self._listen)
+            maddrs = with_usable_addresses(await asyncio.wait_for(self._daemon.addresses(), STEP_S), self._listen)
             if self._mapping is not None:
                 maddrs += [f"{maddr}/p2p/{self.peer_id}" for maddr in self._mapping.maddrs]
             if set(maddrs) != set(self.maddrs):
@@ -374,7 +373,7 @@ async def _as_given(peer_id: str, maddrs: list[str]) -> list[str]:
 
 async def _ask_daemon[T](request: Coroutine[Any, Any, T]) -> T:
     try:
-        return await wait_for(request, STEP_S)
+        return await asyncio.wait_for(request, STEP_S)
     except Exception as error:  # it answered a moment ago, so it must have died since
         why = str(error) or type(error).__name__
         raise NetworkError("libp2p's daemon stopped answering", why=why, do="try again") from error
@@ -382,7 +381,7 @@ async def _ask_daemon[T](request: Coroutine[Any, Any, T]) -> T:
 
 async def _bounded(step: Coroutine[Any, Any, None], limit_s: float = STEP_S) -> None:
     try:
-        await wait_for(step, limit_s)
+        await asyncio.wait_for(step, limit_s)
     except Exception:  # the other components must still stop
         log.debug("while stopping", exc_info=True)
 

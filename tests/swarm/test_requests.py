@@ -1,6 +1,7 @@
 """Every request that a peer answers, listed from the code, and what a program gets that only knows its port and id."""
 
 import ast
+import asyncio
 import contextlib
 from pathlib import Path
 
@@ -22,7 +23,6 @@ from swarm.network.transport.direct_streams import open_stream
 from swarm.network.transport.endpoint import PROTOCOL
 from swarm.network.transport.greeting import write_greeting
 from swarm.network.transport.link import Link
-from swarm.network.wire.timeouts import wait_for
 from tests.swarm.network_support import LOOPBACK, PATIENCE_S, key
 from tests.swarm.support import peers_in_process, write_run
 
@@ -105,7 +105,7 @@ def test_peer_of_a_run_answers_nothing_without_the_key_or_a_ticket(nets, tmp_pat
         async def attach():
             reader, writer, _ = await open_stream(stranger.endpoint.p2p, network.peer_id, [], FORWARD_PROTOCOL)
             with contextlib.closing(writer), contextlib.suppress(ConnectionError):
-                return await wait_for(reader.read(), PATIENCE_S)
+                return await asyncio.wait_for(reader.read(), PATIENCE_S)
 
         assert not stranger.run(attach())
 

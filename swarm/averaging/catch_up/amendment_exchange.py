@@ -21,7 +21,6 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.call_rates import CallRate
-from swarm.network.wire.timeouts import wait_for
 
 AMENDMENT_CALLS = CallRate(1.0, burst=20)
 EXCHANGE_S = 5.0
@@ -98,7 +97,7 @@ class AmendmentExchange:
         if last is not None and not last.leaving:
             # Without the sender's status, this peer would repeat a rollback instead of following that history.
             with contextlib.suppress(TimeoutError):
-                await wait_for(self._context.directory.exchange_status(link.peer_id), EXCHANGE_S / 2)
+                await asyncio.wait_for(self._context.directory.exchange_status(link.peer_id), EXCHANGE_S / 2)
         self._hear(header)
         return self._header(), b""
 

@@ -14,7 +14,6 @@ from swarm.averaging.state.contributor_history import PRESENT_VERSIONS
 from swarm.errors import BadMessage
 from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
-from swarm.network.wire.timeouts import wait_for
 
 KEPT_BYTES = 512 * 1024 * 1024
 KEPT_COMMITS = 256
@@ -56,7 +55,7 @@ class ResultStore:
         waiting = self._awaited.setdefault(key, [])
         waiting.append(arrived)
         try:
-            await wait_for(arrived, timeout_s)
+            await asyncio.wait_for(arrived, timeout_s)
         except TimeoutError:
             return False
         finally:

@@ -40,7 +40,6 @@ from swarm.codec.seekable import WirePart
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
-from swarm.network.wire.timeouts import wait_for
 
 PUSH_WAITS = 4
 """the wait for missing contributions has this many steps, between which their senders are asked for them"""
@@ -345,13 +344,9 @@ class PartReducer:
 
     async def _comes_to(self, condition: Callable[[], bool], limit_s: float) -> bool:
         """Wait until `condition` holds after something has arrived. Returns False on timeout."""
-
-        async def waiting() -> None:  # a task of its own always gives the lock back, also when it is cancelled twice
-            async with self._changed:
-                await self._changed.wait_for(condition)
-
         try:
-            await wait_for(waiting(), limit_s)
+            async with asyncio.timeout(limit_s), self._changed:
+                await self._changed.wait_for(condition)
         except TimeoutError:
             return False
         return True

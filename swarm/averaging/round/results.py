@@ -11,7 +11,6 @@ from swarm.averaging.round.reducer import ContributorTokens, PartReducer
 from swarm.errors import BadMessage, NetworkError
 from swarm.network.wire import records
 from swarm.network.wire.keys import verify
-from swarm.network.wire.timeouts import wait_for
 
 REDUCTIONS = 3
 """times that the reducers are asked for a result without the members that are missing"""
@@ -75,8 +74,8 @@ class ResultCollector:
                 deadline = loop.time() + proposal.push_s
             if not all(self._context.endpoint.is_responsive(peer_id) for peer_id in others):
                 return None
-            with contextlib.suppress(asyncio.TimeoutError):
-                await wait_for(self._result_came.wait(), REDUCER_CHECK_S)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._result_came.wait(), REDUCER_CHECK_S)
         return None
 
     async def _without_the_missing(

@@ -32,7 +32,6 @@ from swarm.inference.serving.completion import Delta, ServedAnswer, default_samp
 from swarm.inference.serving.prompts import PromptEncoder
 from swarm.inference.serving.result_page import ResultPage
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest, RequestError, parse_request
-from swarm.network.wire.timeouts import wait_for
 from swarm.ui.page import PAGE_FILE, PAGE_HEADERS
 from swarm.ui.public_status import public_status
 from swarm.units import format_bytes
@@ -174,8 +173,8 @@ class _Api:
         job.add_done_callback(lambda _: pieces.put_nowait(None))
         try:
             while not await request.is_disconnected():
-                with contextlib.suppress(asyncio.TimeoutError):
-                    if (piece := await wait_for(pieces.get(), DISCONNECT_CHECK_S)) is None:
+                with contextlib.suppress(TimeoutError):
+                    if (piece := await asyncio.wait_for(pieces.get(), DISCONNECT_CHECK_S)) is None:
                         job.result()
                         return
                     if piece:

@@ -42,7 +42,6 @@ from swarm.network.discovery.record_tree import RecordTree
 from swarm.network.transport.daemon import Daemon
 from swarm.network.wire import frames, records
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.timeouts import wait_for
 
 MAX_KEYS_STORED = 500
 """A run of up to 64 peers needs three. With more peers there are more keys, of which each peer stores a few dozen"""
@@ -201,7 +200,7 @@ class Dht:
         leave_out_lapsed_records()
         hivemind.dht.protocol.AuthRPCWrapper = CheckedCalls
         try:
-            node = await wait_for(
+            node = await asyncio.wait_for(
                 DHTNode.create(
                     p2p=daemon.p2p,
                     initial_peers=initial_peers,
@@ -231,7 +230,7 @@ class Dht:
         """Add a linked peer to this routing table, and this peer to its. A failure changes nothing."""
         try:
             peer = PeerID.from_base58(peer_id)
-            if await wait_for(self._node.protocol.call_ping(peer, validate=False, strict=False), CALL_S):
+            if await asyncio.wait_for(self._node.protocol.call_ping(peer, validate=False, strict=False), CALL_S):
                 self._node.blacklist.register_success(peer)  # a ban doubles with each failure, and outlasts an outage
         except Exception as error:
             log.debug("the DHT cannot reach %s: %s", peer_id, error)
@@ -254,7 +253,7 @@ class Dht:
         )
         try:
             store = self._node.store(key, value, expires, subkey=self._keypair.peer_id)
-            return bool(await wait_for(store, CALL_S))
+            return bool(await asyncio.wait_for(store, CALL_S))
         except Exception as error:  # the DHT is only a hint, and the next attempt comes soon
             log.debug("the DHT did not store %s: %s", key, error)
             return False
@@ -266,7 +265,7 @@ class Dht:
     async def _entries_or_none(self, key: str) -> dict[str, str] | None:
         had_neighbours = self._has_neighbours()  # one that calls during the look-up has not been asked
         try:
-            found = await wait_for(self._node.get(key, latest=True), CALL_S)
+            found = await asyncio.wait_for(self._node.get(key, latest=True), CALL_S)
         except Exception as error:
             log.debug("the DHT did not find %s: %s", key, error)
             return None

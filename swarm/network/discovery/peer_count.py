@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 
 from swarm.network.discovery.record_tree import MAX_DEPTH, hash_bits, key_of_prefix
-from swarm.network.wire.timeouts import wait_for
 
 COVERED_DEPTH = 6
 NUM_PATHS = 2**COVERED_DEPTH
@@ -52,7 +51,7 @@ async def count_records(
     paths = [f"{first:0{COVERED_DEPTH}b}{rng.getrandbits(rest):0{rest}b}" for first in range(NUM_PATHS)]
     rng.shuffle(paths)  # so that the paths that finish in time are a random sample
     try:
-        await wait_for(walk.follow_all(paths), timeout_s)
+        await asyncio.wait_for(walk.follow_all(paths), timeout_s)
     except TimeoutError:
         pass
     finally:

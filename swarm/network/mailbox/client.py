@@ -18,7 +18,6 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.maddr import peer_id_of, through
 from swarm.network.wire.records import PeerIdText, Strict, parse
-from swarm.network.wire.timeouts import wait_for
 
 FIND_MAILBOX_S, MAILBOX_CALL_S = 10.0, 120.0
 
@@ -51,7 +50,7 @@ class MailboxClient:
         """Whether a rendezvous peer has a mailbox. Of several, all members choose the one with the lowest id. Raises
         PeerGone if that is unknown because one of them does not answer."""
         maddrs = {peer_id_of(maddr): maddr for maddr in self._rendezvous.maddrs}
-        dials = (wait_for(self._rendezvous.link_to(peer_id), FIND_MAILBOX_S) for peer_id in sorted(maddrs))
+        dials = (asyncio.wait_for(self._rendezvous.link_to(peer_id), FIND_MAILBOX_S) for peer_id in sorted(maddrs))
         results = await asyncio.gather(*dials, return_exceptions=True)
         self._link = next((one for one in results if isinstance(one, Link) and one.hints.get(MAILBOX_HINT)), None)
         if self._link is not None:

@@ -30,7 +30,6 @@ from swarm.network.transport.tls import TlsIdentity, TlsStream
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.maddr import through
 from swarm.network.wire.records import parse
-from swarm.network.wire.timeouts import wait_for
 
 HEAD_START_S = 1.5
 """A direct dial has this long before a forwarder that the peer has named is asked, too. Routers drop unwanted packets
@@ -80,7 +79,7 @@ class ForwardedLinks:
         linked = [*self._rendezvous.linked(), *self._endpoint.linked_forwarders()]
         for forwarder in [one for one in dict.fromkeys([*named, *linked]) if one != peer_id][:MAX_FORWARDERS_TRIED]:
             try:
-                return await wait_for(self._dial_through(forwarder, peer_id), FORWARDED_DIAL_S)
+                return await asyncio.wait_for(self._dial_through(forwarder, peer_id), FORWARDED_DIAL_S)
             except (TimeoutError, PeerGone) as error:
                 reason = error.summary if isinstance(error, PeerGone) else "no answer in time"
                 problems.append(f"{FORWARDING_FAILED} {forwarder[-6:]} failed: {' '.join(reason.split())}")
@@ -118,7 +117,7 @@ class ForwardedLinks:
     async def _accept(self, forwarder: str, offer: ForwardOffer) -> None:
         try:
             attaching = self._attach(forwarder, offer.token, offer.peer_id, is_server=True)
-            stream = await wait_for(attaching, ATTACH_S)
+            stream = await asyncio.wait_for(attaching, ATTACH_S)
             if link := self._endpoint.accept(offer.peer_id, stream, stream, through(forwarder, offer.peer_id)):
                 await go_direct(self._endpoint, link)
         except TimeoutError:
@@ -139,8 +138,8 @@ async def go_direct(endpoint: Endpoint, link: Link) -> None:
     """Try to connect directly for as long as this forwarded link is open."""
     slowness = 1.5 if endpoint.peer_id > link.peer_id else 1.0
     for pause_s in itertools.chain(GO_DIRECT_S, itertools.repeat(GO_DIRECT_S[-1])):
-        with contextlib.suppress(asyncio.TimeoutError):
-            await wait_for(link.closed.wait(), slowness * pause_s)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(link.closed.wait(), slowness * pause_s)
             return
         if link.greeted and endpoint.direct_link(link.peer_id) is None:
             with contextlib.suppress(NetworkError):

@@ -27,7 +27,6 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import PeerIdText, Strict, parse
-from swarm.network.wire.timeouts import wait_for
 
 FORWARD_PROTOCOL = "/swarm/forward/1"
 FORWARD_REQUESTS = CallRate(10.0, burst=100)
@@ -123,8 +122,8 @@ class Forwarder:
     async def _on_stream(self, info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer_id, circuit = info.peer_id.to_base58(), None
         if any(peer_id in one.peer_ids and peer_id not in one.streams for one in self._circuits.values()):
-            with contextlib.suppress(OSError, asyncio.IncompleteReadError, asyncio.TimeoutError):
-                circuit = self._circuits.get((await wait_for(reader.readexactly(TOKEN_BYTES), ATTACH_S)).hex())
+            with contextlib.suppress(OSError, asyncio.IncompleteReadError):
+                circuit = self._circuits.get((await asyncio.wait_for(reader.readexactly(TOKEN_BYTES), ATTACH_S)).hex())
         if circuit is None or peer_id not in circuit.peer_ids or peer_id in circuit.streams:
             writer.transport.abort()
             return
@@ -136,7 +135,7 @@ class Forwarder:
         """Copy bytes until a stream ends, the link is idle, or one of the peers loses its own link to this one."""
         loop, tasks = asyncio.get_running_loop(), list[asyncio.Task[Any]]()
         try:
-            await wait_for(circuit.is_attached.wait(), ATTACH_S)
+            await asyncio.wait_for(circuit.is_attached.wait(), ATTACH_S)
             circuit.active_at = loop.time()
             one, other = circuit.streams.values()
             tasks += map(

@@ -29,7 +29,6 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.maddr import host_and_port, host_of
-from swarm.network.wire.timeouts import wait_for
 
 INTRODUCE_S = 5.0
 KNOCK_S = 8.0
@@ -106,7 +105,7 @@ async def _forward(dialling: socket.socket, outside: tuple[str, int], inside: tu
     writers: list[asyncio.StreamWriter] = []
     try:
         with dialling:
-            await wait_for(asyncio.get_running_loop().sock_connect(dialling, outside), KNOCK_S)
+            await asyncio.wait_for(asyncio.get_running_loop().sock_connect(dialling, outside), KNOCK_S)
             theirs, to_them = await asyncio.open_connection(sock=dialling)
             writers.append(to_them)
             ours, to_us = await asyncio.open_connection(*inside)

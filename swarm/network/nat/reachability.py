@@ -24,7 +24,6 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.maddr import host_and_port, host_scope
-from swarm.network.wire.timeouts import wait_for
 
 PROBE_S = 5.0
 CONNECT_S = 2.0
@@ -113,8 +112,8 @@ async def dial(host: str, port: int) -> bool:
     """Whether libp2p answers at host:port in time."""
     writer = None
     try:
-        reader, writer = await wait_for(asyncio.open_connection(host, port), CONNECT_S)
-        return GREETING in await wait_for(reader.read(64), PROBE_S)
+        reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port), CONNECT_S)
+        return GREETING in await asyncio.wait_for(reader.read(64), PROBE_S)
     except OSError:
         return False
     finally:

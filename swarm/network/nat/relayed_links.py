@@ -18,7 +18,6 @@ from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.relay_address import is_relayed, through_relay
-from swarm.network.wire.timeouts import wait_for
 
 if TYPE_CHECKING:
     from swarm.network.transport.iroh_tunnel import IrohTunnel, Stream
@@ -59,7 +58,7 @@ class RelayedLinks:
     async def go_online(self) -> bool:
         """Stay connected to the relay from now on. Returns whether it answers."""
         try:
-            await wait_for((await self._started()).wait_until_online(), ONLINE_S)
+            await asyncio.wait_for((await self._started()).wait_until_online(), ONLINE_S)
         except TimeoutError, PeerGone:
             return False
         return True
@@ -84,7 +83,7 @@ class RelayedLinks:
         if endpoint.is_linked(peer_id) or (preferred.done() and not isinstance(preferred.exception(), PeerGone)):
             return await preferred
         try:
-            return await wait_for(self._dial_relayed(endpoint, peer_id), DIAL_S)
+            return await asyncio.wait_for(self._dial_relayed(endpoint, peer_id), DIAL_S)
         except (TimeoutError, PeerGone) as error:
             reason = error.summary if isinstance(error, PeerGone) else "no answer in time"
         try:

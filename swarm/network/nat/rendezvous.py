@@ -22,7 +22,6 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.maddr import peer_id_of, through
-from swarm.network.wire.timeouts import wait_for
 
 RENDEZVOUS_PROTOCOL = "/swarm/rendezvous/1"
 MAX_RENDEZVOUS_PEERS = 3
@@ -105,7 +104,7 @@ class RendezvousLinks:
         try:
             while not link.closed.is_set():
                 try:
-                    await wait_for(link.closed.wait(), PING_S)
+                    await asyncio.wait_for(link.closed.wait(), PING_S)
                 except TimeoutError:
                     await link.call("ping", deadline_s=2 * PING_S)
         finally:

@@ -17,7 +17,6 @@ from collections.abc import Iterable, Sequence
 
 from swarm.network.wire.interfaces import IpAddress, interface_addresses
 from swarm.network.wire.maddr import host_and_port, host_of, host_scope, is_forwarded, is_public
-from swarm.network.wire.timeouts import wait_for
 
 MIN_PORT = 1024
 """system services use lower ports"""
@@ -63,7 +62,7 @@ async def look_up(maddrs: Iterable[str]) -> list[str]:
         loop = asyncio.get_running_loop()
         try:
             looking = loop.getaddrinfo(parts[2], None, type=socket.SOCK_STREAM)
-            hosts = {str(place[0]) for *_, place in await wait_for(looking, LOOK_UP_S)}
+            hosts = {str(place[0]) for *_, place in await asyncio.wait_for(looking, LOOK_UP_S)}
         except OSError, UnicodeError:
             continue
         found += ["/".join(["", f"ip{6 if ':' in host else 4}", host, *parts[3:]]) for host in sorted(hosts)]

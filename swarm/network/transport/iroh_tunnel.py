@@ -21,7 +21,6 @@ from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait
 from swarm.network.wire.keys import Keypair, key_of_peer_id, peer_id_of_key
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
 from swarm.network.wire.sockets import private_socket_pair
-from swarm.network.wire.timeouts import wait_for
 
 HANDSHAKE_S, FLUSH_S = 10.0, 1.0
 HEAD_START_S = 1.0
@@ -114,7 +113,7 @@ class IrohTunnel:
     async def _accept_in_time(self, incoming: iroh.Incoming) -> None:
         # the other side reports its failed dial, or has connected through another relay
         with contextlib.suppress(iroh.IrohError, TimeoutError):
-            await wait_for(self._accept(incoming), HANDSHAKE_S)
+            await asyncio.wait_for(self._accept(incoming), HANDSHAKE_S)
 
     async def _accept(self, incoming: iroh.Incoming) -> None:
         connection = await (await incoming.accept()).connect()

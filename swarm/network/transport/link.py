@@ -26,7 +26,6 @@ from swarm.network.transport.throttle import Throttle
 from swarm.network.wire import frames
 from swarm.network.wire.call_rates import CallRates
 from swarm.network.wire.maddr import is_forwarded
-from swarm.network.wire.timeouts import wait_for
 
 DELIVERY_S = 5.0
 """The longest wait for a sent body to arrive. The windows of seven links drain in 3 seconds at 5 Mbit/s"""
@@ -133,7 +132,7 @@ class Link:
         try:
             envelope = frames.pack_json({"m": method, "h": header or {}, "n": len(body)})
             self._outbox.send(frames.REQUEST, call, envelope, body, steady=steady)
-            answer = await wait_for(waiting.future, timeout_s)
+            answer = await asyncio.wait_for(waiting.future, timeout_s)
             self._fastest_call_s = min(self._fastest_call_s, clock() - began)
             if clock() - began <= deadline_s:
                 self._backoff.on_timely_answer(method)
@@ -164,7 +163,7 @@ class Link:
             return
         self._leaving.add(leaving)
         try:
-            await wait_for(leaving, deadline_s)
+            await asyncio.wait_for(leaving, deadline_s)
         except TimeoutError:
             raise PeerGone(f"{method}: {self.peer_id[-6:]} did not take it within {deadline_s:.1f} s") from None
         finally:
@@ -173,7 +172,7 @@ class Link:
                 self._cancel(call)
         if len(body) >= MIN_AWAITED_BYTES:
             with contextlib.suppress(TimeoutError):
-                await wait_for(self._outbox.wait_for_delivery(), min(deadline_s, DELIVERY_S))
+                await asyncio.wait_for(self._outbox.wait_for_delivery(), min(deadline_s, DELIVERY_S))
 
     def mark_silent(self) -> None:
         """End all calls that wait for this peer. Whatever it sends later is still read."""
@@ -228,7 +227,7 @@ class Link:
                 self._writer.write(data)
                 self.bytes_sent += len(data)
                 if self._writer.transport.get_write_buffer_size():  # otherwise it went straight into the socket
-                    await wait_for(self._writer.drain(), STALL_S)
+                    await asyncio.wait_for(self._writer.drain(), STALL_S)
         except TimeoutError:
             self.close(f"it took no bytes for {STALL_S:.0f} s")
         except OSError:

@@ -28,7 +28,6 @@ from swarm.network.transport.hivemind_patches import is_client_reading, patch_cl
 from swarm.network.transport.p2pd_limits import P2pdGuard, limit_arguments, limit_environment
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.sockets import bound_socket, listen_error
-from swarm.network.wire.timeouts import wait_for
 
 START_TIMEOUT_S = 60.0
 """p2pd takes 0.1 s on an idle machine; hivemind's own limit of 15 s fails on slow and busy ones"""
@@ -140,7 +139,7 @@ class P2pd:
     async def stop(self) -> None:
         await self._guard.stop()
         with contextlib.suppress(Exception):  # hivemind's own shutdown may fail: what it leaves ends with the daemon
-            await wait_for(self.p2p.shutdown(), SHUTDOWN_S)
+            await asyncio.wait_for(self.p2p.shutdown(), SHUTDOWN_S)
         await asyncio.get_running_loop().run_in_executor(None, self.end)
 
     def end(self) -> None:
@@ -157,7 +156,7 @@ async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str,
         if process.poll() is not None:
             raise _start_error(_last_line(runtime / "daemon.log"), listen)
         try:
-            p2p = await wait_for(attach.replicate(Multiaddr(control)), max(deadline - loop.time(), 0.1))
+            p2p = await asyncio.wait_for(attach.replicate(Multiaddr(control)), max(deadline - loop.time(), 0.1))
             patch_client(p2p)
             return p2p
         except OSError, asyncio.IncompleteReadError:

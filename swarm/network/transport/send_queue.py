@@ -12,7 +12,6 @@ from swarm.network.transport.bandwidth import BandwidthEstimator
 from swarm.network.transport.pacing import ACK_BYTES, STEADY_BYTES, Pacing
 from swarm.network.transport.throttle import Throttle
 from swarm.network.wire import frames
-from swarm.network.wire.timeouts import wait_for
 
 STALL_S = 20.0
 """a peer that accepts no bytes for this long is gone"""
@@ -104,7 +103,7 @@ class SendQueue:
     async def next(self) -> bytes:
         """Return all bytes that may be sent now as one batch, because each write wakes up four processes on its way.
 
-        Waits until there are some. Raises asyncio.TimeoutError if the other side has accepted nothing for `STALL_S`.
+        Waits until there are some. Raises TimeoutError if the other side has accepted nothing for `STALL_S`.
         """
         loop = asyncio.get_running_loop()
         while True:
@@ -125,7 +124,7 @@ class SendQueue:
                 await self._wake.wait()
             elif self._bodies:
                 left_s = self.pacing.progress_at + STALL_S - now
-                await wait_for(self._wake.wait(), max(left_s, 0.01))
+                await asyncio.wait_for(self._wake.wait(), max(left_s, 0.01))
             else:
                 await self._wake.wait()
 

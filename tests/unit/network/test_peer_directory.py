@@ -161,7 +161,7 @@ def test_the_dht_record_is_renewed_in_time_when_look_ups_are_slow_and_while_the_
         endpoint.peer_records = lambda run_id: SimpleNamespace(publish=publish, depth=0)
         directory = PeerDirectory(endpoint, endpoint, run_id=RUN, my_status=status, rng=random.Random(0))
         directory.refresh = refresh
-        with pytest.raises(asyncio.TimeoutError):
+        with pytest.raises(TimeoutError):
             await asyncio.wait_for(directory._refresh_forever(), 1000)
         assert len(stores) > 5 and all(stored < expires for (_, expires), (stored, _) in itertools.pairwise(stores))
 
