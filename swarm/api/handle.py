@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tqdm.auto import tqdm
+lazy from transformers import PreTrainedTokenizerBase
 
 from swarm.api.process import FINISH_TIMEOUT_S, PeerProcess
 from swarm.api.rows import PathLike
@@ -22,11 +23,10 @@ from swarm.host.program import print_stderr
 from swarm.host.saved_run import saved_run
 from swarm.ui.stored_run import stored_status
 from swarm.units import DURATIONS, printable
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
-
-    from swarm.inference.global_weights import Which
+lazy from swarm.inference.current_model import load_current_model
+lazy from swarm.inference.global_weights import Which, from_home
+lazy from swarm.inference.run_export import export_adapter, export_run
+lazy from swarm.participant.contacts.invitation import invite_line, with_name
 
 _RESTART_S = 60.0
 
@@ -119,8 +119,6 @@ class PeerHandle:
 
     def invite(self, name: str | None = None, *, uses: int = 1, days: float = 7) -> str:
         """The line for `uses` friends, valid for `days`, like `swarm invite`."""
-        from swarm.participant.contacts.invitation import invite_line, with_name
-
         home, until = self._open_home(), time.time() + days * DURATIONS["d"]
         line = invite_line(home, saved_run(home, self.run_id), until=until, uses=uses, name=name or "")
         return with_name(line.command, name)
@@ -173,9 +171,6 @@ class PeerHandle:
 
         `checkpoint` is "newest", "best" (on held-out text), or "auto": the best one if the run is complete and has
         overfitted. `license` and `language`, such as "mit" and "en,de", are for the model card."""
-        from swarm.inference.global_weights import from_home
-        from swarm.inference.run_export import export_adapter, export_run
-
         self._write_checkpoint()
         weights = from_home(self.home, run_id=self.run_id, with_base=not adapter, say=self._say, which=checkpoint)
         weights = replace(weights, provenance=weights.provenance.with_choices(license, language))
@@ -184,8 +179,6 @@ class PeerHandle:
 
     def model(self, *, adapter: bool = False, checkpoint: Which = "auto", device: str = "cpu") -> Any:
         """A copy of the swarm's current model: a transformers model, or a `peft.PeftModel` if `adapter` is set."""
-        from swarm.inference.current_model import load_current_model
-
         self._write_checkpoint()
         model, self._tokenizer = load_current_model(
             self.home, run_id=self.run_id, which=checkpoint, as_peft=adapter, device=device, say=self._say

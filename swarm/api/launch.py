@@ -4,7 +4,10 @@ import dataclasses
 import os
 import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from peft import LoraConfig as PeftLoraConfig
+lazy from transformers import PreTrainedModel
 
 from swarm.api.handle import PeerHandle
 from swarm.api.keywords import in_python_terms, keyword_arguments, lora_arguments
@@ -18,10 +21,6 @@ from swarm.new_run.early_checks import check_early
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments
 from swarm.ui.trackers import check_trackers
-
-if TYPE_CHECKING:
-    from peft import LoraConfig as PeftLoraConfig
-    from transformers import PreTrainedModel
 
 _PLACEHOLDERS = {"model": "model", "data": "rows", "eval_data": "rows", "reward": "reward.py:reward"}
 """Arguments that may be Python objects, and what stands for them while the options are checked"""

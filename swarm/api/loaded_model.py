@@ -5,6 +5,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+lazy from transformers import AutoTokenizer
+
 from swarm.errors import ConfigError, HomeError, one_line
 from swarm.host.files import replace_path
 from swarm.new_run.chosen_text import run_name
@@ -49,8 +51,6 @@ def _check_model(model: Any) -> None:
 
 
 def _tokenizer_of(origin: str) -> Any:
-    from transformers import AutoTokenizer
-
     do = "pass it as tokenizer="
     if not origin:
         raise ConfigError("the tokenizer of this model is unknown", why="it was not made by from_pretrained", do=do)

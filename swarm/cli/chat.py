@@ -20,16 +20,18 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from types import FrameType
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 from swarm.cli.model_options import add_options, add_system_option, at_least_zero, check_options, open_target, positive
 from swarm.errors import SwarmError
 from swarm.host.program import CommandParser, guarded, print_stderr
 from swarm.units import without_controls
-
-if TYPE_CHECKING:
-    from swarm.inference.conversation import Conversation
-    from swarm.inference.opened_model import OpenedModel
+lazy from swarm.inference.conversation import Conversation
+lazy from swarm.inference.generation import make_token_sampler
+lazy from swarm.inference.model_placement import explained_memory_errors
+lazy from swarm.inference.model_target import check_target
+lazy from swarm.inference.opened_model import OpenedModel
+lazy from swarm.train.storage.scorecard import prefers_greedy
 
 DEFAULT_ANSWER_TOKENS = 160
 """for plain text, which rarely ends by itself"""
@@ -51,13 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.inference.model_target import check_target
-
     check_target(options.target)
-    from swarm.inference.conversation import Conversation
-    from swarm.inference.generation import make_token_sampler
-    from swarm.train.storage.scorecard import prefers_greedy
-
     with _ends_at_once(), open_target(options) as asked:
         if options.plain:
             asked = dataclasses.replace(asked, prompt_format=dataclasses.replace(asked.prompt_format, is_chat=False))
@@ -87,8 +83,6 @@ def run(options: argparse.Namespace) -> int:
 
 def talk(conversation: Conversation, asked: OpenedModel, options: argparse.Namespace) -> None:
     """Answer each line of the input until its end."""
-    from swarm.inference.model_placement import explained_memory_errors
-
     is_person = sys.stdin.isatty()
     if is_person:
         with contextlib.suppress(ImportError):

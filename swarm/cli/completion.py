@@ -7,6 +7,8 @@ eval "$(swarm completion zsh)"         in ~/.zshrc, after compinit
 import argparse
 from collections.abc import Sequence
 
+lazy import shtab
+
 from swarm.cli import COMMANDS, command_module
 from swarm.host.program import CommandParser
 
@@ -14,8 +16,6 @@ SHELLS = ("bash", "zsh")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    import shtab
-
     options = make_parser().parse_args(argv)
     print(shtab.complete(make_whole_parser(), options.shell))
     return 0
@@ -23,8 +23,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def make_whole_parser() -> argparse.ArgumentParser:
     """A parser with a subparser for each command. Path arguments complete to files and folders."""
-    import shtab
-
     files = {"FILE": shtab.FILE, "DIR": shtab.DIRECTORY, "FOLDER": shtab.DIRECTORY, "TARGET": shtab.DIRECTORY}
     whole = argparse.ArgumentParser(prog="swarm")
     commands = whole.add_subparsers()

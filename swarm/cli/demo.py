@@ -17,7 +17,9 @@ import textwrap
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import torch
 
 from swarm.cli import export, monitor
 from swarm.config import load_run
@@ -32,11 +34,11 @@ from swarm.peer import demo_stages
 from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree, progress_of, summary
 from swarm.ui.peer_summary import format_peer_count
 from swarm.units import format_bytes, format_count, format_seconds
-
-if TYPE_CHECKING:
-    from swarm.inference.global_weights import GlobalWeights
-    from swarm.network.wire.records import Status
-    from swarm.observer import Observer
+lazy from swarm.data.text.tokenizer import load_tokenizer
+lazy from swarm.inference import global_weights
+lazy from swarm.inference.global_weights import GlobalWeights
+lazy from swarm.network.wire.records import Status
+lazy from swarm.observer import Observer
 
 PEER_START_S = 600.0
 SILENCE_S = 300.0
@@ -181,8 +183,6 @@ class _Scenario:
 
     def _watch_stages(self) -> bool:
         """Returns False if the run ends before the takeover."""
-        from swarm.observer import Observer
-
         try:
             with Observer(self._maddrs(), home=self._swarm.home, join_timeout_s=JOIN_S) as observer:
                 observer.ask_everybody(at_least=self._options.peers)
@@ -210,8 +210,6 @@ class _Scenario:
         return True
 
     def _show_takeover(self, observer: Observer) -> bool:
-        from swarm.inference import global_weights
-
         holders = _holders(observer)
         local = {_peer_id(peer): peer for peer in self._swarm.peers if _peer_id(peer) in holders}
         victim_id = demo_stages.choose_victim({peer_id: holders[peer_id] for peer_id in local})
@@ -335,11 +333,6 @@ def sent(peer: LocalPeer) -> str:
 def result(root: Path, peer: LocalPeer, others: Sequence[LocalPeer] = (), at_kill: GlobalWeights | None = None) -> None:
     """Export the checkpoints of `peer` and the `others`, compare the export with the untrained model and the one
     `at_kill`, and print a sample."""
-    import torch
-
-    from swarm.data.text.tokenizer import load_tokenizer
-    from swarm.inference import global_weights
-
     torch.set_num_threads(1)  # on a busy machine torch's threads mostly wait for each other: 20 s, not 136 s
     # Its notes say how to resume an incomplete run, but the demo always starts over.
     found = global_weights.from_home(peer.home, say=lambda text: None, other_homes=[other.home for other in others])

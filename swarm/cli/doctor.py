@@ -23,6 +23,7 @@ from swarm.host.program import CommandParser, guarded
 from swarm.network.wire.interfaces import usable_addresses
 from swarm.units import format_bytes
 from swarm.version import VERSION
+lazy from swarm.train.holding.checks.precision_verdict import stored_verdicts
 
 PACKAGES = ("torch", "transformers", "hivemind", "datasets", "bitsandbytes")
 SHOWN_VERDICTS = 3
@@ -75,8 +76,6 @@ def _network(home: Path) -> Iterator[tuple[str, str]]:
 
 
 def _precision(home: Path) -> Iterator[tuple[str, str]]:
-    from swarm.train.holding.checks.precision_verdict import stored_verdicts  # imports pydantic, which --help need not
-
     for verdict in stored_verdicts(home)[:SHOWN_VERDICTS]:
         yield "precision", f"{verdict.subject}: {verdict}"
 

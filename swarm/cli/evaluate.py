@@ -22,22 +22,32 @@ import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swarm.cli.model_options import add_options, check_options, chosen_checkpoint, positive
 from swarm.evaluation.offline.card_note import CardNote
 from swarm.host.libraries.installation import require
 from swarm.host.program import CommandParser, guarded, print_stderr
+lazy from swarm.config import RunConfig
+lazy from swarm.config.data import BUILTIN_REWARDS, check_encoding
+lazy from swarm.data.files.local_files import FilesBelow, LocalFiles
+lazy from swarm.data.rewards.reward import Reward, RewardSource
+lazy from swarm.errors import ConfigError, HomeError
+lazy from swarm.evaluation import held_out_evaluation
+lazy from swarm.evaluation.offline import evaluation_report, lm_eval_harness
+lazy from swarm.evaluation.offline.chosen_rows import ChosenRows
+lazy from swarm.evaluation.offline.given_text import is_run_text, read_given_text
+lazy from swarm.host.home import Home
+lazy from swarm.host.hub.hub_client import use_login_for_data
+lazy from swarm.host.saved_run import saved_run
+lazy from swarm.inference.model_target import check_target
+lazy from swarm.inference.opened_model import OpenedModel, open_model
+lazy from swarm.inference.prompt_format import prompt_format_of_run
+lazy from swarm.participant.entry.run_folder import noted_files
+lazy from swarm.participant.text.text_consent import check_login_allowed
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
-
-if TYPE_CHECKING:
-    from swarm.config import RunConfig
-    from swarm.data.files.local_files import LocalFiles
-    from swarm.data.rewards.reward import Reward
-    from swarm.evaluation.offline.chosen_rows import ChosenRows
-    from swarm.inference.opened_model import OpenedModel
 
 
 def main(argv: Sequence[str] | None = None, *, labels: Sequence[str] | None = None) -> int:
@@ -56,15 +66,9 @@ def main(argv: Sequence[str] | None = None, *, labels: Sequence[str] | None = No
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.config.data import check_encoding
-    from swarm.inference.model_target import check_target
-
     check_encoding(options.encoding or "")
     check_target(options.target)
-    from swarm.evaluation.offline import evaluation_report
-    from swarm.inference import opened_model
-
-    with opened_model.open_model(
+    with open_model(
         options.target,
         initial_peers=options.initial_peers,
         run_id=options.run_id,
@@ -91,9 +95,6 @@ def run(options: argparse.Namespace) -> int:
 
 def _read_without_login(run: RunConfig, options: argparse.Namespace) -> None:
     """A live swarm chooses the data set, and receives its held-out rows. Raises NeedsConsent."""
-    from swarm.host.hub.hub_client import use_login_for_data
-    from swarm.participant.text.text_consent import check_login_allowed
-
     use_login_for_data(False)
     if options.eval_data is None and (options.tasks or not options.no_held_out):
         check_login_allowed(run, None)
@@ -102,8 +103,6 @@ def _read_without_login(run: RunConfig, options: argparse.Namespace) -> None:
 def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple[OpenedModel, argparse.Namespace]:
     """For a model that is not from a run, choose the text on which its fine-tuned version is measured: that of the
     peer's run, if it started from this model. Raises ConfigError."""
-    from swarm.inference.prompt_format import prompt_format_of_run
-
     source = asked.metadata.get("base") or options.target.as_posix()  # an adapter is measured like its base
     stored = run_started_from(source, options)
     if stored is None:
@@ -126,11 +125,6 @@ def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple
 
 def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfig, LocalFiles] | None:
     """The run in the home folder with its files, if it began with this model and --data names no other text."""
-    from swarm.evaluation.offline.given_text import is_run_text
-    from swarm.host.home import Home
-    from swarm.host.saved_run import saved_run
-    from swarm.participant.entry.run_folder import noted_files
-
     if not options.home.expanduser().is_dir():
         return None
     home = Home.open(options.home, exclusive=False)
@@ -145,9 +139,6 @@ def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfi
 
 def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     """The results, as --json prints them. Raises SwarmError."""
-    from swarm.errors import ConfigError
-    from swarm.evaluation.offline import lm_eval_harness
-
     began, report = time.monotonic(), progress_printer(options.interval)
     warnings: list[str] = []
     found: dict[str, Any] = dict(asked.metadata)
@@ -222,9 +213,6 @@ def measure_text(
     warn: Callable[[str], None],
 ) -> dict[str, Any]:
     """The loss and the answers, or the comparison with another model. Raises SwarmError."""
-    from swarm.errors import ConfigError
-    from swarm.evaluation import held_out_evaluation
-
     found: dict[str, Any] = {}
     file, rows = choose_rows(asked, options, warn)
     if file is not None:
@@ -263,9 +251,6 @@ def choose_rows(
     asked: OpenedModel, options: argparse.Namespace, warn: Callable[[str], None]
 ) -> tuple[str | None, ChosenRows]:
     """The name of the file that is scored whole, or None for the run's held-out text; and the rows of either."""
-    from swarm.evaluation.offline.chosen_rows import ChosenRows
-    from swarm.evaluation.offline.given_text import is_run_text, read_given_text
-
     run, data, is_compared = asked.run, options.eval_data or options.data, options.compare is not None
     if run is not None and options.eval_data is None and (data is None or is_run_text(run, asked.files, data)):
         if data is not None:
@@ -301,9 +286,6 @@ def open_reward(
     asked: OpenedModel, options: argparse.Namespace, warn: Callable[[str], None]
 ) -> contextlib.AbstractContextManager[Reward | None]:
     """That of --reward, or the run's if it is built in. Code runs only if the user names it. Raises SwarmError."""
-    from swarm.config.data import BUILTIN_REWARDS
-    from swarm.data.rewards.reward import Reward, RewardSource
-
     own = asked.run.all_phases()[0].reward if asked.run is not None else None
     name = options.reward or (own if own in BUILTIN_REWARDS else None)
     if own and name is None and (options.tasks or options.compare is not None):
@@ -329,9 +311,6 @@ def compare_models(
 @contextlib.contextmanager
 def open_compared(asked: OpenedModel, options: argparse.Namespace) -> Iterator[tuple[OpenedModel, dict[str, Any]]]:
     """The model of --compare, and the fields of the report that name both models. Raises SwarmError."""
-    from swarm.errors import ConfigError
-    from swarm.inference.opened_model import open_model
-
     original = options.base or asked.original
     if not (options.compare or original):
         raise ConfigError(
@@ -354,8 +333,6 @@ def open_compared(asked: OpenedModel, options: argparse.Namespace) -> Iterator[t
 
 def write_answers(path: Path, answers: Sequence[dict[str, Any]]) -> None:
     """Raises HomeError."""
-    from swarm.errors import HomeError
-
     try:
         path.expanduser().write_text("".join(json.dumps(answer) + "\n" for answer in answers), encoding="utf-8")
     except OSError as error:
@@ -365,9 +342,6 @@ def write_answers(path: Path, answers: Sequence[dict[str, Any]]) -> None:
 def text_files(asked: OpenedModel, folder: str | None) -> LocalFiles:
     """The files that a model's run may read: those below `folder`, or by default the model's own `files`. Raises
     ConfigError for a run from the network that asks for files: a live swarm would get to see them."""
-    from swarm.data.files.local_files import FilesBelow
-    from swarm.errors import ConfigError
-
     assert asked.run is not None
     files = asked.files if folder is None else FilesBelow(asked.run, Path(folder))
     problem = files.problem()

@@ -17,7 +17,10 @@ import json
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import torch
+lazy from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.cli.export_gguf import GgufTargets, add_gguf_options, wants_gguf
 from swarm.cli.model_options import add_checkpoint_options, chosen_checkpoint
@@ -31,14 +34,22 @@ from swarm.host.program import (
     print_wrapped,
 )
 from swarm.inference.model_target import enclosing_run_folder, home_with_run
-
-if TYPE_CHECKING:
-    import torch
-    from transformers import PreTrainedModel, PreTrainedTokenizerBase
-
-    from swarm.config import RunConfig
-    from swarm.data.files.local_files import LocalFiles
-    from swarm.inference.global_weights import GlobalWeights
+lazy from swarm.config import RunConfig
+lazy from swarm.data.files.local_files import LocalFiles
+lazy from swarm.evaluation import held_out_evaluation
+lazy from swarm.evaluation.offline import evaluation_report
+lazy from swarm.host.hub.hub_client import prefer_cache
+lazy from swarm.inference import global_weights, run_export
+lazy from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler, text_to_ids
+lazy from swarm.inference.global_weights import GlobalWeights
+lazy from swarm.inference.local_model import LocalModel
+lazy from swarm.inference.model_placement import in_fp32_if_possible
+lazy from swarm.inference.opened_model import load_export, open_model, usual_format
+lazy from swarm.model.export.hf_folder import check_replaceable
+lazy from swarm.model.export.provenance import Provenance
+lazy from swarm.model.fragments import embedding_rows
+lazy from swarm.model.loss import evaluating
+lazy from swarm.units import parse_bytes, printable
 
 say = print_wrapped
 SAMPLE_TOKENS = 160
@@ -78,17 +89,11 @@ def run(options: argparse.Namespace) -> int:
     if not options.initial_peers and enclosing_run_folder(options.home) is None:
         home_with_run(options.home, options.run_id)
     import_quickly(["swarm.inference.run_export"])
-    from swarm.host.hub.hub_client import prefer_cache
-
     with prefer_cache():
         return _export(options, targets)
 
 
 def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
-    from swarm.inference import global_weights
-    from swarm.model.export.hf_folder import check_replaceable
-    from swarm.model.export.provenance import Provenance
-
     Provenance().with_choices(options.license, options.language)  # a mistake is reported before any download
     if options.out is not None:
         check_replaceable(options.out.expanduser().resolve())
@@ -148,8 +153,6 @@ def write(
 ) -> dict[str, Any]:
     """Write the model with these global weights, or only its adapters, to `out`; returns a summary. The other arguments
     are the options of these names. Raises ConfigError or HomeError."""
-    from swarm.inference import run_export
-
     if out is not None and adapter:
         run_export.export_adapter(found, out, card_samples=card_samples, say=say)
     elif out is not None:
@@ -169,17 +172,11 @@ def write(
 
 
 def _torch_dtype(name: str) -> torch.dtype | None:
-    import torch
-
     return None if name == "auto" else getattr(torch, DTYPES[name])
 
 
 def evaluate_export(config: RunConfig, out: Path, prompt: str, files: LocalFiles | None = None) -> dict[str, Any]:
     """Loads the export as `swarm chat` does, and writes its held-out loss into its card."""
-    from swarm.evaluation.offline import evaluation_report
-    from swarm.inference.local_model import LocalModel
-    from swarm.inference.opened_model import open_model
-
     with open_model(out, device="cpu", say=say) as opened:
         assert isinstance(opened.model, LocalModel)
         model, tokenizer = opened.model.module, opened.tokenizer
@@ -194,9 +191,6 @@ def evaluate_export(config: RunConfig, out: Path, prompt: str, files: LocalFiles
 
 def reload(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
     """Load an export on the CPU with transformers alone, as any user would."""
-    from swarm.inference.model_placement import in_fp32_if_possible
-    from swarm.inference.opened_model import load_export
-
     model, tokenizer = load_export(folder)
     return in_fp32_if_possible(model), tokenizer
 
@@ -206,21 +200,12 @@ def evaluate_held_out(
 ) -> dict[str, Any]:
     """Loss on text that no peer of the run trains on. `files`: those of this machine that may be read (default:
     all)."""
-    from swarm.evaluation import held_out_evaluation
-    from swarm.inference.local_model import LocalModel
-    from swarm.model.fragments import embedding_rows
-
     return held_out_evaluation.held_out_report(
         config, LocalModel(model), tokenizer, vocabulary=embedding_rows(model), files=files
     )
 
 
 def sample(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, prompt: str) -> str:
-    from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler, text_to_ids
-    from swarm.inference.local_model import LocalModel
-    from swarm.inference.opened_model import usual_format
-    from swarm.model.loss import evaluating
-
     ids, prompt_format = text_to_ids(tokenizer, prompt), usual_format(model, tokenizer)
     choose = make_token_sampler(prompt_format, temperature=0.8)
     with evaluating(model):
@@ -230,14 +215,10 @@ def sample(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, prompt: s
 
 def quoted(text: str) -> list[str]:
     """Lines for a terminal: the model's output is untrusted, so control characters are replaced."""
-    from swarm.units import printable
-
     return [f"  | {printable(line.expandtabs(), max_chars=110)}".rstrip() for line in text.rstrip().splitlines()]
 
 
 def size(text: str) -> int:
-    from swarm.units import parse_bytes
-
     try:
         found = parse_bytes(text)
     except ValueError as error:

@@ -1,21 +1,31 @@
 """The options --gguf and --ollama of `swarm export`."""
 
 import argparse
+import gc
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import torch
 
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.program import print_stderr, runnable
 from swarm.host.system import shell_word
 from swarm.units import printable
-
-if TYPE_CHECKING:
-    import torch
-
-    from swarm.inference.global_weights import GlobalWeights
-    from swarm.inference.runtimes.comparison import ComparedAnswer
+lazy from swarm.host.hardware.device import release_cached_memory
+lazy from swarm.inference.global_weights import GlobalWeights
+lazy from swarm.inference.opened_model import open_weights
+lazy from swarm.inference.runtimes.comparison import (
+    COMPARED_TOKENS,
+    ComparedAnswer,
+    compare_answers,
+    own_answer,
+    probe_prompts,
+)
+lazy from swarm.inference.runtimes.gguf_export import GgufExport, check_gguf_replaceable
+lazy from swarm.inference.runtimes.llama_server import find_llama_program, running_llama_server
+lazy from swarm.inference.runtimes.ollama_model import OllamaModel
 
 COMPARED_PROMPTS = 5
 
@@ -59,16 +69,12 @@ class GgufTargets:
     """What the options ask for. Each step checks what it can before anything is written, and raises SwarmError."""
 
     def __init__(self, options: argparse.Namespace) -> None:
-        from swarm.inference.runtimes.ollama_model import OllamaModel
-
         if options.adapter:
             raise ConfigError("--gguf and --ollama are for a whole model", do="leave out --adapter")
         self._options, self._bits = options, options.quantize
         self._ollama = None if options.ollama is None else OllamaModel(options.ollama)
 
     def prepare(self, found: GlobalWeights, dtype: torch.dtype | None) -> None:
-        from swarm.inference.runtimes.gguf_export import GgufExport, check_gguf_replaceable
-
         options, self._found, self._file = self._options, found, None
         if options.gguf is not None:
             path = Path(options.gguf or options.out or found.run.name).expanduser().resolve()
@@ -109,10 +115,6 @@ class GgufTargets:
         return result | {"comparisons": self._compare()}
 
     def _compare(self) -> dict[str, list[dict[str, str]]]:
-        from swarm.inference.opened_model import open_weights
-        from swarm.inference.runtimes.comparison import COMPARED_TOKENS, compare_answers, own_answer, probe_prompts
-        from swarm.inference.runtimes.llama_server import find_llama_program, running_llama_server
-
         file, count, compared = self._file, self._options.compare, {}
         if file is not None and count:
             try:
@@ -164,10 +166,6 @@ def comparison_lines(program: str, answers: Sequence[ComparedAnswer], bits: int 
 
 def _release_memory() -> None:
     """The other program needs room for the same model."""
-    import gc
-
-    from swarm.host.hardware.device import release_cached_memory
-
     gc.collect()
     release_cached_memory()
 

@@ -16,7 +16,6 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.config import PeerConfig
 from swarm.config.peer import OPTIONS
@@ -28,9 +27,19 @@ from swarm.network.wire.relay_address import relay_in
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments, split_operands, verb_parser
 from swarm.units import parse_bytes
-
-if TYPE_CHECKING:
-    from swarm.peer.group.following import Following
+lazy from swarm.network.access.membership import run_of_ticket
+lazy from swarm.network.access.tickets import decode, encode
+lazy from swarm.network.group.letters import GROUP_ID
+lazy from swarm.network.wire.keys import Keypair
+lazy from swarm.peer.group.following import (
+    FOLLOWING_FILE,
+    Consent,
+    Following,
+    check_follow_options,
+    load_following,
+    save_following,
+    with_absolute_paths,
+)
 
 _SHOWN = ("name", "hours", "data", "device", "max_memory", "max_upload", "use_hub_login", "home")
 _NOT_REMEMBERED = ("home", "name", "ui", "verbose", "relay", "use_hub_login")
@@ -47,9 +56,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def is_for_group(invitation: list[str]) -> bool:
     """`invitation`: as options of `swarm peer`."""
-    from swarm.network.access.membership import run_of_ticket
-    from swarm.network.group.letters import GROUP_ID
-
     return GROUP_ID in map(run_of_ticket, invitation)
 
 
@@ -67,14 +73,6 @@ def follow_group(invitation: list[str], options: list[str], *, once: bool = Fals
 
 def prepare(invitation: list[str], options: list[str], *, once: bool = False) -> tuple[PeerConfig, Following]:
     """Accept the invitation, merge the options with the remembered ones, and store both. Raises SwarmError."""
-    from swarm.peer.group.following import (  # imported here, because --help must not wait for pydantic
-        Consent,
-        check_follow_options,
-        load_following,
-        save_following,
-        with_absolute_paths,
-    )
-
     own, words = _own_parser().parse_known_args(options)
     config = with_absolute_paths(parse_peer_config(words, os.environ, command="follow"))
     check_follow_options(config)
@@ -103,11 +101,6 @@ def prepare(invitation: list[str], options: list[str], *, once: bool = False) ->
 
 def _accept(invited: PeerConfig, home: Home, stored: Following | None) -> Following:
     """What was allowed to one owner is not allowed to another."""
-    from swarm.network.access.tickets import decode, encode
-    from swarm.network.group.letters import GROUP_ID
-    from swarm.network.wire.keys import Keypair
-    from swarm.peer.group.following import Following
-
     me, now = Keypair(home.key_bytes()).peer_id, time.time()
     try:
         ticket, secret = decode(invited.ticket) if invited.ticket else (None, b"")
@@ -131,8 +124,6 @@ def _accept(invited: PeerConfig, home: Home, stored: Following | None) -> Follow
 
 
 def _leave(config: PeerConfig) -> int:
-    from swarm.peer.group.following import FOLLOWING_FILE
-
     with Home.open(config.home) as home:
         if not (home.path / FOLLOWING_FILE).exists():
             raise ConfigError(f"{home.path} follows nobody")

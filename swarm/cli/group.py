@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from swarm.cli import remove
 from swarm.errors import ConfigError, NetworkError, SwarmError
@@ -22,10 +21,10 @@ from swarm.host.program import CommandParser, add_join_timeout, guarded, print_s
 from swarm.host.saved_run import saved_run
 from swarm.network.transport.without_torch import skip_hivemind_init
 from swarm.units import printable
-
-if TYPE_CHECKING:
-    from swarm.network.wire.keys import Keypair
-    from swarm.peer.group.owned_group import OwnedGroup
+lazy from swarm.network.wire.keys import Keypair
+lazy from swarm.peer.group.owned_group import OwnedGroup
+lazy from swarm.peer.management.removal_cost import state_removal_cost
+lazy from swarm.peer.management.run_survey import survey_own_peer
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -34,9 +33,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.network.wire.keys import Keypair  # imported here, so that --help does not wait
-    from swarm.peer.group.owned_group import OwnedGroup
-
     if (options.action == "remove") != (options.peer is not None):
         raise ConfigError("only swarm group remove takes a name, and it needs one", do="swarm group remove NAME")
     home = Home.open(options.home, exclusive=False)
@@ -102,9 +98,6 @@ def _remove(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair:
 def _state_cost_in_running_run(home: Home, member: str) -> None:
     status = status_in_run(home.path, None)
     if any(text["id"] == member for text in status.get("texts", [])):
-        from swarm.peer.management.removal_cost import state_removal_cost  # imports torch
-        from swarm.peer.management.run_survey import survey_own_peer
-
         run = saved_run(home, status["run_id"])
         state_removal_cost(home, run, member, survey_own_peer(home, run))
 

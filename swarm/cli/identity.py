@@ -13,13 +13,16 @@ import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.program import CommandParser, guarded
-
-if TYPE_CHECKING:
-    from swarm.network.access.tickets import Ticket
+lazy from swarm.host.files import atomic_write
+lazy from swarm.host.home import Home
+lazy from swarm.host.saved_run import stored_run_ids
+lazy from swarm.host.store.run_store import RunStore
+lazy from swarm.network.access.tickets import Ticket, decode
+lazy from swarm.network.wire.keys import Keypair
+lazy from swarm.participant.contacts.access_file import load_access, save_ticket
 
 IDENTITY_VERSION = 1
 MAX_IDENTITY_BYTES = 1_000_000
@@ -32,13 +35,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def export_identity(options: argparse.Namespace) -> int:
-    from swarm.host.files import atomic_write
-    from swarm.host.home import Home
-    from swarm.host.saved_run import stored_run_ids
-    from swarm.host.store.run_store import RunStore
-    from swarm.network.wire.keys import Keypair
-    from swarm.participant.contacts.access_file import load_access
-
     home = Home.open(options.home, exclusive=False)
     key = home.key_bytes()
     peer_id = Keypair(key).peer_id
@@ -61,9 +57,6 @@ def export_identity(options: argparse.Namespace) -> int:
 
 
 def import_identity(options: argparse.Namespace) -> int:
-    from swarm.host.home import Home
-    from swarm.participant.contacts.access_file import save_ticket
-
     peer_id, key, last_run_id, tickets = read_identity(options.file)
     with Home.open(options.home) as home:
         if (home.path / "identity.key").exists() and not options.force and home.key_bytes() != key:
@@ -84,9 +77,6 @@ def import_identity(options: argparse.Namespace) -> int:
 
 def read_identity(file: Path) -> tuple[str, bytes, str, list[Ticket]]:
     """(peer id, key, last run, tickets). Raises ConfigError."""
-    from swarm.network.access.tickets import decode
-    from swarm.network.wire.keys import Keypair
-
     try:
         with file.expanduser().open("rb") as opened:
             document = json.loads(opened.read(MAX_IDENTITY_BYTES))

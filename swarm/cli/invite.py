@@ -21,7 +21,6 @@ import textwrap
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.config import RunConfig
 from swarm.config.consent import CHOICES, ROWS_DELETED
@@ -46,9 +45,18 @@ from swarm.peer.management.current_run import current_run, wait_for_peer
 from swarm.peer.management.preparation import arrival_note, check_hub_id
 from swarm.peer.management.spoken_code import add_wormhole_option, send_by_code
 from swarm.units import DURATIONS, is_peer_name, parse_quantity
-
-if TYPE_CHECKING:
-    from swarm.participant.contacts.inviting import FriendMessage
+lazy from swarm.network.access.invitation_word import encode_invitation, shortened
+lazy from swarm.network.wire.maddr import maddr_scope, who_can_join
+lazy from swarm.participant.contacts.invitation import invite_line, with_name
+lazy from swarm.participant.contacts.inviting import (
+    FriendMessage,
+    friend_message,
+    invitation_notes,
+    preparation_message,
+)
+lazy from swarm.participant.text.text_messages import takeover_note
+lazy from swarm.peer.group.group_invitation import group_invitation
+lazy from swarm.peer.management.withheld_text import withhold_deleted_rows
 
 _RULE = "-" * 79
 MAX_DURATION_S = 3660 * 86400.0
@@ -63,10 +71,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.network.access.invitation_word import shortened  # here, because --help must not wait for hivemind
-    from swarm.participant.contacts.invitation import invite_line, with_name
-    from swarm.participant.text.text_messages import takeover_note
-
     if options.name is not None and options.uses > 1:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     if options.wormhole is not None and options.uses > 1:
@@ -102,16 +106,12 @@ def _withhold_deleted_rows(home: Home, run: RunConfig) -> None:
     if status := status_in_run(home.path, run.run_id):
         is_withheld = status.get("withholds_text")
     else:
-        from swarm.peer.management.withheld_text import withhold_deleted_rows
-
         is_withheld = withhold_deleted_rows(home, run)
     if is_withheld:
         _print_notes([f"warning: {ROWS_DELETED}, so your friend cannot get the text and join yet. {CHOICES}."])
 
 
 def _ask_to_prepare(options: argparse.Namespace) -> int:
-    from swarm.participant.contacts.inviting import preparation_message
-
     if options.group or options.wormhole or options.run_id or options.relay:
         raise ConfigError(
             "--prepare cannot be used with --group, --wormhole, --run-id or --relay",
@@ -126,10 +126,6 @@ def _ask_to_prepare(options: argparse.Namespace) -> int:
 
 
 def _invite_to_group(until: float, options: argparse.Namespace) -> int:
-    from swarm.network.access.invitation_word import encode_invitation
-    from swarm.network.wire.maddr import who_can_join
-    from swarm.peer.group.group_invitation import group_invitation
-
     if options.role != "member" or options.run_id is not None:
         raise ConfigError(
             "--group cannot be used with --role or --run-id", why="a group has all your runs, and only you invite to it"
@@ -167,8 +163,6 @@ def _send_code(join: str, options: argparse.Namespace, home: Home, config: RunCo
 
 def _choose_relay(home: Home, choice: str | None) -> None:
     """Store `--relay`. Without it, ask once if the invitation would work only in the local network."""
-    from swarm.network.wire.maddr import maddr_scope, who_can_join
-
     is_local = who_can_join(home.join_maddrs) and any(map(maddr_scope, home.join_maddrs))
     is_watched = can_ask()
     if choice is None and is_local and is_watched and not stored_relay(home.path):
@@ -182,10 +176,6 @@ def print_line(
     join: str, config: RunConfig, name: str | None = None, *, is_short: bool = False, folder: Path | None = None
 ) -> None:
     """Print the message with this join command. `is_short`: as one word. `folder`: for the file to attach."""
-    from swarm.network.access.invitation_word import shortened
-    from swarm.participant.contacts.invitation import with_name
-    from swarm.participant.contacts.inviting import invitation_notes
-
     line = shortened(with_name(join, name)) if is_short else with_name(join, name)
     message = _message(line, shlex.split(join), folder or default_home().expanduser(), config)
     _print_message(message, name, for_scripts=line)
@@ -193,8 +183,6 @@ def print_line(
 
 
 def _message(line: str, maddrs: list[str], home: Path, config: RunConfig | None) -> FriendMessage:
-    from swarm.participant.contacts.inviting import friend_message
-
     return friend_message(line, maddrs, home, config, attachment_folder=_attachment_folder(home))
 
 

@@ -27,6 +27,7 @@ from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments, split_operands, verb_parser
 from swarm.peer.process import launch
 from swarm.units import printable
+lazy from swarm.network.access.invitation_word import sender_in
 
 _SHOWN = ("initial_peers", "ticket", "name", "data", "device", "max_memory", "max_upload", "hours", "home")
 _PROGRAMS = (["swarm", "join"], ["swarm", "peer"], ["python", "-m", "swarm.peer"])
@@ -55,8 +56,6 @@ def _join(arguments: Sequence[str]) -> int:
         config = parse_peer_config([*invitation, *options], os.environ, command="join")
         return launch(with_last_limits(config, arguments))
     if not follows and sys.stdin.isatty() and sys.stderr.isatty():
-        from swarm.network.access.invitation_word import sender_in  # slow for --help
-
         print_stderr(_FOLLOWING)
         follows = confirm(f"Follow {printable(sender_in(line or '')) or 'the person who invited you'}?")
     if not follows:

@@ -4,13 +4,12 @@ import argparse
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.host.program import add_join_timeout, default_home, print_wrapped
-
-if TYPE_CHECKING:
-    from swarm.inference.global_weights import Which
-    from swarm.inference.opened_model import OpenedModel
+lazy from swarm.host.hub.hub_client import prefer_cache
+lazy from swarm.inference.global_weights import Which
+lazy from swarm.inference.model_target import check_target
+lazy from swarm.inference.opened_model import OpenedModel, open_model
 
 BASE = "folder with the frozen model of an adapter or a LoRA run (default: the one that it was trained on)"
 
@@ -47,12 +46,7 @@ def add_system_option(parser: argparse.ArgumentParser) -> None:
 @contextlib.contextmanager
 def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
     """The model that the options name, with their system prompt. Raises SwarmError."""
-    from swarm.inference.model_target import check_target
-
     check_target(options.target)
-    from swarm.host.hub.hub_client import prefer_cache
-    from swarm.inference.opened_model import open_model
-
     with (
         prefer_cache(except_for=str(options.target)),
         open_model(

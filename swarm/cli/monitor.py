@@ -18,7 +18,7 @@ import textwrap
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swarm.errors import JoinError
 from swarm.host.output_filter import unfiltered
@@ -27,13 +27,18 @@ from swarm.host.system import clear_screen_code
 from swarm.participant.reports.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
 from swarm.ui.count_history import CountHistory
 from swarm.units import format_count, format_time_left, printable
-
-if TYPE_CHECKING:
-    from swarm.config import RunConfig
-    from swarm.network.wire.records import Status
-    from swarm.observer import Observer, Seen, SwarmSize
-    from swarm.ui.public_page import PublicPage
-    from swarm.ui.run_overview import RunOverview
+lazy from swarm.averaging.catch_up.tips import rank_tips
+lazy from swarm.config import RunConfig
+lazy from swarm.host.home import Home
+lazy from swarm.host.saved_run import saved_run
+lazy from swarm.network.wire.records import Status
+lazy from swarm.observer import Observer, Seen, SwarmSize
+lazy from swarm.ui.bottleneck import describe_bottleneck
+lazy from swarm.ui.contributors import contributor_rows
+lazy from swarm.ui.peer_summary import format_peer_count, mean_reported_loss, summarise_peer
+lazy from swarm.ui.public_page import PublicPage, prepare_page_path
+lazy from swarm.ui.run_overview import POLL_S, OverviewReader, RunOverview
+lazy from swarm.ui.status import fold_fields
 
 COLUMNS = "{:<16} {:<10} {:>7} {:>7} {:>7} {:>7} {:>6} {:>6}  {}"
 WIDTH_WITH_IDS = 128
@@ -48,11 +53,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def watch(options: argparse.Namespace) -> int:
-    from swarm.host.home import Home
-    from swarm.host.saved_run import saved_run
-    from swarm.observer import Observer  # imports torch: --help must not wait for it
-    from swarm.ui.public_page import PublicPage, prepare_page_path
-
     html = options.html
     if html is not None:
         prepare_page_path(html)
@@ -79,8 +79,6 @@ def watch(options: argparse.Namespace) -> int:
 
 
 def _follow(observer: Observer, options: argparse.Namespace, page: PublicPage | None) -> int:
-    from swarm.ui.run_overview import POLL_S, OverviewReader
-
     history = CountHistory()
     overviews = OverviewReader(observer.run, options.home or default_home())
     overviews.refresh(observer.network, observer.credit())
@@ -101,9 +99,6 @@ def _follow(observer: Observer, options: argparse.Namespace, page: PublicPage | 
 
 
 def _write_stored_page(html: Path, run: RunConfig, home: Path) -> None:
-    from swarm.ui.public_page import PublicPage
-    from swarm.ui.run_overview import OverviewReader
-
     overviews = OverviewReader(run, home)
     overviews.read_stored()
     view = summary(run.run_id, [], num_fragments=run.fragments, overview=overviews.newest)
@@ -160,11 +155,6 @@ def summary(
     """What --json prints. Its keys are a contract; `tokens` are those in committed rounds. A peer's `versions` and
     `digests` have an entry for each fragment, null for those that it does not hold. `contributors` are all peers that
     have trained, also those that have left. Without `size`, the peers that answer are counted."""
-    from swarm.averaging.catch_up.tips import rank_tips
-    from swarm.ui.contributors import contributor_rows
-    from swarm.ui.peer_summary import mean_reported_loss, summarise_peer
-    from swarm.ui.run_overview import RunOverview
-
     overview = overview or RunOverview()
     names = {one.peer_id: one.name for one in overview.contributors if one.peer_id}
     names |= {peer.peer_id: peer.status.name for peer in seen}
@@ -235,10 +225,6 @@ def stages_of(seen: Sequence[Seen], num_fragments: int) -> list[HeldStage]:
 def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, blocks: Blocks = ()) -> list[str]:
     """The summary as text. Names come from other peers, so control characters are replaced. `ids`: with the peers'
     ids."""
-    from swarm.ui.bottleneck import describe_bottleneck
-    from swarm.ui.peer_summary import format_peer_count
-    from swarm.ui.status import fold_fields
-
     loss = "?" if view["loss"] is None else f"{view['loss']:.3f}"
     peers = format_peer_count(view["peers"], view["peers_error"])
     holds = "layers" if blocks else "holds"

@@ -17,21 +17,36 @@ import json
 import math
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swarm.config import ModelConfig, RunConfig, load_run
 from swarm.errors import ConfigError
-from swarm.forecast.hardware import UTILISATION
+from swarm.forecast.hardware import GIB, UTILISATION, HardwareSpec, hardware_spec
 from swarm.forecast.report import DAY_S, format_plan
 from swarm.host.presets import run_file
 from swarm.host.program import CommandParser, guarded, print_wrapped
 from swarm.units import format_bytes, parse_bytes, parse_count
-
-if TYPE_CHECKING:
-    from swarm.forecast.hardware import HardwareSpec
-    from swarm.forecast.needs import Costs, FewestMachines, MachineMemory
-    from swarm.forecast.topology import LineTopology
-    from swarm.train.holding.plan.memory_planner import HoldingPlan
+lazy from swarm.averaging.state import outer_step
+lazy from swarm.forecast.needs import (
+    PUBLISHED_BYTES,
+    PUBLISHED_DDP_BYTES,
+    Costs,
+    FewestMachines,
+    MachineMemory,
+    costs_of,
+    ddp_bytes,
+    fewest_machines,
+    scaled_to,
+    traffic_of,
+    usual_rounds_per_day,
+)
+lazy from swarm.forecast.outlook import RunForecast, describe_peers, forecast_run
+lazy from swarm.forecast.topology import LineTopology, parse_line, read_topology
+lazy from swarm.model.architecture import is_folder
+lazy from swarm.model.source_config import with_file_config
+lazy from swarm.train.holding.model_details import planned_run
+lazy from swarm.train.holding.plan.disk_needs import disk_needs
+lazy from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
 
 DEFAULT_MEMORY = ("6GB+28GB", "8GB+28GB", "12GB+28GB", "24GB+56GB")
 """GPU + main memory that a peer may use, on computers with 32 and 64 GB. A GPU sold as 6 GB has 6 GiB, of which its
@@ -74,21 +89,6 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
     replicas = options.replicas or min(REPLICAS, len(found) if found and len(found) > 1 else REPLICAS)
     found = found and found.first(replicas)
     run = with_known_shape(load_run(run_file(options.run)))
-    from swarm.averaging.state import outer_step  # imports torch
-    from swarm.forecast.needs import (
-        PUBLISHED_BYTES,
-        PUBLISHED_DDP_BYTES,
-        costs_of,
-        ddp_bytes,
-        fewest_machines,
-        scaled_to,
-    )
-    from swarm.forecast.outlook import describe_peers
-    from swarm.model.architecture import is_folder
-    from swarm.model.source_config import with_file_config
-    from swarm.train.holding.model_details import planned_run
-    from swarm.train.holding.plan.memory_planner import planner_of
-
     run = dataclasses.replace(run, model=with_file_config(run.model))
     run = planned_run(run, run_file(options.run), lambda text: print_wrapped(f"note: {text}"))
     if found is not None and run.averaging.method.is_lockstep:
@@ -157,8 +157,6 @@ def check_plan_options(options: argparse.Namespace) -> None:
 
 def machines_of(options: argparse.Namespace) -> list[tuple[MachineMemory, HardwareSpec]]:
     """The memory and hardware of each kind of machine that is asked for. Raises ConfigError."""
-    from swarm.forecast.hardware import hardware_spec
-
     flops = None if options.flops is None else flops_of(options.flops)
     gpus = options.gpu or [None]
 
@@ -174,8 +172,6 @@ def machines_of(options: argparse.Namespace) -> list[tuple[MachineMemory, Hardwa
 
 def machine_with(gpu: str) -> MachineMemory:
     """The memory of a typical computer with this GPU. Raises ConfigError."""
-    from swarm.forecast.hardware import GIB, hardware_spec
-
     size = hardware_spec(gpu, gpu_bytes=0).gpu_bytes // GIB
     beside = next(main for most, main in MAIN_MEMORY_BY_GPU if size <= most)
     return parse_machine(f"{size}GB+{beside}")
@@ -192,8 +188,6 @@ def flops_of(text: str) -> float:
 
 def topology_of(options: argparse.Namespace) -> LineTopology | None:
     """The lines of --line or --topology; None where neither is given. Raises ConfigError."""
-    from swarm.forecast.topology import LineTopology, parse_line, read_topology
-
     if options.topology:
         return read_topology(options.topology)
     if not options.line:
@@ -223,8 +217,6 @@ def with_known_shape(run: RunConfig) -> RunConfig:
 
 def parse_machine(text: str) -> MachineMemory:
     """ "6GB+12GB" is GPU and main memory; "16GB" is the main memory of a machine without a GPU. Raises ConfigError."""
-    from swarm.forecast.needs import MachineMemory
-
     gpu, plus, main = text.rpartition("+")
     try:
         sizes = parse_bytes(gpu) if plus else 0, parse_bytes(main)
@@ -245,8 +237,6 @@ def parse_machine(text: str) -> MachineMemory:
 
 
 def describe_machine(need: FewestMachines, costs: Costs, *, replicas: int) -> dict[str, Any]:
-    from swarm.forecast.needs import traffic_of
-
     peers = []
     for holding in need.holding_plans:
         traffic = traffic_of(costs, holding.fragment_span, replicas=replicas)
@@ -269,9 +259,6 @@ def _describe_disk(
     holding: HoldingPlan, costs: Costs, outlook: dict[str, Any] | None, *, replicas: int, downloads: bool
 ) -> dict[str, int]:
     """Without an `outlook`, rounds are as frequent as a usual home line allows."""
-    from swarm.forecast.needs import usual_rounds_per_day
-    from swarm.train.holding.plan.disk_needs import disk_needs
-
     run = holding.planner.run
     if outlook:
         rounds = DAY_S / outlook["period_s"]
@@ -296,9 +283,6 @@ def describe_forecast(
     options: argparse.Namespace,
 ) -> dict[str, Any] | None:
     """The forecast as plain data; None if such machines alone cannot hold the model. `found`: one line per chain."""
-    from swarm.averaging.state import outer_step
-    from swarm.forecast.outlook import RunForecast, forecast_run
-
     if need.too_large or not need.holding_plans:
         return None
 
@@ -343,8 +327,6 @@ def compare_traffic(
 ) -> list[dict[str, Any]]:
     """Bytes sent and what data parallelism would send: of GPT-JT as published, of this run, and of this run with the
     fewest rounds and bits that are known to cost no quality."""
-    from swarm.forecast.needs import PUBLISHED_BYTES, PUBLISHED_DDP_BYTES, costs_of, ddp_bytes, traffic_of
-
     ddp, whole = ddp_bytes(costs, replicas=replicas), (0, run.fragments)
     rows = [("GPT-JT, as published", PUBLISHED_BYTES, PUBLISHED_DDP_BYTES)] if run.name.startswith("gpt-jt") else []
     rows.append(("this run: rounds of all fragments", traffic_of(costs, whole, replicas=replicas).averaging_bytes, ddp))

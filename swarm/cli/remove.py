@@ -15,17 +15,20 @@ import argparse
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from swarm.errors import ConfigError, HomeError, SwarmError, did_you_mean
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable
-
-if TYPE_CHECKING:
-    from swarm.config import RunConfig
-    from swarm.network.access.membership import Membership
-    from swarm.network.wire.keys import Keypair
-    from swarm.observer import Observer, Seen
+lazy from swarm.config import RunConfig
+lazy from swarm.network.access.membership import Membership
+lazy from swarm.network.wire.keys import Keypair, friendly_name
+lazy from swarm.observer import Observer, Seen
+lazy from swarm.participant.contacts.access_file import load_access, save_access
+lazy from swarm.participant.reports.contributor_book import read_names
+lazy from swarm.participant.result.delivery import fetch_further_state
+lazy from swarm.peer.management.current_run import current_run
+lazy from swarm.peer.management.removal_cost import state_removal_cost
+lazy from swarm.peer.management.run_survey import survey_run
 
 MAX_PEERS_SHOWN = 10
 
@@ -36,8 +39,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.peer.management.current_run import current_run
-
     home, config = current_run(options.home, options.run_id)
     remove_from_run(home, config, options.peer, timeout_s=options.join_timeout_s, is_check=options.check)
     return 0
@@ -45,13 +46,6 @@ def run(options: argparse.Namespace) -> int:
 
 def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: float, is_check: bool = False) -> None:
     """Remove the peer with this name or id, and print what was done. Raises SwarmError."""
-    from swarm.network.access.membership import Membership  # here, because --help must not wait for hivemind
-    from swarm.network.wire.keys import Keypair, friendly_name
-    from swarm.participant.contacts.access_file import load_access
-    from swarm.participant.reports.contributor_book import read_names
-    from swarm.peer.management.removal_cost import state_removal_cost
-    from swarm.peer.management.run_survey import survey_run
-
     keypair = Keypair(home.key_bytes())
     check_owner(config, keypair.peer_id)
     store = home.run_store(config.run_id)
@@ -90,8 +84,6 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
 
 def _fetch_last_copy(observer: Observer, member: str, home: Home) -> None:
     """Get the model from a member that trains alone, since its work is out of reach once it is removed."""
-    from swarm.participant.result.delivery import fetch_further_state
-
     network = observer.network
     store = home.run_store(observer.run.run_id)
     if [peer_id for peer_id, status in network.directory.alive().items() if status.held()] == [member]:
@@ -137,8 +129,6 @@ def check_other(key: str, keypair: Keypair) -> None:
 
 def keep(home: Home, config: RunConfig, members: Membership) -> None:
     """Save the notice for the next start of this run."""
-    from swarm.participant.contacts.access_file import save_access
-
     try:
         memory = members.memory.model_copy(update={"ticket": ""})  # the owner needs none
         save_access(home.run_store(config.run_id), memory)

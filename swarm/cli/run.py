@@ -22,7 +22,7 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swarm.errors import ConfigError, did_you_mean
 from swarm.host.control_socket import text_states
@@ -30,14 +30,29 @@ from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, can_ask, confirm, guarded, print_wrapped, runnable
 from swarm.host.store.run_store import RunStore
 from swarm.units import format_count, format_time_left, parse_count, parse_number
-
-if TYPE_CHECKING:
-    from swarm.averaging.state.control import AddedText, Changes
-    from swarm.averaging.texts.plan import TextPlan
-    from swarm.config import RunConfig
-    from swarm.data.sources.added_text import NewText
-    from swarm.peer.management.run_survey import RunSurvey
-    from swarm.train.storage.amendment_file import KeptVersion
+lazy from swarm.averaging.decisions.finality import total_tokens
+lazy from swarm.averaging.state.control import NO_CHANGES, AddedText, Changes
+lazy from swarm.averaging.texts.plan import TextPlan, with_added_text
+lazy from swarm.config import RunConfig
+lazy from swarm.config.data import TASK_FORMATS
+lazy from swarm.data.sources.added_text import NewText
+lazy from swarm.network.wire.keys import Keypair
+lazy from swarm.participant.entry.run_folder import resolve_base_folder
+lazy from swarm.participant.text.text_addition import TextAddition
+lazy from swarm.participant.text.text_limits import describe_texts, limit_text
+lazy from swarm.participant.text.text_origin import describe_readers, describe_shared_files
+lazy from swarm.peer.management.current_run import current_run
+lazy from swarm.peer.management.run_length import check_length, decayed_length, untrained_sources
+lazy from swarm.peer.management.run_survey import RunSurvey, is_running, survey_own_peer, survey_run, tell_peers
+lazy from swarm.train.storage.amendment_file import (
+    KeptVersion,
+    amendment_lock,
+    kept_versions,
+    load_amendment,
+    next_amendment,
+    save_amendment,
+)
+lazy from swarm.train.storage.left_histories import export_command
 
 MAX_AMENDED_TOKENS = 10**15
 TEXT_ACTIONS = ("texts", "without")
@@ -83,12 +98,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.network.wire.keys import Keypair  # imported here, because --help must not wait for torch
-    from swarm.participant.text.text_limits import describe_texts
-    from swarm.peer.management.current_run import current_run
-    from swarm.peer.management.run_survey import is_running, survey_own_peer, survey_run
-    from swarm.train.storage.amendment_file import load_amendment
-
     home, config = current_run(options.home, options.run_id)
     if options.action == "texts" and options.path is None:
         amendment = load_amendment(home.run_store(config.run_id))
@@ -103,21 +112,6 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: RunSurvey) -> int:
-    from swarm.averaging.decisions.finality import total_tokens
-    from swarm.averaging.state.control import NO_CHANGES
-    from swarm.averaging.texts.plan import TextPlan
-    from swarm.network.wire.keys import Keypair
-    from swarm.participant.text.text_limits import limit_text
-    from swarm.peer.management.run_survey import tell_peers
-    from swarm.train.storage.amendment_file import (
-        amendment_lock,
-        kept_versions,
-        load_amendment,
-        next_amendment,
-        save_amendment,
-    )
-    from swarm.train.storage.left_histories import export_command
-
     store = home.run_store(config.run_id)
     keypair = Keypair(home.key_bytes())
     rollback = None
@@ -196,8 +190,6 @@ def _confirm_length(
     options: argparse.Namespace, config: RunConfig, changes: Changes, length: int, *, tokens: int
 ) -> None:
     """Warn about a length that ends the run at once. Raises ConfigError if the user is asked and declines."""
-    from swarm.peer.management.run_length import check_length
-
     try:
         check_length(config, changes, length, tokens=tokens)
     except ConfigError as error:
@@ -210,10 +202,6 @@ def _offer_decay(
     options: argparse.Namespace, config: RunConfig, changes: Changes, *, tokens: int, seconds_left: float | None
 ) -> int | None:
     """The run's new length if the owner wants a short decay, and None for an immediate stop."""
-    from swarm.averaging.decisions.finality import total_tokens
-    from swarm.config.data import TASK_FORMATS
-    from swarm.peer.management.run_length import decayed_length, untrained_sources
-
     untrained = untrained_sources(config, changes, tokens=tokens)
     if untrained and not options.decay:
         tasks = {name for name, source in config.sources.items() if source.format in TASK_FORMATS}
@@ -248,12 +236,6 @@ def _add_text(
 ) -> tuple[AddedText, TextPlan] | None:
     """Read the files of `add-text` and print what will happen. Returns the text and the run's new plan, or None with
     --check. `tokens`: the run's progress."""
-    from swarm.averaging.state.control import AddedText
-    from swarm.averaging.texts.plan import TextPlan, with_added_text
-    from swarm.participant.entry.run_folder import resolve_base_folder
-    from swarm.participant.text.text_addition import TextAddition
-    from swarm.participant.text.text_origin import describe_readers, describe_shared_files
-
     warn = functools.cache(lambda text: print(f"warning: {text}", file=sys.stderr))
     earlier, share = before.added_text, next((text.share for text in listed.texts if text.is_shared), 1.0)
     if options.total_tokens is not None and options.total_tokens <= tokens:

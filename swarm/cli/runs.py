@@ -36,6 +36,11 @@ from swarm.ui.journal import json_safe
 from swarm.ui.status import fold_fields, score_fields
 from swarm.ui.stored_run import stored_ending
 from swarm.units import format_bytes, printable
+lazy from swarm.network.wire.keys import Keypair
+lazy from swarm.new_run.run_files import given_epochs
+lazy from swarm.peer.group.owner_boards import withdraw_from_group
+lazy from swarm.peer.management.run_survey import survey_run
+lazy from swarm.train.storage.result_file import load_result
 
 _ASK_PEERS_S = 3.0
 _MAX_SETTINGS_SHOWN = 6
@@ -82,8 +87,6 @@ def run(options: argparse.Namespace) -> int:
 
 def list_runs(home: Path, chosen: Sequence[str] = ()) -> list[dict[str, Any]]:
     """A row for each run, or each `chosen` one, the most recently used one first. Unreadable ones come last."""
-    from swarm.new_run.run_files import given_epochs  # imported here, so that --help does not wait
-
     runs, status = [run for run in saved_runs(home) if not chosen or run.run_id in chosen], _peer_status(home)
     rows = [_describe_run(run, home, status) for run in runs]
     versions = [_data_version(run, RunStore.of(home, run.run_id)) for run in runs]
@@ -140,11 +143,6 @@ def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
 
 def _withdraw(home: Home, run_id: str, agrees: Callable[[str], bool]) -> bool:
     """Return whether the user `agrees`, given a note about other copies. If so, a run of theirs is withdrawn."""
-    from swarm.network.wire.keys import Keypair  # imported here, because a list must not wait for torch
-    from swarm.peer.group.owner_boards import withdraw_from_group
-    from swarm.peer.management.run_survey import survey_run
-    from swarm.train.storage.result_file import load_result
-
     try:
         run, me = saved_run(home, run_id), Keypair(home.key_bytes()).peer_id
         if run.access is None or run.access.owner != me:

@@ -26,6 +26,7 @@ from swarm.peer.rendezvous import is_rendezvous_without_run
 from swarm.peer.supervision.restart import resume_config
 from swarm.peer.supervision.service_files import service_notes, service_of
 from swarm.ui.log_file import LOG_FILE
+lazy from swarm.peer.group.following import check_follow_options, load_following
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -34,8 +35,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.peer.group.following import check_follow_options, load_following  # slow for --help
-
     refuse_on_windows("swarm service", why="it needs systemd or launchd", instead="run swarm start --restart")
     config = parse_peer_config(options.options, os.environ)
     folder = Path(config.home).expanduser().absolute()

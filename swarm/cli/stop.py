@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from swarm.errors import SwarmError
 from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.program import CommandParser, guarded, runnable
+lazy from swarm.peer.group.following import FOLLOWING_FILE
 
 FINISH_S = 300.0
 
@@ -17,8 +18,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.peer.group.following import FOLLOWING_FILE  # slow for --help
-
     status = ask_peer(options.home, "finish")
     then = "swarm status shows the result" if status.get("complete") else "swarm start resumes from here"
     if (options.home.expanduser() / FOLLOWING_FILE).exists():

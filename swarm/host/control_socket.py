@@ -25,6 +25,7 @@ from typing import Any, cast
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.host import operations, system
 from swarm.host.files import atomic_write, read_file, remove_file
+lazy from swarm.host.store.run_store import RunStore
 
 SOCKET_FILE = "control.sock"
 MAX_COMMAND_BYTES, COMMAND_S = 65_536, 30.0
@@ -183,8 +184,6 @@ def _await_checkpoint(home: Path, link: socket.socket) -> None:
 
 def _unfinished_bytes(home: Path) -> int:
     """Peers of every release show their progress in this way."""
-    from swarm.host.store.run_store import RunStore  # it would slow every other command
-
     with contextlib.suppress(OSError):  # a checkpoint has just been completed
         return sum(file.stat().st_size for one in RunStore.all_in(home) for file in one.checkpoints.glob(".*.tmp/*"))
     return 0
@@ -192,8 +191,6 @@ def _unfinished_bytes(home: Path) -> int:
 
 def _stored_bytes(home: Path) -> int:
     """The size of the last checkpoint of the current run, or 0."""
-    from swarm.host.store.run_store import RunStore
-
     with contextlib.suppress(OSError, IndexError, ValueError):
         return sum(file.stat().st_size for file in max(RunStore.all_in(home)[0].checkpoints.glob("[0-9]*")).iterdir())
     return 0

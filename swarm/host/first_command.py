@@ -7,12 +7,10 @@ A piped invitation follows it: it begins with `python -m swarm.peer` for a run o
 import contextlib
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.errors import HomeError
-
-if TYPE_CHECKING:
-    from swarm.host.store.entries import StoredFile
+lazy from swarm.host.store.entries import StoredFile
+lazy from swarm.host.store.run_store import RunStore
 
 COMMAND_VARIABLE = "SWARM_COMMAND"
 """The command that the user typed. It is inherited by the `swarm peer` processes that the command starts"""
@@ -29,6 +27,4 @@ def began_with_peer(folder: Path) -> bool:
 
 
 def _file(folder: Path) -> StoredFile:
-    from swarm.host.store.run_store import RunStore  # every command imports this module, even for --help
-
     return RunStore(folder).first_command

@@ -11,6 +11,11 @@ from pathlib import Path
 from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.model.adapters.folder_kind import is_whole_model
 from swarm.new_run.chosen_text import with_tilde
+lazy from swarm.host.hardware.device import available_bytes
+lazy from swarm.model.adapters.peft_folder import find_adapter
+lazy from swarm.model.export.exported_run import RUN_ID_FILE, base_of_export
+lazy from swarm.model.export.hf_folder import MARKER, RUN_FILE, new_folder
+lazy from swarm.model.export.provenance import CARD_FILE
 
 MERGED_MODELS = "models"
 """Folder in the home folder."""
@@ -33,12 +38,6 @@ def adapter_digest(folder: Path) -> str:
 
 def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -> str | None:
     """The folder with the adapter `source` merged into its base; None if `source` is no adapter. Raises SwarmError."""
-    from swarm.host.hardware.device import available_bytes  # not at the top, since they import torch
-    from swarm.model.adapters.peft_folder import find_adapter
-    from swarm.model.export.exported_run import RUN_ID_FILE, base_of_export
-    from swarm.model.export.hf_folder import MARKER, RUN_FILE, new_folder
-    from swarm.model.export.provenance import CARD_FILE
-
     adapter = find_adapter(source, trained_on=base_of_export(Path(source).expanduser(), home))
     if adapter is None:
         return None

@@ -6,7 +6,6 @@ import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run
 from swarm.data.files.local_files import LocalFiles
@@ -29,9 +28,20 @@ from swarm.new_run.run_files import (
     options_of,
 )
 from swarm.units import format_bytes, format_count, format_ratio
-
-if TYPE_CHECKING:
-    from swarm.data.sources.text_size import TextSize
+lazy from swarm.data.sources.text_size import TextSize
+lazy from swarm.new_run.new_model.design import design_model
+lazy from swarm.new_run.pretraining_advice import describe_model, plan_warnings, repetition_warnings
+lazy from swarm.new_run.recipe import recipe_run
+lazy from swarm.new_run.recipe_notes import recipe_notes
+lazy from swarm.new_run.settings import (
+    USUAL_SWARM,
+    choose_settings,
+    with_exact_base,
+    with_fitting_base,
+    with_small_fragments,
+)
+lazy from swarm.new_run.shared_model import shared_model_folder
+lazy from swarm.new_run.source_samples import source_sizes
 
 TEXT_SIZE_TOLERANCE = 0.1
 """Relative change in the size of the text up to which the length of its run still suits it."""
@@ -53,8 +63,6 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
             run, size = run_from_model(config, lambda text: emit(Check("model", text, 0.0)))
             tokens = size.tokens
             if run.model.source is None:
-                from swarm.new_run.pretraining_advice import describe_model, plan_warnings  # imports torch
-
                 emit(Check("model", describe_model(run), 0.0))
                 warnings += plan_warnings(run, config, dict.fromkeys(run.named_sources(), tokens))
             remark = f"{format_ratio(run.train.total_tokens / max(1, tokens))} times your text"
@@ -81,10 +89,6 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
 
 
 def _describe_recipe(run: RunConfig, emit: Callable[[Check | Warning], object]) -> None:
-    from swarm.new_run.pretraining_advice import repetition_warnings  # these import torch
-    from swarm.new_run.recipe_notes import recipe_notes
-    from swarm.new_run.source_samples import source_sizes
-
     sizes = source_sizes(run, LocalFiles())
     for note in recipe_notes(run, LocalFiles()):
         emit(note)
@@ -136,17 +140,6 @@ def run_from_model(
 ) -> tuple[RunConfig, TextSize]:
     """Return the new run that `config` describes, and the size of its text. `scratch`: where to write a new model
     instead of the home folder. Raises ConfigError."""
-    from swarm.data.sources.text_size import TextSize
-    from swarm.new_run.new_model.design import design_model
-    from swarm.new_run.recipe import recipe_run
-    from swarm.new_run.settings import (  # not at the top, since they import torch
-        USUAL_SWARM,
-        choose_settings,
-        with_exact_base,
-        with_fitting_base,
-    )
-    from swarm.new_run.shared_model import shared_model_folder
-
     text = choose_data(config)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     design = None
@@ -188,8 +181,6 @@ def run_from_model(
 
 
 def _for_peers(run: RunConfig, config: PeerConfig) -> RunConfig:
-    from swarm.new_run.settings import with_small_fragments  # imports torch
-
     # A command that names fragments was written for their usual number.
     if not ("fragments" in given_settings(config) or config.fragment_span or config.max_fragments):
         run = with_small_fragments(run)

@@ -13,6 +13,8 @@ from swarm.host.program import confirm
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.run_files import list_run_files, options_of
+lazy from swarm.data.sources.file_samples import ROW_READERS, read_samples
+lazy from swarm.data.text.row_formats import LABEL_HINT
 
 PROBED_ROWS = 100
 DOCUMENT_CHARS = 500
@@ -23,8 +25,6 @@ LABEL_NAMES = ("label", "labels", "sentiment", "target", "summary")
 def with_label_column(config: PeerConfig) -> PeerConfig:
     """Asks whether a table with a `text` column and a label is a labelling task. By default, only the text is learned.
     The config with the columns that the user has agreed to, now or for the run that this command resumes."""
-    from swarm.data.text.row_formats import LABEL_HINT  # slow for --help
-
     if config.text_field or config.prompt_field or config.column or config.chat or config.reward:
         return config
     try:
@@ -56,8 +56,6 @@ def with_label_column(config: PeerConfig) -> PeerConfig:
 
 def _probe_table(paths: tuple[Path, ...], encoding: str) -> tuple[str, float]:
     """The reader's remarks on the first table, and the median length of its first texts."""
-    from swarm.data.sources.file_samples import ROW_READERS, read_samples  # slow for --help
-
     remarks: list[str] = []
     lengths = []
     for path in [path for path in paths if ROW_READERS.keys() & path.suffixes][:1]:

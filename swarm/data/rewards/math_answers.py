@@ -9,6 +9,8 @@ import re
 from fractions import Fraction
 from typing import Any, NamedTuple
 
+lazy import math_verify
+
 MAX_FORMULA_CHARS, MAX_DIGITS = 1_000, 1_000
 DECIMALS = 6
 """A decimal with this many correct places equals a periodic fraction, as in math-verify"""
@@ -110,8 +112,6 @@ def is_same_math(found: str, wanted: str) -> bool:
         return False
     if max(len(found), len(wanted)) > MAX_FORMULA_CHARS:
         return False
-    import math_verify  # it takes a second to import
-
     return bool(math_verify.verify(_parse_formula(wanted), _parse_formula(found)))
 
 
@@ -124,8 +124,6 @@ def _is_same_value(first: Fraction, second: Fraction) -> bool:
 
 @functools.lru_cache(maxsize=256)
 def _parse_formula(formula: str) -> list[Any]:
-    import math_verify
-
     if number := parse_number(formula):
         is_exact = "." not in formula or number.value.denominator == 1
         formula = (str(number.value) if is_exact else repr(float(number.value))) + "\\%" * number.is_percent

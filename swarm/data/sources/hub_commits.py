@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
+lazy from huggingface_hub import constants
+
 from swarm.config import RunConfig, SourceConfig
 from swarm.host.libraries.installation import require
 from swarm.units import printable
@@ -20,8 +22,6 @@ class Pin(NamedTuple):
 def current_commits(run: RunConfig, *, renew: bool = False) -> dict[str, Pin]:
     """By source, the commits that its revisions stand for now. Pinned sources are included only with `renew`, and none
     in offline mode, where earlier downloads are read. Raises ConfigError and NetworkError."""
-    from huggingface_hub import constants  # not at the top, since `--help` imports this module
-
     commits = {}
     for name, source in run.named_sources().items():
         if source.hub is not None and (renew or not source.commit) and not constants.HF_HUB_OFFLINE:

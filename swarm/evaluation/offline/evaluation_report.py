@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+lazy from scipy import stats
+
 from swarm.evaluation.offline.card_note import CardNote
 from swarm.model.export import model_card
 from swarm.train.storage.scorecard import Scorecard
@@ -129,8 +131,6 @@ def _raft_comparison(report: Mapping[str, Any]) -> tuple[str, list[str], list[li
 
 
 def _accuracy(score: Mapping[str, Any]) -> list[str]:
-    from scipy import stats
-
     share, rows = score["quasi_exact_match"], score["questions"]
     low, high = stats.binomtest(round(share * rows), rows).proportion_ci(method="wilson")
     return [

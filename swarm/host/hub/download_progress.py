@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 from swarm.host.program import print_stderr
 from swarm.units import format_bytes, format_time_left
+lazy from swarm.host.hardware.stay_awake import stay_awake
 
 FIRST_REPORT_S, DOWNLOAD_REPORT_S = 3.0, 15.0
 
@@ -38,8 +39,6 @@ def download_progress(what: str, total_bytes: int, received_bytes: Callable[[], 
     def report() -> None:
         if is_over.wait(FIRST_REPORT_S):
             return
-        from swarm.host.hardware.stay_awake import stay_awake  # wakepy would delay a peer's first output
-
         listener = _listeners[-1]
         with stay_awake():
             while not is_over.is_set():

@@ -7,8 +7,12 @@ to the model's licence, so peers do that only if the owner has asked for it (new
 import functools
 from pathlib import Path
 
+lazy import huggingface_hub
+lazy from huggingface_hub.errors import RepositoryNotFoundError
+
 from swarm.config import RunConfig
 from swarm.units import is_path
+lazy from swarm.host.hub.hub_client import install_hub_client
 
 ACCESS_TIMEOUT_S = 3.0
 
@@ -38,11 +42,6 @@ def access_note(run: RunConfig) -> str:
 
 @functools.cache
 def _needs_token(hub_id: str) -> bool:
-    import huggingface_hub  # not at the top, since it would slow down every command
-    from huggingface_hub.errors import RepositoryNotFoundError
-
-    from swarm.host.hub.hub_client import install_hub_client
-
     install_hub_client()
     if huggingface_hub.get_token() is None:  # this machine has loaded the model without one
         return False

@@ -14,6 +14,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
+lazy from urllib.request import url2pathname
 
 from swarm.errors import ConfigError
 from swarm.host.environment import CHECKOUT
@@ -146,8 +147,6 @@ def _origin() -> str:
 
 def _source() -> Path:
     """The checkout that runs, or else the local folder or wheel that was installed."""
-    from urllib.request import url2pathname  # slow for --help
-
     url = urlsplit(_direct_url().get("url", ""))
     return Path(url2pathname(url.path)) if url.scheme == "file" and not (CHECKOUT / "setup.cfg").exists() else CHECKOUT
 

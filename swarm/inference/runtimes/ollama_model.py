@@ -9,15 +9,13 @@ import re
 import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import httpx
 import ollama
 
 from swarm.errors import ConfigError, SwarmError, one_line
-
-if TYPE_CHECKING:
-    from swarm.inference.runtimes.comparison import ProbePrompt
+lazy from swarm.data.text.template_fitting import think_block
+lazy from swarm.inference.runtimes.comparison import ProbePrompt
 
 _PART = r"\w[\w.-]{0,79}"
 _NAME = re.compile(rf"(?:{_PART}/){{0,2}}{_PART}(?::{_PART})?", re.ASCII)
@@ -72,8 +70,6 @@ class OllamaModel:
 
     def ask(self, prompt: ProbePrompt, max_tokens: int) -> str:
         """The greedy answer, with the model's stored template and parameters."""
-        from swarm.data.text.template_fitting import think_block  # a stopped Ollama is reported before torch loads
-
         options = {"temperature": 0, "num_predict": max_tokens}
         with _explained(f"run {self.name}"):
             if isinstance(prompt, str):

@@ -254,6 +254,7 @@ def test_an_expected_action_leads_to_the_right_command(capsys, words, advice):
 def test_decay_begins_after_the_uncommitted_work(tmp_path, monkeypatch):
     _, folder = make_trained_home(tmp_path)
     status = {"progress": {"swarm_tokens": 1_000_000, "trained_tokens": 2_000_000}}
+    monkeypatch.setattr("swarm.cli.run.is_running", lambda home, run: True)
     monkeypatch.setattr("swarm.peer.management.run_survey.is_running", lambda home, run: True)
     monkeypatch.setattr("swarm.peer.management.run_survey.status_in_run", lambda home, run_id: status)
     assert main(["stop", "--decay", "--home", str(tmp_path)]) == 0

@@ -12,7 +12,6 @@ from swarm.config import ModelConfig, PeerConfig, load_run
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
-from swarm.new_run import settings
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import run_from_model, write_run_file
@@ -113,7 +112,7 @@ def test_command_finds_its_run_file_after_defaults_change(asked, monkeypatch):
     commands = [{}, {"lora": True}, {"private": True}, {"epochs": 2.0}]
     files = [start(asked, **changes)[0] for changes in commands]
     assert [file.stem for file in files] == ["letters", "letters-2", "letters-3", "letters-4"]
-    monkeypatch.delattr(settings, "choose_settings")
+    monkeypatch.delattr("swarm.new_run.from_model.choose_settings")
     assert [start(asked, **changes)[::2] for changes in commands] == [(file, []) for file in files]
     monkeypatch.chdir("letters")
     assert start(asked, model="../model", data="~/letters")[0] == files[0]

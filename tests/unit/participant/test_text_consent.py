@@ -157,7 +157,7 @@ def test_a_joiner_reads_a_private_data_set_only_after_allowing_it(hub, tmp_path)
 
 def test_a_live_swarm_gets_no_held_out_rows_of_a_private_data_set_unasked(hub, monkeypatch, capsys):
     live = SimpleNamespace(run=replace(run_with(), data=DataConfig(hub="ada/diary")))
-    monkeypatch.setattr("swarm.inference.opened_model.open_model", lambda *_, **__: contextlib.nullcontext(live))
+    monkeypatch.setattr(evaluate, "open_model", lambda *_, **__: contextlib.nullcontext(live))
     monkeypatch.setattr(evaluate, "evaluate", lambda asked, options: rows_of(asked.run))
     line = ["--initial-peers", f"/ip4/127.0.0.1/tcp/1{EXAMPLE_PEER}", "--json"]
     assert evaluate.main([*line, "--use-hub-login"]) == 0 and "A row of" in capsys.readouterr().out
