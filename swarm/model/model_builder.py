@@ -45,8 +45,8 @@ NOISE = frozenset(
 """Keys of config.json that describe where the model came from or how it was run, not its architecture."""
 
 
-type CausalModel = PreTrainedModel
-"""An alias for the packages that must not import transformers."""
+CausalModel = PreTrainedModel
+"""An alias for the packages that must not import transformers. `isinstance` would refuse a `type` statement."""
 
 
 def embed_local_config(run: RunConfig) -> RunConfig:
