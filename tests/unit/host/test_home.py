@@ -129,10 +129,12 @@ def test_a_file_in_place_of_the_folder_is_explained(tmp_path):
 
 
 CANNOT_BE_WRITTEN = """
-import os, sys
+import os, sys, tempfile
 from swarm.errors import HomeError
 from swarm.host.home import Home
 if os.geteuid() == 0:
+    with tempfile.TemporaryDirectory() as other:  # filelock imports lazily, and the other user may not read Python
+        Home.open(other).close()
     os.setgroups([]); os.setgid(65534); os.setuid(65534)
 try:
     Home.open(sys.argv[1])
