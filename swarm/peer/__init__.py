@@ -11,13 +11,13 @@ import argparse
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from swarm.host.pasted import note_altered_line
 from swarm.host.program import guarded
-
-if TYPE_CHECKING:
-    from swarm.config import PeerConfig
+lazy from swarm.config import PeerConfig
+lazy from swarm.peer.options import peer_options
+lazy from swarm.peer.process import launch
+lazy from swarm.peer.process import run as run_peer
 
 __all__ = ["main", "make_parser", "run"]
 
@@ -28,8 +28,6 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def make_parser() -> argparse.ArgumentParser:
-    from swarm.peer.options import peer_options
-
     parser: argparse.ArgumentParser = peer_options.make_parser()
     return parser
 
@@ -37,14 +35,9 @@ def make_parser() -> argparse.ArgumentParser:
 def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
     """Run a peer on the main thread until it is done or told to stop, and return the exit code. `on_ready` is called
     once the peer takes part in the swarm. Raises SwarmError."""
-    from swarm.peer import process  # not at the top, so that commands that only need the control socket start quickly
-
-    return process.run(config, on_ready)
+    return run_peer(config, on_ready)
 
 
 def _start(arguments: list[str]) -> int:
-    from swarm.peer.options.peer_options import parse_peer_config
-    from swarm.peer.process import launch
-
     note_altered_line(arguments)
-    return launch(parse_peer_config(arguments, dict(os.environ)))
+    return launch(peer_options.parse_peer_config(arguments, dict(os.environ)))

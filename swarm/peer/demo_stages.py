@@ -3,12 +3,9 @@
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.config import RunConfig
-
-if TYPE_CHECKING:
-    from swarm.network.wire.records import Status
+lazy from swarm.network.wire.records import Status
 
 MIN_PEERS = 3
 

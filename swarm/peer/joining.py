@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.config import PeerConfig
 from swarm.errors import HomeError, NotAdmitted, SwarmError
@@ -15,9 +14,8 @@ from swarm.events import Bus, Warning
 from swarm.host.home import Home
 from swarm.network.nat.first_contact import warn_if_unreachable
 from swarm.peer.options.kept_invitation import forget_invitation, keep_invitation
-
-if TYPE_CHECKING:
-    from swarm.participant.participant import Participant
+lazy from swarm.network.access.membership import run_of_ticket
+lazy from swarm.participant.participant import Participant
 
 JOIN_AGAIN_S = 2.0
 
@@ -35,9 +33,6 @@ def watch_first_contact(config: PeerConfig, bus: Bus) -> AbstractContextManager[
 
 def join_swarm(config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Path], None]) -> Participant:
     """A peer that has joined, which the caller must close. `on_run`: see `BaseParticipant`. Raises SwarmError."""
-    from swarm.network.access.membership import run_of_ticket  # these import hivemind and torch
-    from swarm.participant.participant import Participant
-
     if config.initial_peers:
         keep_invitation(config, home, run_of_ticket((config.ticket or "").strip().lower()) or config.run_id)
     waits, once_per_run = waits_for_peers(config), functools.cache(on_run)

@@ -15,6 +15,10 @@ from pathlib import Path
 from swarm.errors import NetworkError, SwarmError
 from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
+lazy from swarm.averaging.texts.listing import TextPeer
+lazy from swarm.network.wire.keys import Keypair, friendly_name
+lazy from swarm.observer import Observer
+lazy from swarm.participant.text.pause_book import PauseBook
 
 REPEAT_S = 240.0
 """Well below the default text timeout of a peer that starts during the pause"""
@@ -62,10 +66,6 @@ class PauseNotice:
 
     def _record(self, until: float) -> bool:
         """Store the pause, and return whether it differs from the announced one."""
-        from swarm.averaging.texts.listing import TextPeer  # pydantic would delay the first output
-        from swarm.network.wire.keys import Keypair, friendly_name
-        from swarm.participant.text.pause_book import PauseBook
-
         self._until = until
         peer_id = Keypair(self._home.key_bytes()).peer_id
         book = PauseBook(self._home.run_store(self._run_id))
@@ -84,9 +84,6 @@ def _has_several_texts(store: RunStore) -> bool:
 def deliver(home: Home, run_id: str) -> bool:
     """Send the stored pauses to all live peers. Returns whether the owner and at least one other peer know them.
     Raises SwarmError if no peer answers."""
-    from swarm.network.wire.keys import Keypair
-    from swarm.observer import Observer  # imports torch
-
     me = Keypair(home.key_bytes()).peer_id
     header = RunStore.of(home.path, run_id).pauses.read_dict() or {}
     addresses = [maddr for maddr in [*home.join_maddrs, *home.address_book] if not maddr.endswith(me)]

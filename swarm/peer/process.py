@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from swarm.config import PeerConfig
 from swarm.config.consent import NeedsConsent, TextWithheld
@@ -56,13 +56,18 @@ from swarm.ui.journal import Journal, json_line
 from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
 from swarm.units import format_count
-
-if TYPE_CHECKING:
-    from swarm.evaluation.online.score_exchange import ScoreExchange
-    from swarm.evaluation.online.shared_scorecard import SharedScorecard
-    from swarm.evaluation.online.validator import Validator
-    from swarm.participant.participant import Participant
-    from swarm.peer.ending.late_texts import LateTexts
+lazy from swarm.evaluation.online.score_exchange import ScoreExchange
+lazy from swarm.evaluation.online.shared_scorecard import SharedScorecard
+lazy from swarm.evaluation.online.validator import Validator
+lazy from swarm.new_run.preview import preview_run
+lazy from swarm.new_run.start_notes import start_notes
+lazy from swarm.participant.participant import Participant
+lazy from swarm.participant.reports.provenance_exchange import share_provenance
+lazy from swarm.peer.ending.late_texts import LateTexts
+lazy from swarm.peer.group.announcer import announcing
+lazy from swarm.peer.group.owned_group import OwnedGroup, with_group_rendezvous
+lazy from swarm.peer.management.withheld_text import withhold_in_stored_runs
+lazy from swarm.ui.run_overview import OverviewServer, RunOverview, overview_of
 
 POLL_S = 0.25
 ECHO_S = 1.0
@@ -89,8 +94,6 @@ def launch(config: PeerConfig) -> int:
     if config.check:
         return show_preview(dataclasses.replace(config, device="cuda") if config.device == "all" else config)
     if config.new_swarm and not config.keep_text and Path(config.home).expanduser().is_dir():
-        from swarm.peer.management.withheld_text import withhold_in_stored_runs
-
         withhold_in_stored_runs(Home.open(config.home, exclusive=False))
     if config.device == "all":
         return every_gpu.run_on_each(config, every_gpu.gpu_devices())
@@ -120,8 +123,6 @@ def _replace_process(config: PeerConfig) -> NoReturn:
 def show_preview(config: PeerConfig) -> int:
     """Print what a new run would do. Raises SwarmError for one that could not start."""
     print("checking the model and the text ...", file=sys.stderr, flush=True)
-    from swarm.new_run.preview import preview_run  # imports torch
-
     for line in preview_run(config):
         print(line, flush=True)
     return 0
@@ -331,8 +332,6 @@ class Peer:
             self._bus.emit(Activity("starting"))
 
     def _join(self, stack: contextlib.ExitStack) -> Participant:
-        from swarm.peer.group.owned_group import with_group_rendezvous  # pydantic would delay the first output
-
         config, bus = with_mdns_choice(with_group_rendezvous(self._steering.config)), self._bus
         with watch_first_contact(config, bus):
             with operations.track("loading torch and transformers"):
@@ -341,8 +340,6 @@ class Peer:
                 config = write_run_file(config, self._home, bus.emit)
             participant = join_swarm(config, self._home, bus, on_run=self._begin_records)
             stack.callback(self._shut_down, participant, participant.close)
-        from swarm.peer.group.announcer import announcing  # imports torch
-
         stack.enter_context(announcing(participant, self._home, config, bus.emit))
         self._dashboard.recall_validations(participant.entry.folder)
         if config.ui != "json" and (curve := self._dashboard.state.validations):
@@ -357,9 +354,6 @@ class Peer:
 
     def _serve_descriptions(self, participant: Participant) -> None:
         """What monitors and model cards need, and training does not."""
-        from swarm.participant.reports.provenance_exchange import share_provenance  # these import torch
-        from swarm.ui.run_overview import OverviewServer, RunOverview, overview_of
-
         store = participant.entry.store
 
         def overview() -> RunOverview:
@@ -396,13 +390,6 @@ class Peer:
 
     def _train(self, participant: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
         """Train until the peer leaves. Returns the reason for leaving, and the exit code."""
-        from swarm.evaluation.online.score_exchange import ScoreExchange
-        from swarm.evaluation.online.shared_scorecard import SharedScorecard
-        from swarm.evaluation.online.validator import Validator
-        from swarm.new_run.start_notes import start_notes
-        from swarm.peer.ending.late_texts import LateTexts
-        from swarm.peer.group.owned_group import OwnedGroup
-
         if self._config.new_swarm:
             has_group = OwnedGroup(self._home.path).exists()
             for note in start_notes(self._config, participant.run, self._home, has_group=has_group):

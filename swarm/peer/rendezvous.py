@@ -20,9 +20,11 @@ from swarm.peer.supervision.peer_signals import Interrupted, Stop
 from swarm.ui.console import make_ui
 from swarm.ui.status import activity_line
 from swarm.units import format_bytes
+lazy from swarm.network.mailbox.store import MailboxStore
+lazy from swarm.network.wire.interfaces import listen_choices
+lazy from swarm.network.wire.maddr import best_maddrs, host_and_port, is_public
 
 if TYPE_CHECKING:
-    from swarm.network.mailbox.store import MailboxStore
     from swarm.network.network import Network
 
 _POLL_S, _ADDRESSES_S, _ECHO_S = 0.25, 15.0, 1.0
@@ -92,10 +94,6 @@ class _RendezvousPeer:
                 network.stop()
 
     def _start(self, network: Network) -> None:
-        from swarm.network.mailbox.store import MailboxStore
-        from swarm.network.wire.interfaces import listen_choices
-        from swarm.network.wire.maddr import host_and_port
-
         config, home = self._steering.config, self._home
         listen = config.listen or next(listen_choices(home.listen_port))
         if config.mailbox:
@@ -137,8 +135,6 @@ class _RendezvousPeer:
             time.sleep(_POLL_S)
 
     def _announce_address(self, network: Network) -> None:
-        from swarm.network.wire.maddr import best_maddrs, is_public
-
         best = best_maddrs(network.maddrs)
         public = [maddr for maddr in best if is_public(maddr)]
         maddrs = public or best

@@ -44,6 +44,7 @@ from swarm.ui.status import (
     validation_line,
 )
 from swarm.units import printable
+lazy from swarm.ui.live import LiveView
 
 KINDS = ("auto", "plain", "live", "json")
 _MAX_QUEUED = 10_000
@@ -76,8 +77,6 @@ def make_ui(
     if kind == "json":
         return ViewThread(JsonView(stream), stream, clock=clock)
     if kind == "live":
-        from swarm.ui.live import LiveView  # imports rich, which takes a while
-
         return ViewThread(LiveView(stream, verbose=verbose), stream, clock=clock)
     return ViewThread(PlainView(stream, verbose=verbose, interval_s=interval_s), stream, clock=clock)
 

@@ -24,9 +24,11 @@ from swarm.ui.journal import json_safe, last_progress
 from swarm.ui.peer_summary import summarise_peer
 from swarm.ui.status import UiState, age_of, answer_rows, apply_event, detail_lines, headline, trend_of
 from swarm.units import printable
+lazy from swarm.averaging.state.credit import Credit
+lazy from swarm.participant.contacts.inviting import named_invitation
+lazy from swarm.ui.contributors import contributor_rows
 
 if TYPE_CHECKING:
-    from swarm.averaging.state.credit import Credit
     from swarm.network.wire.records import Status as PeerStatus
 
 MAX_POINTS = 600
@@ -90,8 +92,6 @@ class Dashboard:
 
     def invite(self, name: str) -> dict[str, Any]:
         """A new invitation to the run of the watched peer. Raises SwarmError."""
-        from swarm.participant.contacts.inviting import named_invitation  # imports hivemind
-
         if self._peer is None:
             raise SwarmError("this peer has not joined its run yet", do="try again when it trains")
         return named_invitation(self._peer.home, self._peer.run, name)
@@ -126,8 +126,6 @@ class Dashboard:
         if peer is None:
             found = page_data(status, curve, {})
         else:
-            from swarm.ui.contributors import contributor_rows  # imports torch, which a paused peer has not loaded
-
             rows = contributor_rows(*peer.contributors(), most=MAX_ROWS)
             found = page_data(status, curve, peer.alive_statuses, rows, blocks=peer.blocks)
         recalled = {"run_id": found["run_id"] or self._run_id, "model": found["model"] or self._model}

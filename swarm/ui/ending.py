@@ -4,7 +4,6 @@ import contextlib
 import json
 import shlex
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from swarm.config import RunConfig
 from swarm.errors import HomeError
@@ -17,9 +16,11 @@ from swarm.host.system import shell_word
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations
 from swarm.ui.status import member_line, validation_line
 from swarm.units import format_time_left
-
-if TYPE_CHECKING:
-    from swarm.train.storage.scorecard import Scorecard
+lazy from swarm.train.storage.amendment_file import load_amendment
+lazy from swarm.train.storage.member_scores import read_member_scores
+lazy from swarm.train.storage.result_file import load_result
+lazy from swarm.train.storage.scorecard import Scorecard
+lazy from swarm.ui.scorecard_text import scorecard_lines
 
 LONGEST_GAP_S = 600.0
 """A longer time between two reports means that the machine was asleep"""
@@ -43,9 +44,6 @@ def ending_of(
 ) -> Complete:
     """`swarm`: addresses to fetch the model from, if this peer holds only a part. `stays`: it keeps serving.
     `notes`: further lines of the summary. `ollama_options`: what that export needs, or None if it cannot work."""
-    from swarm.train.storage.result_file import load_result  # imports torch, which a paused peer has not loaded
-    from swarm.ui.scorecard_text import scorecard_lines
-
     summary, out = [f"The run {run.run_id} is complete: {tokens:,} tokens."], f"{run.name}-model"
     where = home_option(home)
     source = f" --initial-peers {shlex.join(swarm)}" if swarm else where
@@ -83,8 +81,6 @@ def ending_of(
 
 def _has_several_texts(store: RunStore) -> bool:
     """No peer could have trained such a run alone, and each was slowed to the pace of the others."""
-    from swarm.train.storage.amendment_file import load_amendment  # imports torch
-
     try:
         return (amendment := load_amendment(store)) is not None and len(amendment.texts) > 1
     except HomeError:
@@ -93,8 +89,6 @@ def _has_several_texts(store: RunStore) -> bool:
 
 def _member_summary(store: RunStore, record: ValidationRecord | None, tokens: int) -> list[str]:
     """For each other text, the totals that were measured closest to these `tokens`."""
-    from swarm.train.storage.member_scores import read_member_scores  # imports torch
-
     lines = [
         f"  {member_line(member.name, min(member.results, key=lambda one: abs(one.swarm_tokens - tokens)))}"
         for member in read_member_scores(store).values()

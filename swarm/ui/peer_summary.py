@@ -1,10 +1,9 @@
 """Summaries of peers for the monitor, the web page and the demo."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from swarm.network.wire.records import Status
+lazy from swarm.network.wire.records import Status
 
 
 def summarise_peer(status: Status) -> dict[str, Any]:

@@ -27,6 +27,8 @@ from swarm.host.operations import texts_of
 from swarm.host.program import runnable
 from swarm.train.storage.validation_record import change_of, extend_curve
 from swarm.units import format_bytes, format_count, format_time_left, printable
+lazy from swarm.train.storage.scorecard import Scorecard
+lazy from swarm.ui.scorecard_text import verdict_line
 
 KEPT_ROUNDS = 8
 KEPT_WARNINGS = 4
@@ -128,9 +130,6 @@ def score_fields(results: Sequence[Validation], complete: Complete | None = None
     """The first and the newest held-out result, such as `better`, `loss 6.052 -> 0.476`. For a complete run,
     the deciding score and the loss of its scorecard."""
     if complete is not None and complete.result and complete.result.get("scores"):
-        from swarm.train.storage.scorecard import Scorecard  # imports pydantic, which a start should not wait for
-        from swarm.ui.scorecard_text import verdict_line
-
         card = Scorecard.model_validate(complete.result)
         verdict, losses = verdict_line(card), [f"loss {one.after:.3f}" for one in card.scores if one.name == "loss"]
         return [verdict] if verdict.startswith("loss") else [verdict, *losses]

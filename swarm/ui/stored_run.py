@@ -13,6 +13,7 @@ from swarm.host.store.run_store import RunStore, StoredProgress
 from swarm.ui.blocks import ending_block
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import last_ending
+lazy from swarm.ui.ending import home_option
 
 _ACTS_ON_RUN = re.compile("swarm (export|peer --stay)")
 
@@ -23,8 +24,6 @@ def stored_ending(run: RunConfig, home: Home, progress: StoredProgress) -> Compl
         return None
     ending = last_ending(home.run_store(run.run_id, make=False))
     if ending is None:  # the journal is missing, or the peer was not running at the end
-        from swarm.ui.ending import home_option  # imports pydantic, which --help should not wait for
-
         export = f"{start_words('export')} {run.name}-model{home_option(home)}"
         steps = {"export it": export} if run.loop is None else {"load it": "run the training script again"}
         ending = Complete([f"The run {run.run_id} is complete: {progress.tokens:,} tokens."], steps)

@@ -14,18 +14,20 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+lazy import torch
+
 from swarm.averaging.methods.pace import AdaptivePace, Pace
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.scaling import Limits
 from swarm.config import RunConfig
+lazy from swarm.averaging.state.global_state import GlobalState
+lazy from swarm.averaging.state.layout import FragmentLayout
+lazy from swarm.averaging.state.vectors import Vector
+lazy from swarm.averaging.state.whitening import Whitening
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from swarm.averaging.state.global_state import GlobalState
-    from swarm.averaging.state.layout import FragmentLayout
-    from swarm.averaging.state.vectors import Vector
-    from swarm.averaging.state.whitening import Whitening
 
 Stepped = tuple["Tensor", tuple["Tensor", ...]]
 """The weights and the buffers after an outer step, each fp32 [numel]"""
@@ -106,8 +108,6 @@ class Method(ABC):
 
 def descend(weights: Vector, change: Tensor) -> Tensor:
     """`weights - change`. It overwrites `change`, since allocating memory takes longer than the arithmetic."""
-    import torch
-
     return torch.sub(weights[:], change, out=change)
 
 

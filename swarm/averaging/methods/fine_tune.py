@@ -21,17 +21,14 @@ Measured with four simulated peers and one seed, in right answers on banking77 u
 
 import math
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from swarm.averaging.methods.base import Method, RoundResult, Stepped, descend
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.scaling import Limits, last_parallelism, parallelism
 from swarm.config import RunConfig
-
-if TYPE_CHECKING:
-    from swarm.averaging.state.global_state import GlobalState
-    from swarm.averaging.state.layout import FragmentLayout
-    from swarm.averaging.state.whitening import Whitening
+lazy from swarm.averaging.state.global_state import GlobalState
+lazy from swarm.averaging.state.layout import FragmentLayout
+lazy from swarm.averaging.state.whitening import NARROW_COLUMNS, Whitening
 
 FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
 LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1)
@@ -76,8 +73,6 @@ class FineTune(Method):
         return 1 + share * (self.pace.last_speed_up(history) - 1)
 
     def whitening(self, tokens: int, history: ContributorHistory) -> Whitening | None:
-        from swarm.averaging.state.whitening import NARROW_COLUMNS, Whitening
-
         if not whitens(history):
             return None
         share = self.length_share

@@ -15,18 +15,18 @@ Contributions are not whitened, since Muon has whitened each step already. New r
 
 import math
 from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+lazy import torch
+lazy from torch import Tensor
 
 from swarm.averaging.methods.base import Method, NewRun, RoundResult, Stepped
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.scaling import Limits
 from swarm.config import RunConfig
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from swarm.averaging.state.global_state import GlobalState
-    from swarm.averaging.state.layout import FragmentLayout
+lazy from swarm.averaging.state.global_state import GlobalState
+lazy from swarm.averaging.state.layout import FragmentLayout
+lazy from swarm.codec.compiled import arithmetic_for
 
 RATE_AT_WIDTH_1 = 0.034
 EMBEDDING_RATE = 1.5
@@ -83,10 +83,6 @@ class LongRun(Method):
         return 1 - 1 / self.gain(speed_up)
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
-        import torch
-
-        from swarm.codec.compiled import arithmetic_for
-
         beta = 0.0 if result.restart else self.momentum(state, result.trained)
         weights, momentum = (vector[:] for vector in state.vectors)
         average = result.average
@@ -98,8 +94,6 @@ class LongRun(Method):
 
     def add_velocity(self, values: Tensor, velocity: Tensor, layout: FragmentLayout, *, times: float = 1.0) -> Tensor:
         """`values` plus each tensor's share of `velocity`, as a new tensor."""
-        import torch
-
         result = torch.empty_like(values)
         for span, share in self._velocity_shares(layout):
             factor = times * share

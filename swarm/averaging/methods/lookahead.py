@@ -9,15 +9,11 @@ where they will be on average, half of that step ahead. Moving there with each i
 the momentum, and learned no more in a trial. `scripts/bench.py worth` measures the method.
 """
 
-from typing import TYPE_CHECKING
+lazy from torch import Tensor
 
 from swarm.averaging.methods.long_run import LongRun, RoundDefaults
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from swarm.averaging.state.global_state import GlobalState
-    from swarm.averaging.state.layout import FragmentLayout
+lazy from swarm.averaging.state.global_state import GlobalState
+lazy from swarm.averaging.state.layout import FragmentLayout
 
 
 class Lookahead(LongRun):

@@ -3,15 +3,12 @@
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.policy import target_tokens
 from swarm.averaging.state.scaling import Limits, last_contributions, parallelism
 from swarm.config import RunConfig
-
-if TYPE_CHECKING:
-    from swarm.averaging.state.global_state import GlobalState
+lazy from swarm.averaging.state.global_state import GlobalState
 
 LONE_ROUNDS = 20
 """Rounds in an adaptive run of one peer, which needs them only for checkpoints, validation and newcomers"""

@@ -10,7 +10,7 @@ import logging
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from pydantic import Field
 
@@ -26,9 +26,7 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.maddr import is_forwarded, peer_id_of
 from swarm.network.wire.records import PeerIdText, Strict, parse
-
-if TYPE_CHECKING:  # it imports torch, for which `swarm invite` should not wait
-    from swarm.network.discovery.dht import Dht
+lazy from swarm.network.discovery.dht import Dht
 
 MAX_SKEW_S = 3.0
 RETRY_S = 1.0

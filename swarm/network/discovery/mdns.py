@@ -11,18 +11,16 @@ import hashlib
 import logging
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+lazy from zeroconf import BadTypeInNameException, IPVersion, ServiceInfo, ServiceStateChange, Zeroconf
+lazy from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.interfaces import usable_addresses
 from swarm.network.wire.keys import key_of_peer_id, peer_id_of_key
 from swarm.network.wire.maddr import host_of, host_scope
-
-if TYPE_CHECKING:
-    from zeroconf import ServiceStateChange, Zeroconf
 
 SERVICE_TYPE = "_swarm-train._tcp.local."
 CHECK_ADDRESSES_S, RESOLVE_MS = 2.0, 3000
@@ -108,9 +106,6 @@ class Mdns:
         return local_hosts(self._listen), set(self.sought), self.announced
 
     async def _start(self, hosts: list[str], stack: contextlib.AsyncExitStack) -> None:
-        from zeroconf import IPVersion, ServiceInfo
-        from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
-
         service = await stack.enter_async_context(AsyncZeroconf(interfaces=hosts, ip_version=IPVersion.V4Only))
         resolving = BackgroundTasks()
         stack.push_async_callback(resolving.stop)
@@ -135,9 +130,6 @@ class Mdns:
             await service.async_register_service(info, cooperating_responders=True)
 
     async def _resolve(self, zeroconf: Zeroconf, name: str) -> None:
-        from zeroconf import BadTypeInNameException
-        from zeroconf.asyncio import AsyncServiceInfo
-
         with contextlib.suppress(BadTypeInNameException):
             info = AsyncServiceInfo(SERVICE_TYPE, name)
             if await info.async_request(zeroconf, RESOLVE_MS) and info.port:

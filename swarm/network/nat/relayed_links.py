@@ -6,7 +6,6 @@ and keep trying to connect directly.
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from swarm.errors import PeerGone
 from swarm.network.nat.forwarded_links import FORWARDING_FAILED, HEAD_START_S, go_direct
@@ -18,9 +17,7 @@ from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.relay_address import is_relayed, through_relay
-
-if TYPE_CHECKING:
-    from swarm.network.transport.iroh_tunnel import IrohTunnel, Stream
+lazy from swarm.network.transport.iroh_tunnel import IrohTunnel, Stream
 
 RELAY_DELAY_S = HEAD_START_S + 0.5
 """Direct dials and forwarders have this long before the relay is tried, too."""
@@ -64,8 +61,6 @@ class RelayedLinks:
         return True
 
     async def _started(self) -> IrohTunnel:
-        from swarm.network.transport.iroh_tunnel import IrohTunnel
-
         async with self._starting:
             if self._tunnel is None:
                 self._tunnel = await IrohTunnel.start(self._keypair, self.relay, self._accept)

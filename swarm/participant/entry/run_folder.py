@@ -23,6 +23,7 @@ from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
 from swarm.participant.text.text_origin import is_text_origin
 from swarm.units import is_path
+lazy from swarm.model.architecture import architecture, is_folder
 
 if TYPE_CHECKING:  # these import transformers, which a user's own loop does not need
     from swarm.train.holding.held_model import HeldModel
@@ -122,8 +123,6 @@ def folder_stamp(model: str) -> bytes:
 
 def allow_local_copy(run: RunConfig, base: str) -> None:
     """Read the config and tokenizer of a hub model from the user's copy in `base`, if the hub does not give them."""
-    from swarm.model.architecture import architecture, is_folder  # imports transformers
-
     if run.model.source is not None and not is_path(run.model.source) and is_folder(base):
         try:
             architecture(run)

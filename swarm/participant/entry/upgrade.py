@@ -14,6 +14,10 @@ from swarm.host.files import remove_folder
 from swarm.host.store.checkpoints import link_checkpoint
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
+lazy from swarm.model.architecture import architecture
+lazy from swarm.model.support.trial import find_structure
+lazy from swarm.participant.entry.hub_revisions import with_model_commits
+lazy from swarm.train.holding.model_details import planned_run
 
 
 def upgrade_folder(run: RunConfig, store: RunStore, emit: Callable[[Event], None]) -> None:
@@ -36,9 +40,6 @@ def upgrade_folder(run: RunConfig, store: RunStore, emit: Callable[[Event], None
 def is_confirmed(stored: RunConfig, file: Path) -> bool:
     """Whether `file` has started the run `stored`, whose folder records no inputs, and which has the file's settings.
     This checks the values that a start fills in, as far as they can be computed again. Raises SwarmError."""
-    from swarm.participant.entry.hub_revisions import with_model_commits  # a training script needs neither
-    from swarm.train.holding.model_details import planned_run
-
     written = load_run(file)
     named, pinned = written.model.revision, stored.model.revision
     if pinned and named not in (None, "main", pinned) and with_model_commits(written).model.revision != pinned:
@@ -80,9 +81,6 @@ def _changes(run: RunConfig, number: int) -> Iterator[str]:
 
 def _was_cut_wrongly(run: RunConfig) -> bool:
     """Each stage of such a model, for example Granite, has applied the multiplier of the embeddings again."""
-    from swarm.model.architecture import architecture  # a training script needs no transformers
-    from swarm.model.support.trial import find_structure
-
     with contextlib.suppress(SwarmError):  # a peer without the model has trained nothing
         return run.fragments > 1 and find_structure(architecture(run)).scales_inputs
     return False

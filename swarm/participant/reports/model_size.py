@@ -8,6 +8,8 @@ from swarm.config.local_paths import without_folders
 from swarm.errors import SwarmError
 from swarm.host.store.run_store import RunStore
 from swarm.units import format_count, printable
+lazy from swarm.model.architecture import architecture
+lazy from swarm.model.skeleton import skeleton_from_config
 
 
 def describe_model(run: RunConfig, parameters: int) -> str:
@@ -22,9 +24,6 @@ def stored_parameters(store: RunStore) -> int:
 
 
 def store_parameters(run: RunConfig, store: RunStore) -> None:
-    from swarm.model.architecture import architecture
-    from swarm.model.skeleton import skeleton_from_config
-
     if stored_parameters(store):
         return
     with contextlib.suppress(SwarmError):  # the next start tries again

@@ -30,6 +30,8 @@ from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import RunResult
 from swarm.train.storage.spare_disk import with_spares
 from swarm.train.storage.validation_record import read_validations
+lazy from swarm.model.fragments import fragments_of
+lazy from swarm.model.skeleton import build_skeleton
 
 Download = Callable[[DownloadTarget, Spool | None], GlobalState]
 
@@ -166,9 +168,6 @@ class StoredWeights:
 
 
 def _model_fragments(run: RunConfig) -> Sequence[FragmentSpec]:
-    from swarm.model.fragments import fragments_of  # these import transformers, which training scripts do not need
-    from swarm.model.skeleton import build_skeleton
-
     return fragments_of(run, build_skeleton(run))
 
 

@@ -7,7 +7,6 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from swarm.config import PeerConfig
 from swarm.config.peer import TEXT_TIMEOUT_S
@@ -22,12 +21,13 @@ from swarm.peer.participant_views import ResultHolder, StateHolder
 from swarm.peer.supervision.peer_signals import Interrupted, Stop
 from swarm.peer.supervision.restart import FOLLOWING_VARIABLE
 from swarm.ui.ending import ending_of, home_option
-
-if TYPE_CHECKING:
-    from swarm.evaluation.online.shared_scorecard import SharedScorecard
-    from swarm.participant.result.agreement import Agreement
-    from swarm.peer.ending.late_texts import LateTexts
-    from swarm.train.storage.scorecard import Scorecard
+lazy from swarm.evaluation.online.shared_scorecard import SharedScorecard
+lazy from swarm.inference.runtimes.gguf_export import ollama_options
+lazy from swarm.participant.result.agreement import Agreement
+lazy from swarm.participant.result.whole_base import fetch_whole_base, missing_base_fragments
+lazy from swarm.peer.ending.late_texts import LateTexts
+lazy from swarm.peer.management.run_survey import absent_members
+lazy from swarm.train.storage.scorecard import Scorecard
 
 QUIET_WAIT_S = 2.0
 """Shorter waits are not reported"""
@@ -165,8 +165,6 @@ class RunEnding(PeerEffects):
         return self._may_be_extended and agreement.elapsed_s < EXTENSION_S
 
     def _fetch_base(self) -> None:
-        from swarm.participant.result.whole_base import fetch_whole_base  # imports torch
-
         with contextlib.suppress(Interrupted, HomeError), self._stop.at_once():
             fetch_whole_base(self._peer.entry, self._peer.network, self._home, self._config.spare_disk, self._bus.emit)
 
@@ -236,8 +234,6 @@ class RunEnding(PeerEffects):
 
     def _notes(self, agreement: Agreement, *, waits: bool) -> list[str]:
         """What the summary says about people who lack the result, or may have a further one."""
-        from swarm.peer.management.run_survey import absent_members  # imports torch
-
         if not agreement.owner_lacks_result:
             is_open = agreement.is_owner and agreement.may_be_overtaken
             if is_open and (absent := absent_members(self._home, self._peer.run, list(agreement.offers))):
@@ -254,9 +250,6 @@ class RunEnding(PeerEffects):
         return [lacks, f"To hand it over, run `{self._command()}` while their peer is running."]
 
     def _summary(self, notes: list[str], card: Scorecard | None = None) -> Complete:
-        from swarm.inference.runtimes.gguf_export import ollama_options  # imports torch
-        from swarm.participant.result.whole_base import missing_base_fragments
-
         peer = self._peer
         network = peer.network
         assert peer.averager is not None

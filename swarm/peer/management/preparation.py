@@ -5,6 +5,8 @@ import json
 import re
 from pathlib import Path
 
+lazy from huggingface_hub import try_to_load_from_cache
+
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.control_socket import status_in_run
@@ -13,6 +15,7 @@ from swarm.host.program import print_stderr, quiet_libraries
 from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
 from swarm.units import format_bytes, format_time_left, printable
+lazy from swarm.forecast.saturation import is_saturated
 
 INSTALLATION_BYTES = 3_000_000_000
 """Assumed download of an installation with the CUDA build of torch"""
@@ -36,7 +39,7 @@ def download_model(model: str) -> None:
     check_hub_id(model)
     print_stderr(f"Downloading {model} ...")
     quiet_libraries(False)
-    from swarm.data.text.tokenizer import load_tokenizer  # not at the top, since they import torch
+    from swarm.data.text.tokenizer import load_tokenizer  # only now, since torch reads these variables
     from swarm.model.architecture import architecture
     from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, download_weights
 
@@ -55,8 +58,6 @@ def download_model(model: str) -> None:
 def arrival_note(home: Home, run: RunConfig) -> str:
     """Says that the run has enough peers, or compares a new friend's downloads with the time that it has left. Empty
     if that time is unknown."""
-    from swarm.forecast.saturation import is_saturated  # slow for --help
-
     status = status_in_run(home.path, run.run_id)
     left_s = (status.get("progress") or {}).get("seconds_left")
     if not left_s or run.loop is not None:
@@ -78,8 +79,6 @@ def arrival_note(home: Home, run: RunConfig) -> str:
 
 def _model_bytes(home: Home, run: RunConfig) -> int:
     """The size of the initial weights, as far as this machine's files tell."""
-    from huggingface_hub import try_to_load_from_cache  # slow for --help
-
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         if run.model.source is None:
             return sum(file.stat().st_size for file in RunStore.of(home.path, run.run_id).received.iterdir())

@@ -26,6 +26,8 @@ from swarm.peer.options.option_checks import EXAMPLE_PEER as EXAMPLE_PEER
 from swarm.peer.options.option_checks import PEER_LISTS, check_peer_options
 from swarm.peer.options.run_settings import RUN_KEYS, decided_by_the_swarm, refuse_run_settings
 from swarm.version import VERSION
+lazy from swarm.host.libraries.installation import find_example
+lazy from swarm.peer.options.stored_role import resumed_role
 
 LIMITS_HELP = {key: (one.value.metavar, one.help) for key, one in OPTIONS.items() if one.group == LIMITS}
 
@@ -62,8 +64,6 @@ def _parse(
         values[key] = plain_addresses(values[key])
     values["ticket"] = values["ticket"] and plain_word(values["ticket"])
     if values["data"]:
-        from swarm.host.libraries.installation import find_example  # slow for --help
-
         values["data"] = find_example(values["data"])
     return PeerConfig(**values), _sources(parser, arguments), given.print_config
 
@@ -87,8 +87,6 @@ def peer_command(config: PeerConfig) -> list[str]:
 
 
 def _default_role(config: PeerConfig) -> str:
-    from swarm.peer.options.stored_role import resumed_role  # imports asyncio, which --help should not wait for
-
     return resumed_role(config)
 
 

@@ -10,6 +10,7 @@ from swarm.errors import ConfigError
 from swarm.host.pasted import plain_arguments, plain_word
 from swarm.host.program import CommandParser
 from swarm.peer.options.peer_options import add_option, dashed
+lazy from swarm.network.access.invitation_word import decode_invitation, is_invitation_word
 
 _LINE_OPTIONS = ("--initial-peers", "--ticket", "--run-id", "--name")
 """An invitation comes from another person, so it must not choose files, folders or code on this machine."""
@@ -60,8 +61,6 @@ def _can_be_item(key: str, word: str) -> bool:
 
 def line_arguments(line: str) -> list[str]:
     """The options in an invitation, without the words that start the program. Raises ConfigError."""
-    from swarm.network.access.invitation_word import decode_invitation, is_invitation_word  # slow for --help
-
     do = "pass the whole line that you were sent, or the address of a peer"
     try:
         words = plain_arguments(shlex.split(line))

@@ -25,6 +25,7 @@ from swarm.host.system import refuse_on_windows
 from swarm.peer.options.peer_options import peer_command, without_settings
 from swarm.peer.supervision.peer_signals import finish_with_parent, on_stop_signals
 from swarm.peer.supervision.restart import resume_config
+lazy from swarm.network.access.own_peers import own_peers_environment
 
 FOLLOW_S = 0.5
 UNLIMITED_BYTES = 10**13
@@ -44,8 +45,6 @@ def gpu_devices() -> list[str]:
 
 def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
     """Run one peer on each device, and return the first non-zero exit code."""
-    from swarm.network.access.own_peers import own_peers_environment  # would delay the first output of every peer
-
     config = dataclasses.replace(
         config,
         device=devices[0],

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+lazy from scipy import stats
+
 ScoreVerdict = Literal["better", "worse", "within noise", ""]
 RowScores = dict[str, list[float | None]]
 """For each of `METRICS`, the value of each row; None for a row that cannot be scored"""
@@ -122,8 +124,6 @@ def _p_value(totals: PairedTotals, *, is_binary: bool) -> float:
     changed_rows = totals.rose + totals.fell
     if totals.rows < 2 or not changed_rows:
         return 1.0
-    from scipy import stats  # takes a second, which a command that only shows results should not wait for
-
     if is_binary:
         return float(stats.binomtest(totals.rose, changed_rows).pvalue)
     mean = (totals.after - totals.before) / totals.rows
