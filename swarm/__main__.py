@@ -28,10 +28,6 @@ def main() -> NoReturn:
         hint = did_you_mean(_SYNONYMS.get(command, command), COMMANDS) or runnable("swarm --help lists the commands")
         print(f"swarm: unknown command {command!r}; {hint}", file=sys.stderr)
         sys.exit(2)
-    if command == "invite" and not {"-h", "--help"} & set(arguments):
-        from swarm.network.transport.without_torch import skip_hivemind_init
-
-        skip_hivemind_init()
     module = command_module(command)
     if command in ("peer", "start", "join", "follow"):  # a peer handles signals and the output of libraries itself
         os.environ[COMMAND_VARIABLE] = command

@@ -25,7 +25,7 @@ import psutil
 import pytest
 from hypothesis.internal.conjecture import providers
 
-import swarm.network  # noqa: F401  # on Windows, tests can import hivemind only after this
+import swarm.network  # noqa: F401  # tests can import hivemind only after this
 from tests.warm_python import serving, warm_starts
 
 OURS = ("p2pd", "watchdog.py")

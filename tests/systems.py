@@ -7,7 +7,6 @@ import stat
 import pytest
 
 from swarm.host.system import IS_WINDOWS
-from swarm.network.transport.without_torch import can_run_hivemind_init
 
 
 def posix_only(needs):
@@ -27,7 +26,3 @@ def is_private(path):
     assert convert(descriptor, 1, access_list, ctypes.byref(text), None)
     allowed = set(re.findall(r"\(A;[^)]*;([^;)]+)\)", text.value))
     return bool(allowed) and allowed <= {user_sid(), "SY", "BA", "LA", "OW"}  # the system, administrators, the owner
-
-
-HEAVY_HIVEMIND = "hivemind" if can_run_hivemind_init() else "hivemind.p2p"
-"""Where its `__init__` cannot run, `swarm.network` always creates the package empty"""

@@ -1,4 +1,4 @@
-"""A replacement for `python` that has already imported torch, transformers and hivemind.
+"""A replacement for `python` that has already imported torch and transformers.
 
 These imports take longer than most programs that tests start. A server imports them once, and forks each program. The
 process that the test has started passes its streams, environment and signals to the fork, and exits with its code.
@@ -22,7 +22,6 @@ import threading
 import types
 
 LIBRARIES = (
-    "hivemind",
     "transformers.models.auto.modeling_auto",
     "transformers.models.gptj.modeling_gptj",
     "transformers.models.llama.modeling_llama",
@@ -30,7 +29,7 @@ LIBRARIES = (
     "ollama",
     "unittest.mock",
 )
-QUIET = {"TRANSFORMERS_VERBOSITY": "error", "HIVEMIND_LOGLEVEL": "CRITICAL", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
+QUIET = {"TRANSFORMERS_VERBOSITY": "error", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
 """swarm sets these before it imports the libraries"""
 MAX_REQUEST_BYTES = 2**20
 

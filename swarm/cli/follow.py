@@ -22,7 +22,6 @@ from swarm.config.peer import OPTIONS
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
 from swarm.host.program import guarded, runnable
-from swarm.network.transport.without_torch import skip_hivemind_init
 from swarm.network.wire.relay_address import relay_in
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments, split_operands, verb_parser
@@ -31,6 +30,7 @@ lazy from swarm.network.access.membership import run_of_ticket
 lazy from swarm.network.access.tickets import decode, encode
 lazy from swarm.network.group.letters import GROUP_ID
 lazy from swarm.network.wire.keys import Keypair
+lazy from swarm.peer.group.follower import follow
 lazy from swarm.peer.group.following import (
     FOLLOWING_FILE,
     Consent,
@@ -65,9 +65,6 @@ def follow_group(invitation: list[str], options: list[str], *, once: bool = Fals
     if "--leave" in options:
         return _leave(parse_peer_config(_own_parser().parse_known_args(options)[1], os.environ, command="follow"))
     config, following = prepare(invitation, options, once=once)
-    skip_hivemind_init()
-    from swarm.peer.group.follower import follow
-
     return follow(config, following, once=once)
 
 

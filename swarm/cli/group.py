@@ -19,10 +19,10 @@ from swarm.host.control_socket import NotRunning, ask_peer, status_in_run, text_
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, print_stderr
 from swarm.host.saved_run import saved_run
-from swarm.network.transport.without_torch import skip_hivemind_init
 from swarm.units import printable
 lazy from swarm.network.wire.keys import Keypair
-lazy from swarm.peer.group.owned_group import OwnedGroup
+lazy from swarm.peer.group.owned_group import OwnedGroup, refusal_of
+lazy from swarm.peer.group.owner_boards import call_boards
 lazy from swarm.peer.management.removal_cost import state_removal_cost
 lazy from swarm.peer.management.run_survey import survey_own_peer
 
@@ -46,10 +46,6 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: Keypair) -> int:
-    skip_hivemind_init()
-    from swarm.peer.group.owned_group import refusal_of
-    from swarm.peer.group.owner_boards import call_boards
-
     rolls = asyncio.run(call_boards(home))
     roster = group.roster()
     removed = group.removed()

@@ -234,7 +234,7 @@ def quiet_libraries(verbose: bool) -> None:
     Idle threads are set to sleep. By default torch's threads spin, which halves the speed of a peer next to other
     programs and slows those down too."""
     if not (verbose or sys.warnoptions):
-        warnings.simplefilter("ignore")  # such as hivemind's use of functions that torch has deprecated
+        warnings.simplefilter("ignore")  # such as a library's use of functions that another one has deprecated
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     use_huge_pages()
     os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
@@ -242,7 +242,8 @@ def quiet_libraries(verbose: bool) -> None:
         os.environ.setdefault(name, value)
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
-    os.environ.setdefault("HIVEMIND_LOGLEVEL", "INFO" if verbose else "CRITICAL")
+    hivemind_level = os.environ.setdefault("HIVEMIND_LOGLEVEL", "INFO" if verbose else "CRITICAL")
+    logging.getLogger("hivemind").setLevel(hivemind_level)  # it may have read the variable already
     handler = logging.StreamHandler()
     handler.setFormatter(logging.Formatter("%(asctime)s %(name)s: %(message)s"))
     logger = logging.getLogger("swarm")

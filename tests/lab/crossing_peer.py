@@ -8,11 +8,9 @@ import sys
 import time
 from pathlib import Path
 
-from swarm.network.transport.without_torch import skip_hivemind_init
+import swarm.network  # noqa: F401  # hivemind can be imported only after this
 
-skip_hivemind_init()
-
-# ruff: noqa: E402
+# isort: split
 from hivemind.p2p import PeerID
 
 from swarm.network.discovery.peer_table import HEARSAY_S

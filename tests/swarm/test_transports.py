@@ -346,8 +346,7 @@ AS_ON_WINDOWS = """
 import multiprocessing.context, pathlib, sys
 del multiprocessing.context.ForkProcess
 sys.modules["uvloop"] = sys.modules["coincurve"] = None
-from swarm.network.transport.without_torch import skip_hivemind_init
-skip_hivemind_init()
+import swarm.network
 from tests.swarm.network_support import Nets
 with Nets(pathlib.Path(sys.argv[1])) as nets:
     one = nets.start()

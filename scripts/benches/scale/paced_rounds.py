@@ -27,8 +27,10 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+lazy import torch
 
 from benches.scale.paced_peer import LEVELS, SCALE, StepRecord, cpu_seconds
+lazy from benches.systems.whole_hivemind import import_whole_hivemind
 
 SCRIPTS = Path(__file__).resolve().parents[2]
 GPU_STEP_S = 32_768 / (13_533 / 32) / SCALE
@@ -133,16 +135,14 @@ def swarm_ns_per_value(work: Path, seconds: float) -> float:
 
 
 def hivemind_ns_per_value() -> float:
-    import hivemind
-    import torch
-    from hivemind.compression import Float16Compression
-
+    hivemind = import_whole_hivemind()
     torch.set_num_threads(1)
     local = {"host_maddrs": ["/ip4/127.0.0.1/tcp/0"], "nat_port_map": False, "auto_nat": False, "use_relay": False}
     first = hivemind.DHT(start=True, startup_timeout=90, **local)
     nodes = [first, hivemind.DHT(first.get_visible_maddrs(), start=True, startup_timeout=90, **local)]
     shape = LARGE_FRAGMENTS, VALUES // LARGE_FRAGMENTS
-    settings = {"prefix": "round", "target_group_size": 2, "compression": Float16Compression(), "start": True}
+    compression = hivemind.compression.Float16Compression()
+    settings = {"prefix": "round", "target_group_size": 2, "compression": compression, "start": True}
     averagers = [hivemind.DecentralizedAverager([torch.zeros(shape)], node, **settings) for node in nodes]
     weights = [torch.zeros(shape, requires_grad=True) for _ in nodes]
     optimizers = [torch.optim.SGD([one], 0.7, 0.9, nesterov=True, fused=True) for one in weights]

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from benches.systems import hivemind_optimizer, process, torchft_diloco
+from benches.systems.whole_hivemind import import_whole_hivemind
 from swarm.api.loop.loop_run import usual_round_steps
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.averaging.methods import diloco, fine_tune
@@ -49,8 +50,7 @@ class HivemindAdapter(Adapter):
     def __init__(self, options: argparse.Namespace, model: Any, optimizer: Any, *, steps: int, scheduler: Any) -> None:
         super().__init__(options, optimizer, steps, scheduler)
         os.register_at_fork(after_in_child=hivemind_optimizer.in_child)
-        import hivemind
-
+        hivemind = import_whole_hivemind()
         file, ip = options.folder / hivemind_optimizer.MADDRS, options.ips[options.number]
         self._dht = hivemind_optimizer.start_dht(hivemind, file, ip, first=options.number == 0)
         self._optimizer = hivemind.Optimizer(

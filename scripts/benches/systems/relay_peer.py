@@ -13,8 +13,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-from swarm.network.transport.without_torch import skip_hivemind_init
-
 PIECE_MB = 2
 
 
@@ -71,5 +69,4 @@ async def main(folder: str, relays: str, other: str = "", megabytes: str = "0") 
 
 if __name__ == "__main__":
     assert "WANLAB" in os.environ, "iroh may change a router, so this runs only in the lab"
-    skip_hivemind_init()
     asyncio.run(main(*sys.argv[1:]))

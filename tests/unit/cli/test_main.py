@@ -11,9 +11,8 @@ from swarm import __main__, __version__
 from swarm.__main__ import COMMANDS
 from swarm.errors import SwarmError
 from swarm.host.program import command_name, print_error, start_words
-from tests.systems import HEAVY_HIVEMIND
 
-HEAVY = {"torch", HEAVY_HIVEMIND, "transformers", "datasets", "numpy", "pydantic"}
+HEAVY = {"torch", "hivemind.p2p", "transformers", "datasets", "numpy", "pydantic"}
 
 
 def started(monkeypatch, capsys, *words):

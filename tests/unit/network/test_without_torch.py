@@ -1,18 +1,39 @@
-"""hivemind's `__init__` runs only with the versions of torch that it can import."""
+"""hivemind's DHT is loaded without the rest of hivemind."""
 
+import os
 import subprocess
 import sys
 
-PROGRAM = """
-import importlib.metadata, sys
-version = importlib.metadata.version
-importlib.metadata.version = lambda name: "2.16.0+cpu" if name == "torch" else version(name)
-import swarm.network.discovery.dht
-assert "hivemind.dht.node" in sys.modules and "hivemind.moe" not in sys.modules
-import hivemind
-assert hivemind.DHT is hivemind.dht.DHT and hivemind.dht.node is sys.modules["hivemind.dht.node"]
+import pytest
+
+LOG_LEVEL = """
+import logging, sys
+from swarm.host.program import quiet_libraries
+for step in sys.argv[1:]:
+    quiet_libraries(True) if step == "verbose" else __import__("swarm.network")
+print(sys.modules["hivemind.utils"].get_logger("hivemind").level)
 """
 
 
-def test_the_dht_loads_without_the_modules_that_need_torchscript_until_a_script_asks_for_them():
-    subprocess.run([sys.executable, "-c", PROGRAM], check=True)
+def output_of(program, *arguments, **variables):
+    environment = {name: value for name, value in os.environ.items() if name != "HIVEMIND_LOGLEVEL"} | variables
+    return subprocess.check_output([sys.executable, "-c", program, *arguments], env=environment, text=True).strip()
+
+
+def test_the_dht_loads_without_torch():
+    program = "import sys, swarm.network.discovery.dht; print(*sys.modules)"
+    loaded = set(output_of(program).split())
+    assert "hivemind.dht.node" in loaded and not {"torch", "hivemind.moe"} & loaded
+
+
+@pytest.mark.parametrize(
+    ("steps", "variables", "level"),
+    [
+        (["import"], {}, "50"),
+        (["import", "verbose"], {}, "20"),
+        (["verbose", "import"], {}, "20"),
+        (["import", "verbose"], {"HIVEMIND_LOGLEVEL": "DEBUG"}, "10"),
+    ],
+)
+def test_hivemind_logs_only_on_request(steps, variables, level):
+    assert output_of(LOG_LEVEL, *steps, **variables) == level

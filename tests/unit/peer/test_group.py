@@ -202,8 +202,8 @@ def test_a_member_has_neither_torch_nor_the_hub_login(tmp_path):
     environ = {"HF_HOME": str(tmp_path), "HF_TOKEN": "hf_given", "SWARM_REWARD": "mine.py:score"}
     assert peer_environment(environ, Consent(use_hub_login=True)).keys() == {"HF_HOME", "HF_TOKEN"}
     program = (
-        "import sys, swarm.cli.join as join; from swarm.network.transport.without_torch import skip_hivemind_init; "
-        "join.is_for_group(['x']); skip_hivemind_init(); import swarm.peer.group.follower, huggingface_hub; "
+        "import sys, swarm.cli.join as join; "
+        "join.is_for_group(['x']); import swarm.peer.group.follower, huggingface_hub; "
         "print('torch' in sys.modules, huggingface_hub.get_token())"
     )
     environ = peer_environment(environ, Consent())
