@@ -1,20 +1,23 @@
-"""Works around two bugs of hivemind's client of p2pd (hivemind 1.1.12).
+"""Works around three bugs of hivemind's client of p2pd (hivemind 1.1.12).
 
 A call to p2pd that fails leaves its connection open. Python from 3.11.5 on closes it with the garbage collection. With
 older versions, a peer that keeps dialling another one that has left runs out of file descriptors within hours.
 
 If p2pd's answer arrives just as its call is cancelled, the client stops reading: no DHT request is answered from then
 on, and no error is shown.
+
+Its listener does not end while a stream from another peer is open, which would delay each stop until a timeout.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+import functools
+from collections.abc import AsyncIterator, Iterator
 from contextvars import ContextVar
 from typing import Any
 
 from hivemind.p2p import P2P
-from hivemind.p2p.p2p_daemon_bindings.control import DaemonConnector
+from hivemind.p2p.p2p_daemon_bindings.control import ControlClient, DaemonConnector
 
 _OPENED: ContextVar[list[asyncio.StreamWriter] | None] = ContextVar("opened", default=None)
 
@@ -24,6 +27,7 @@ def patch_client(p2p: P2P) -> None:
     control = p2p._client.control
     control.daemon_connector = _Connector(control.daemon_connector.control_maddr)
     control._pending_calls = _Calls(control._pending_calls)
+    control.listen = functools.partial(_listen, control)
 
 
 def is_client_reading(p2p: P2P) -> bool:
@@ -45,6 +49,16 @@ def closed_on_failure() -> Iterator[None]:
         raise
     finally:
         _OPENED.reset(token)
+
+
+@contextlib.asynccontextmanager
+async def _listen(control: ControlClient) -> AsyncIterator[ControlClient]:
+    server = await asyncio.start_unix_server(control._handler, path=control.listen_maddr.value_for_protocol("unix"))
+    try:
+        yield control
+    finally:
+        server.close()
+        server.close_clients()
 
 
 class _Connector(DaemonConnector):  # type: ignore[misc]

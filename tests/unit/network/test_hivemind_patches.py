@@ -111,6 +111,22 @@ def test_an_answer_to_a_call_that_was_just_given_up_is_passed_over(tmp_path: Pat
     asyncio.run(asyncio.wait_for(scenario(), 20))
 
 
+def test_the_listener_ends_and_closes_the_streams_that_are_open(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        p2p, server = await client(tmp_path, Daemon(None))
+        control, streams = p2p._client.control, asyncio.Queue()
+        control.listen_maddr = Multiaddr(f"/unix{tmp_path}/client")
+        control._handler = lambda reader, writer: streams.put(writer)
+        async with control.listen():
+            reader, writer = await asyncio.open_unix_connection(tmp_path / "client")
+            accepted = await streams.get()
+        assert accepted.is_closing() and await reader.read() == b""
+        writer.close()
+        server.close()
+
+    asyncio.run(asyncio.wait_for(scenario(), 20))
+
+
 def feed(reader: asyncio.StreamReader, message: Any) -> None:
     data = message.SerializeToString()
     assert len(data) < 128, "a length of one byte"
