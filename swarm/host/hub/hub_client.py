@@ -29,6 +29,8 @@ from swarm.host.program import print_stderr
 HUB_TIMEOUT_S = 60.0
 CACHED_TIMEOUT_S = 4.0
 """for a question about a model that is in the cache"""
+MAX_TIMEOUT_S = 86_400.0
+"""A variable such as HF_HUB_ETAG_TIMEOUT may ask for more, but httpx2 fails with an OverflowError beyond 24 days"""
 ASK_AGAIN_S = 600.0
 _FILE_PATH = re.compile(r"/(?!api/|datasets/)((?:[^/]+/)?[^/]+)/resolve/([^/]+)/(.+)")
 _API_PATH = re.compile(r"/api/models/((?:[^/]+/)??[^/]+)(?:/(?:revision|tree)/([^/]+).*)?")
@@ -176,9 +178,11 @@ class _HubClient(httpx2.Client):
         raise AnsweredFromCache(f"the hub was not asked for {request.url}") from state.failure
 
     def _send(self, request: httpx2.Request, state: HubState, options: dict[str, Any]) -> httpx2.Response:
-        if request.method in ("GET", "HEAD"):  # a program that imports swarm may also upload
-            given = request.extensions.get("timeout", {})
-            request.extensions["timeout"] = {step: seconds or HUB_TIMEOUT_S for step, seconds in given.items()}
+        default_s = HUB_TIMEOUT_S if request.method in ("GET", "HEAD") else None  # a user's program may also upload
+        request.extensions["timeout"] = {
+            step: min(seconds, MAX_TIMEOUT_S) if seconds else default_s
+            for step, seconds in request.extensions.get("timeout", {}).items()
+        }
         try:
             response = super().send(request, **options)
         except (httpx2.ProxyError, socksio.SOCKSError) as error:  # the libraries handle neither

@@ -70,6 +70,12 @@ def test_a_silent_hub_is_asked_once(hub, monkeypatch):
     assert len(hub.asked) <= 1 and not hub.waits
 
 
+def test_a_timeout_of_years_is_accepted(hub, monkeypatch):
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_ETAG_TIMEOUT", 1_500_000_000)
+    (hub.add("models", "other/model") / "LICENSE").write_text("free")
+    assert huggingface_hub.hf_hub_download("other/model", "LICENSE")
+
+
 def test_missing_weights_are_downloaded_after_a_failure(hub, tmp_path):
     hub.answers[MODEL] = (503, {})
     AutoConfig.from_pretrained(MODEL)
