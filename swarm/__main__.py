@@ -5,10 +5,10 @@ import sys
 from typing import NoReturn
 
 from swarm.cli import COMMAND_GROUPS, COMMANDS, MAIN_COMMANDS, command_module
-from swarm.errors import did_you_mean
-from swarm.host.first_command import COMMAND_VARIABLE
-from swarm.host.program import runnable, start
 from swarm.version import VERSION
+lazy from swarm.errors import did_you_mean
+lazy from swarm.host.first_command import COMMAND_VARIABLE
+lazy from swarm.host.program import runnable, start
 
 USAGE = "\n".join([
     "usage: swarm COMMAND ...", "Train a language model together over home internet connections.",
