@@ -5,32 +5,65 @@
 #   powershell -ep Bypass scripts/install.ps1 [OPTIONS] [join INVITATION]
 #
 #   --light          leave out hub datasets, office and PDF files, 8-bit optimizers and --open-port
-#   --torch BUILD    cpu, cu126 or cu130. By default, it suits the NVIDIA card if there is one
+#   --torch BUILD    cpu, cu126 or cu132. By default, it suits the NVIDIA card if there is one
 #   --print-torch    only print the build that suits this machine
 #
 # Stop your peer and run it again to update. `uv tool uninstall swarm-train` removes the command, and keeps your runs.
 
-$UvVersion = '0.13.15'
-$PythonVersion = '3.13'
+$UvVersion = '0.14.1'
+$PythonVersion = '3.15'
 
 function Stop-Install {
     $args | ForEach-Object { Write-Host "install: $_" }
     exit 1
 }
 
-# CUDA 13 needs driver 580 and a card from the RTX 20 series on. The RTX 50 series needs CUDA 13.
-function Get-TorchBuild {
-    if (-not (Get-Command nvidia-smi -ErrorAction Ignore)) { return 'cpu' }
-    $cards = nvidia-smi '--query-gpu=driver_version,compute_cap' '--format=csv,noheader' 2>$null
-    $build = 'cpu'
-    foreach ($card in $cards) {
-        if ($card -notmatch '^(\d+)[\d.]*, (\d+)\.(\d)') { continue }
+function Get-NvidiaCards {
+    if (-not (Get-Command nvidia-smi -ErrorAction Ignore)) { return }
+    foreach ($line in (nvidia-smi '--query-gpu=driver_version,compute_cap,name' '--format=csv,noheader' 2>$null)) {
+        if ($line -notmatch '^(\d+)[\d.]*, (\d+)\.(\d), (.*)') { continue }
         $capability = 10 * [int]$Matches[2] + [int]$Matches[3]
-        if ($capability -ge 100) { return 'cu130' }
-        if ([int]$Matches[1] -lt 580 -or $capability -lt 75) { $build = 'cu126' }
-        if ($build -eq 'cpu') { $build = 'cu130' }
+        [pscustomobject]@{ Driver = [int]$Matches[1]; Capability = $capability; Name = $Matches[4] }
     }
-    $build
+}
+
+# CUDA 13 needs driver 580 and a card from the RTX 20 and GTX 16 series on. The RTX 50 series needs CUDA 13.
+function Get-TorchBuild {
+    $cards = @(Get-NvidiaCards)
+    if (-not $cards) { return 'cpu' }
+    if ($cards | Where-Object { $_.Capability -ge 100 }) { return 'cu132' }
+    if ($cards | Where-Object { $_.Driver -lt 580 -or $_.Capability -lt 75 }) { return 'cu126' }
+    'cu132'
+}
+
+# PyTorch has announced the end of its builds with CUDA 12.
+function Test-Cuda12Build {
+    $options = '--no-deps', '--python-version', $PythonVersion, '--constraints', 'constraints.txt'
+    $found = 'torch' | & $uv pip compile - @options --torch-backend cu126 2>$null
+    "$found" -match '\+cu126'
+}
+
+# A card that only needs a newer driver gets CUDA 13, so that it works after that update.
+function Get-BuildWithoutCuda12 {
+    if (Get-NvidiaCards | Where-Object { $_.Capability -ge 75 }) { 'cu132' } else { 'cpu' }
+}
+
+function Write-UnusedCards {
+    foreach ($card in Get-NvidiaCards) {
+        $start = "install: $($card.Name) will not be used"
+        if ($card.Capability -lt 75) {
+            Write-Host "${start}: CUDA 13 needs a card from the RTX 20 and GTX 16 series on"
+        } elseif ($card.Driver -lt 580) {
+            Write-Host "$start until you update its driver from $($card.Driver) to 580 or later"
+        }
+    }
+}
+
+# An earlier uv may not know where to download this Python.
+function Test-RecentUv($uv) {
+    if (-not (Get-Command $uv -ErrorAction Ignore)) { return $false }
+    if ("$(& $uv --version)" -notmatch '^uv (\d+\.\d+)') { return $false }
+    [version]$Matches[1] -ge [version]($UvVersion -replace '\.\d+$')
 }
 
 # The user's uv if that is recent enough, and otherwise a copy in swarm's cache folder.
@@ -38,7 +71,7 @@ function Find-Uv {
     $folder = Join-Path $env:LOCALAPPDATA "swarm/uv-$UvVersion"
     $copy = Join-Path $folder 'uv.exe'
     foreach ($uv in 'uv', $copy) {
-        if ((Get-Command $uv -ErrorAction Ignore) -and ((& $uv tool install --help) -match 'cu130')) { return $uv }
+        if (Test-RecentUv $uv) { return $uv }
     }
     Write-Host 'install: downloading uv, which installs the rest'
     $env:UV_UNMANAGED_INSTALL = $folder
@@ -78,8 +111,18 @@ function Install-Packages {
     Invoke-Uv tool install @options ".$extras"
     # hivemind has no wheel for Windows. Its wheel for Linux is pure Python, apart from a daemon that is not used here.
     Invoke-Uv pip install --python $environment --python-platform linux --no-deps --constraints constraints.txt hivemind
+    # Some requirements of py-libp2p have no wheels. The parts that swarm uses need only those in setup.cfg.
+    Invoke-Uv pip install --python $environment --no-deps --constraints constraints.txt libp2p
     $pins = (Get-Content constraints.txt) -notmatch '^torch=='
     Set-Content -LiteralPath (Join-Path $environment 'swarm-constraints.txt') -Value $pins -Encoding Ascii
+}
+
+# It has no wheels for this Python, and only --open-port needs it, so a machine without a compiler goes without.
+function Add-Miniupnpc {
+    & $uv pip install --python $environment --constraints constraints.txt miniupnpc 2>&1 | Out-Null
+    if ($LASTEXITCODE -ne 0) {
+        Write-Host 'install: --open-port is left out, since miniupnpc cannot be built. It needs a C compiler'
+    }
 }
 
 function Test-Torch {
@@ -112,7 +155,7 @@ while ($words.Count -gt 0 -and $words[0] -ne 'join') {
         '--torch' {
             $build = $words[1]
             $used = 2
-            if ($build -notmatch '^(cpu|cu\d+)$') { Stop-Install '--torch needs a build: cpu, cu126 or cu130.' }
+            if ($build -notmatch '^(cpu|cu\d+)$') { Stop-Install '--torch needs a build: cpu, cu126 or cu132.' }
         }
         '--print-torch' { Get-TorchBuild; exit 0 }
         '--help' { (Get-Content -LiteralPath $PSCommandPath -TotalCount 11) -replace '^# ?'; exit 0 }
@@ -129,7 +172,8 @@ $source = Split-Path $PSScriptRoot
 if (-not (Test-Path -LiteralPath (Join-Path $source 'swarm/version.py'))) {
     Stop-Install "$source is not a copy of swarm." 'Run this script where it was unpacked or cloned.'
 }
-if (-not $build) { $build = Get-TorchBuild }
+$isChosen = [bool]$build
+if (-not $isChosen) { $build = Get-TorchBuild }
 
 $encoding = [Console]::OutputEncoding
 Push-Location -LiteralPath $source
@@ -137,9 +181,17 @@ try {
     [Console]::OutputEncoding = New-Object Text.UTF8Encoding # uv prints paths, and with them the user's name, in UTF-8
     $uv = Find-Uv
     $environment = Join-Path (& $uv tool dir) 'swarm-train'
+    if (-not $isChosen) {
+        if ($build -eq 'cu126' -and -not (Test-Cuda12Build)) {
+            Write-Host 'install: this version of torch was not found for CUDA 12'
+            $build = Get-BuildWithoutCuda12
+        }
+        if ($build -ne 'cu126') { Write-UnusedCards }
+    }
     Write-Host "install: installing swarm with the $build build of torch, which can take minutes"
     Install-Packages
     Test-Torch
+    if ($extras) { Add-Miniupnpc }
     Publish-Command
 } finally {
     Pop-Location

@@ -1,5 +1,6 @@
 """The scripts that install swarm, on mocked machines. uv is real but offline, and installs empty packages."""
 
+import ast
 import configparser
 import shutil
 import subprocess
@@ -14,7 +15,7 @@ from uv import find_uv_bin
 
 ROOT = Path(__file__).parent.parent
 TOOLS = "sh bash awk sed grep cat dirname mkdir cp mv cksum tail rm env mktemp paste printenv tee tr git".split()
-PINS = "torch==2.13.0\nhivemind==1.0\n"
+PINS = "torch==2.16.0\nhivemind==1.0\n"
 PROJECT = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
 WHEEL = "swarm_train-1.0-py3-none-any.whl"
 BACKEND = f"""
@@ -84,7 +85,7 @@ class Machine:
             (home / "bin" / name).symlink_to(shutil.which(name))
         for name in ("hivemind", "datasets", "bitsandbytes", "pip"):
             self.publish("index", name, "1.0", "2.0")
-        self.publish("index", "torch", "2.13.0", "2.14.1")
+        self.publish("index", "torch", "2.16.0", "2.16.1")
 
     def publish(self, index, name, *versions):
         folder = self.home / index / name
@@ -139,7 +140,7 @@ def machine(tmp_path):
     [
         ("", [], "cpu"),
         ("", [RYZEN, UHD], "cpu"),
-        ("", [RADEON, ARC], "rocm7.2"),
+        ("", [RADEON, ARC], "rocm"),
         ("", [UHD, ARC], "xpu"),
         ("580.65.06, 8.6", [RADEON], "default"),
         ("550.54, 8.6", [], "cu126"),
@@ -154,6 +155,25 @@ def test_the_build_of_torch_suits_the_gpu(machine, nvidia, cards, build):
     assert machine.run("install", "--print-torch") == f"{build}\n"
 
 
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize(
+    "card, published, installed, warning",
+    [
+        ("580.65, 6.1, GTX 1060", "cpu", "2.16.0+cpu", "GTX 1060 will not be used: CUDA 13 needs a card"),
+        ("550.54, 8.6, RTX 3060", "cpu", "2.16.0", "RTX 3060 will not be used until you update its driver"),
+        ("580.65, 6.1, GTX 1060", "cu126", "2.16.0+cu126", ""),
+        ("580.65, 8.6, RTX 3060", "cu126", "2.16.0", ""),
+    ],
+)
+def test_a_card_that_the_build_cannot_use_is_named(machine, card, published, installed, warning):
+    machine.program("nvidia-smi", f"echo '{card}'")
+    make_wheel(machine.home / "wheels", "torch", f"2.16.0+{published}")
+    found = {} if installed == "2.16.0" else {"PIP_FIND_LINKS": "wheels"}
+    output = machine.run("install", "--light", SWARM_TORCH_INDEX="", **found)
+    assert machine.installed["torch"] == installed
+    assert warning in output and ("will not be used" in output) == bool(warning)
+
+
 @pytest.mark.parametrize("system, words", [("Darwin", "Intel Macs"), ("MINGW64_NT-10.0", "wsl --install")])
 def test_unsupported_systems_are_refused(machine, system, words):
     machine.program("uname", f"echo {system}")
@@ -165,9 +185,9 @@ def test_unsupported_systems_are_refused(machine, system, words):
 def test_apple_silicon_gets_the_default_build_and_bitsandbytes(machine, command):
     machine.program("uname", "echo Darwin")
     machine.program("sysctl", "echo 1")
-    machine.publish("builds", "torch", "2.13.0+cpu")
+    machine.publish("builds", "torch", "2.16.0+cpu")
     machine.run(*command)
-    assert machine.installed["torch"] == "2.13.0" and "bitsandbytes" in machine.installed
+    assert machine.installed["torch"] == "2.16.0" and "bitsandbytes" in machine.installed
 
 
 @pytest.mark.slow_repeats
@@ -177,9 +197,9 @@ def test_install_uses_the_pins_of_its_source_and_joins(machine, kind):
         for command in ("init", "add .", "-c user.name=test -c user.email=test@example.org commit -m test"):
             subprocess.run(["git", *command.split()], cwd=machine.checkout, check=True, capture_output=True)
     source = {"folder": "my checkout", "wheel": f"my checkout/{WHEEL}", "git": machine.checkout.as_uri()}[kind]
-    machine.publish("builds", "torch", "2.13.0+cpu", "2.14.1+cpu")
+    machine.publish("builds", "torch", "2.16.0+cpu", "2.16.1+cpu")
     assert "swarm join word --name ada" in machine.run("install", "--light", source, "join", "word", "--name", "ada")
-    assert machine.installed == {"swarm_train": "1.0", "hivemind": "1.0", "torch": "2.13.0+cpu", "pip": "2.0"}
+    assert machine.installed == {"swarm_train": "1.0", "hivemind": "1.0", "torch": "2.16.0+cpu", "pip": "2.0"}
 
 
 @pytest.mark.slow_repeats
@@ -198,7 +218,8 @@ def test_remote_sources_and_the_build_are_passed_to_uv(machine, source, url):
         if [ "$last" = --target ]; then mkdir -p "$share"; : >"$share/constraints.txt"; fi
         last=$word
     done"""
-    machine.program("uv", f'{unpack}; echo "torch==2.13.0+rocm7.2 $*"; [ "$1" = pip ]')
+    version = '[ "$1" != --version ] || exec echo uv 9.0.0'
+    machine.program("uv", f'{unpack}; {version}; echo "torch==2.16.0+cpu $*"; [ "$1" = pip ]')
     output = machine.run("install", source, code=1, PYTHON=sys.executable, SWARM_TORCH_INDEX="")
     assert f"swarm-train[all] @ {url}\n" in output and "--torch-backend=cpu" in output
 
@@ -210,7 +231,7 @@ def test_wrong_arguments_install_nothing(machine, arguments):
 
 def test_a_missing_or_old_uv_is_replaced_by_a_download(machine):
     (machine.home / "bin" / "uv").rename(machine.home / "uv")
-    machine.program("uv", "exit 2")
+    machine.program("uv", "echo uv 0.9.30")
     assert "uv cannot be downloaded" in machine.run("install", code=1)
     machine.program("curl", """echo 'mkdir -p "$UV_UNMANAGED_INSTALL"; mv "$HOME/uv" "$UV_UNMANAGED_INSTALL"'""")
     machine.run("install")
@@ -230,13 +251,35 @@ def test_without_a_supported_python_the_advice_works(machine, script):
     machine.program("python", "exit 1", folder="venv/bin")  # left by a failed installation on an older Python
     (machine.home / "venv" / "pyvenv.cfg").touch()
     assert "export PYTHON=" in machine.run(script, code=1) and not machine.installed
-    assert "is not Python 3.11" in machine.run(script, code=1, PYTHON="python3")
+    assert "is not Python 3.15" in machine.run(script, code=1, PYTHON="python3")
     machine.run(script, PYTHON=sys.executable)
     assert "swarm_train" in machine.installed
 
 
+@pytest.mark.slow
+def test_an_environment_with_an_earlier_python_is_replaced_and_keeps_its_extras(machine):
+    venv = machine.home / "venv"
+    machine.program("python", '[ "$1" = -c ] && echo 3.11 final', folder="venv/bin")
+    (venv / "lib/python3.11/site-packages/torch-2.13.0+cpu.dist-info").mkdir(parents=True)
+    for name in ("pyvenv.cfg", "setup.light", "setup.run", "notes.txt"):
+        (venv / name).touch()
+    assert "swarm start --check in" in machine.run("start", "--check")
+    assert [folder.name for folder in (venv / "lib").iterdir()] == ["python3.15"]
+    assert "datasets" in machine.installed and (venv / "notes.txt").exists()
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("script", ["install", "setup"])
+@pytest.mark.parametrize("can_be_built", [False, True])
+def test_miniupnpc_is_added_where_it_can_be_built(machine, script, can_be_built):
+    if can_be_built:
+        machine.publish("index", "miniupnpc", "2.3")
+    assert ("--open-port is left out" in machine.run(script)) != can_be_built
+    assert "swarm_train" in machine.installed and ("miniupnpc" in machine.installed) == can_be_built
+
+
 def test_the_configuration_of_pip_is_used(machine):
-    make_wheel(machine.home / "wheels", "torch", "2.13.0+cpu")
+    make_wheel(machine.home / "wheels", "torch", "2.16.0+cpu")
     machine.publish("extra", "pip", "3.0")
     machine.publish("extra", "hivemind", "3.0")
     (machine.home / "limits.txt").write_text("datasets<2\n")
@@ -245,17 +288,17 @@ def test_the_configuration_of_pip_is_used(machine):
         print(f"install.extra-index-url='\\nfile:///absent\\n{machine.home.as_uri()}/extra'", file=settings)
         print(f"global.constraint='{machine.home}/limits.txt'", file=settings)
     machine.run("setup", PIP_FIND_LINKS="absent ~/wheels")
-    expected = {"swarm_train": "1.0", "torch": "2.13.0+cpu", "pip": "3.0", "hivemind": "1.0", "datasets": "1.0"}
+    expected = {"swarm_train": "1.0", "torch": "2.16.0+cpu", "pip": "3.0", "hivemind": "1.0", "datasets": "1.0"}
     assert machine.installed == expected
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("before, after", [("2.14.1+own", "2.14.1+own"), ("2.12.0+own", "2.13.0+rocm7.2")])
+@pytest.mark.parametrize("before, after", [("2.16.1+own", "2.16.1+own"), ("2.13.0+own", "2.16.0+rocm10.1")])
 def test_setup_chooses_the_build_again_only_if_the_installed_version_is_not_allowed(machine, before, after):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", machine.home / "venv"], check=True)
     make_wheel(machine.home, "torch", before)
     shutil.unpack_archive(next(machine.home.glob("*.whl")), next(machine.home.glob("venv/lib/*/site-packages")), "zip")
-    machine.publish("builds", "torch", "2.13.0+rocm7.2")
+    machine.publish("builds", "torch", "2.16.0+rocm10.1")
     machine.add_cards([RADEON])
     machine.run("setup", "light")
     assert machine.installed["torch"] == after and "bitsandbytes" in machine.installed
@@ -272,19 +315,19 @@ def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, comm
 @pytest.mark.slow
 def test_setup_tries_the_gpu_build_again_until_its_index_has_it(machine):
     machine.add_cards([RADEON])
-    assert "--torch default" in machine.run("install", "--torch", "rocm7.2", code=1)
+    assert "--torch default" in machine.run("install", "--torch", "rocm", code=1)
     assert "taking the default build" in machine.run("setup", "light")
-    assert "trying again" in machine.run("setup", "light") and machine.installed["torch"] == "2.13.0"
-    machine.publish("builds", "torch", "2.13.0+rocm7.2")
+    assert "trying again" in machine.run("setup", "light") and machine.installed["torch"] == "2.16.0"
+    machine.publish("builds", "torch", "2.16.0+rocm10.1")
     machine.run("setup", "light")
-    assert machine.installed["torch"] == "2.13.0+rocm7.2" and machine.run("setup", "light") == ""
+    assert machine.installed["torch"] == "2.16.0+rocm10.1" and machine.run("setup", "light") == ""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", [[], ["--venv", "venv"]])
 def test_installing_again_replaces_another_build_of_torch(machine, place):
-    machine.publish("builds", "torch", "2.13.0+cpu")
-    for build, version in (("cpu", "2.13.0+cpu"), ("default", "2.13.0"), ("cpu", "2.13.0+cpu")):
+    machine.publish("builds", "torch", "2.16.0+cpu")
+    for build, version in (("cpu", "2.16.0+cpu"), ("default", "2.16.0"), ("cpu", "2.16.0+cpu")):
         machine.run("install", "--light", "--torch", build, *place)
         assert machine.installed["torch"] == version
 
@@ -329,3 +372,27 @@ def test_programs_of_a_checkout_find_their_environment(machine, arguments):
         machine.program(name, 'echo "$@"', folder="venv/bin")
     assert run(*arguments).stdout.split() == ["-S", *arguments]
     assert run("-c", "import swarm; print('imported')").stdout == "imported\n"
+
+
+def test_an_earlier_python_restarts_or_gives_advice(machine):
+    def run(*arguments):
+        environ = {"PATH": "", "SWARM_VENV": machine.home / "venv", "PYTHONPATH": f"{machine.home}:{ROOT}"}
+        return subprocess.run([sys.executable, *arguments], cwd=ROOT, env=environ, capture_output=True, text=True)
+
+    (machine.home / "sitecustomize.py").write_text("import sys; sys.version_info = (3, 11, 2, 'final', 0)")
+    (machine.home / "bin" / "swarm").write_text("import swarm.__main__")
+    for arguments in (["-m", "swarm.peer"], [machine.home / "bin" / "swarm"]):
+        assert (advice := run(*arguments).stderr).startswith("swarm needs Python 3.15") and "scripts/setup" in advice
+    for name in ("python", "swarm"):
+        machine.program(name, 'echo "$@"', folder="venv/bin")
+    assert run("-m", "swarm.peer").stdout == "-m swarm.peer\n"
+    assert "ImportError: swarm needs Python 3.15" in run("-c", "import swarm").stderr
+
+
+def test_an_earlier_python_can_parse_what_runs_before_the_restart():
+    code = (
+        "import sys, swarm; print(*(sys.modules[name].__file__ for name in sys.modules if 'swarm.' in name), sep='|')"
+    )
+    files = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    for file in [*files.strip().split("|"), ROOT / "swarm/__init__.py", ROOT / "scripts/monitor.py"]:
+        ast.parse(Path(file).read_text(), file, feature_version=(3, 9))

@@ -24,7 +24,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - name: Move to the newest allowed versions
         if: github.event_name == 'schedule'
         run: pip install uv && scripts/lock --upgrade
@@ -35,7 +35,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-22.04, ubuntu-24.04-arm, macos-15] # the Python of the first is too old
+        os: [ubuntu-22.04, ubuntu-24.04-arm, macos-15] # the installer must download Python
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     env:
@@ -99,7 +99,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: scripts/setup dev
       - run: .venv/bin/swarm doctor
       - name: Train with two real peers

@@ -16,13 +16,14 @@ STAND_INS = """
 function Write-Call { Add-Content -LiteralPath "$env:LOCALAPPDATA/calls" (ConvertTo-Json -Compress @($args)) }
 function uv {
     $global:LASTEXITCODE = 0
-    if ($args -contains '--help') { return 'possible values: cpu, cu130' }
+    if ($args -contains '--version') { return 'uv 9.0.0' }
+    if ($args -contains 'compile') { return $env:CUDA_12_BUILD }
     if ($args -contains '--bin') { return "$env:LOCALAPPDATA/bin" }
     if ($args -contains 'dir') { return "$env:LOCALAPPDATA/tools" }
     if (Test-Path constraints.txt) { Write-Call uv @args }
     if ($args -contains $env:FAILING) { $global:LASTEXITCODE = 1 }
 }
-function nvidia-smi { $env:CARDS -split ';' }
+function nvidia-smi { $env:CARDS -split ';' -replace '$', ', GeForce' }
 function swarm { Write-Call swarm @args $env:PATH.Split([IO.Path]::PathSeparator)[0]; $global:LASTEXITCODE = 77 }
 $python = Join-Path (Join-Path (uv tool dir) 'swarm-train') 'Scripts/python.exe'
 $null = New-Item -Path "function:global:$python" -Value { $global:LASTEXITCODE = [int]($env:FAILING -eq 'torch') }
@@ -54,10 +55,10 @@ def install(tmp_path):
     "cards, build",
     [
         ("NVIDIA-SMI has failed", "cpu"),
-        ("581.29, 8.9", "cu130"),
+        ("581.29, 8.9", "cu132"),
         ("552.44, 8.6", "cu126"),
         ("581.29, 6.1;581.29, 8.9", "cu126"),
-        ("581.29, 6.1;581.29, 12.0", "cu130"),
+        ("581.29, 6.1;581.29, 12.0", "cu132"),
     ],
 )
 def test_the_build_of_torch_suits_the_card(install, cards, build):
@@ -65,9 +66,12 @@ def test_the_build_of_torch_suits_the_card(install, cards, build):
 
 
 def test_the_line_installs_the_pinned_packages_and_joins(install, tmp_path):
-    code, _, (tool, hivemind, path, join) = install("join 14Bc --data 'my text'", CARDS="581.29, 8.9")
-    assert "--constraints constraints.txt" in tool and "--torch-backend cu130" in tool and tool.endswith(" .[all]")
+    code, _, (tool, hivemind, libp2p, miniupnpc, path, join) = install(
+        "join 14Bc --data 'my text'", CARDS="581.29, 8.9"
+    )
+    assert "--constraints constraints.txt" in tool and "--torch-backend cu132" in tool and tool.endswith(" .[all]")
     assert hivemind.endswith("--python-platform linux --no-deps --constraints constraints.txt hivemind")
+    assert libp2p.endswith("--no-deps --constraints constraints.txt libp2p") and miniupnpc.endswith(" miniupnpc")
     assert path == "uv tool update-shell"
     assert code == 77 and join.startswith("swarm join 14Bc --data my text ") and Path(join).name == "bin"
     pins = next(tmp_path.glob("*/tools/swarm-train/swarm-constraints.txt")).read_text()
@@ -77,18 +81,37 @@ def test_the_line_installs_the_pinned_packages_and_joins(install, tmp_path):
 @pytest.mark.parametrize(
     "label, build, is_replaced",
     [
-        ("", "cu130", True),
-        ("+cu126", "cu130", True),
-        ("+cu130", "cpu", True),
-        ("+cu130", "cu130", False),
+        ("", "cu132", True),
+        ("+cu126", "cu132", True),
+        ("+cu132", "cpu", True),
+        ("+cu132", "cu132", False),
         ("", "cpu", False),
     ],
 )
 def test_only_another_build_of_torch_is_replaced(install, tmp_path, label, build, is_replaced):
     environment = next(tmp_path.glob("*/tools/swarm-train"))
-    (environment / f"Lib/site-packages/torch-2.13.0{label}.dist-info").mkdir(parents=True)
+    (environment / f"Lib/site-packages/torch-2.16.0{label}.dist-info").mkdir(parents=True)
     _, _, calls = install(f"--torch {build}")
     assert ("--reinstall-package torch" in calls[0]) == is_replaced and "--managed-python" in calls[0]
+
+
+@pytest.mark.parametrize(
+    "card, found, build, warning",
+    [
+        ("581.29, 6.1", "", "cpu", "GeForce will not be used: CUDA 13 needs a card"),
+        ("552.44, 8.6", "", "cu132", "GeForce will not be used until you update its driver"),
+        ("581.29, 6.1", "torch==2.16.0+cu126", "cu126", ""),
+    ],
+)
+def test_a_card_that_the_build_cannot_use_is_named(install, card, found, build, warning):
+    code, output, _ = install(CARDS=card, CUDA_12_BUILD=found)
+    assert code == 0 and f"the {build} build" in output
+    assert warning in output and ("will not be used" in output) == bool(warning)
+
+
+def test_a_machine_without_a_compiler_goes_without_miniupnpc(install):
+    code, output, _ = install(FAILING="miniupnpc")
+    assert code == 0 and "--open-port is left out" in output and "done" in output
 
 
 def test_a_light_installation_for_the_cpu_needs_only_pypi(install):
@@ -103,7 +126,7 @@ def test_a_light_installation_for_the_cpu_needs_only_pypi(install):
         ("14Bc", {}, "follows the word join", 0),
         ("", {"PROCESSOR_ARCHITECTURE": "ARM64"}, "wsl --install", 0),
         ("join 14Bc", {"FAILING": "install"}, "installing failed", 1),
-        ("join 14Bc", {"FAILING": "torch"}, "Visual C++", 2),
+        ("join 14Bc", {"FAILING": "torch"}, "Visual C++", 3),
     ],
 )
 def test_a_problem_ends_it_with_advice(install, arguments, variables, words, num_calls):

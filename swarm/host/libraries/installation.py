@@ -40,6 +40,7 @@ _PRESETS = (
     *(f"topologies/{name}" for name in ("gpt-jt", "home-100", "home-asym", "nat", "thin-10", "yardstick")),
 )
 """They are listed, because users keep their own run files beside them"""
+_WITHOUT_WHEELS = ("miniupnpc",)
 _PACKAGE_ENDINGS = (".py", ".json", ".html", ".cpp", ".typed")
 """Not those of caches, which contain local paths"""
 
@@ -50,7 +51,8 @@ def require(package: str, purpose: str, *, distribution: str = "") -> None:
     if importlib.util.find_spec(package) is None:
         raise ConfigError(
             f"{purpose} needs the package {distribution or package}",
-            why="it is not installed",
+            why="it is not installed"
+            + (", and installing it needs a C compiler" if package in _WITHOUT_WHEELS else ""),
             do=install_command(distribution or package),
         )
 
