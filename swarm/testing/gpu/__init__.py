@@ -1,4 +1,4 @@
-"""A stand-in GPU for the CPU build of torch: `cuda:0`, `xpu:0` or `mps:0`, with real values in main memory.
+"""A stand-in GPU for the CPU or CUDA build of torch: `cuda:0`, `xpu:0` or `mps:0`, with real values in main memory.
 
 It uses torch's own dispatcher, autocast rules and backward thread, and the CPU's kernels. It rejects operands on two
 devices, counts launches, host waits and bytes, runs out of memory, and as `mps` enforces Metal's rule of one thread.

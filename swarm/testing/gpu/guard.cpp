@@ -1,4 +1,4 @@
-// Tells a CPU build of torch that it has one device: AS_CUDA, AS_XPU or AS_MPS. The kernels are in kernels.py.
+// Tells torch that it has one device: AS_CUDA, AS_XPU or AS_MPS. The kernels are in kernels.py.
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/detail/MPSHooksInterface.h>
 #include <ATen/detail/XPUHooksInterface.h>
@@ -27,7 +27,12 @@ struct Guard : impl::NoOpDeviceGuardImpl<KIND> {
   void block(void*, const Stream&) const override {}
   bool queryEvent(void*) const override { return true; }
 };
-static impl::DeviceGuardImplRegistrar guard(KIND, new Guard());
+
+// Called after torch is imported, since its CUDA build registers a guard of its own.
+extern "C" void install_guard() {
+  impl::device_guard_impl_registry[static_cast<size_t>(DeviceType::CUDA)] = nullptr;
+  impl::device_guard_impl_registry[static_cast<size_t>(KIND)] = new Guard();
+}
 
 template <typename Interface>
 struct Hooks : Interface {
@@ -60,6 +65,10 @@ struct CUDAHooks : Hooks<CUDAHooksInterface> {
   CUDAHooks(CUDAHooksArgs) {}
   bool hasCUDA() const override { return true; }
 };
-REGISTER_CUDA_HOOKS(CUDAHooks);
+// With the usual priority, the hooks of the CUDA build could not be registered, which ends the process.
+C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, REGISTRY_FALLBACK, CUDAHooks);
 #endif
+
+// torch keeps the hooks that it finds first, so it never uses those of its CUDA build.
+static const auto& first_cuda_hooks = detail::getCUDAHooks();
 }

@@ -22,7 +22,7 @@ INDEXING = {"index", "_index_put_impl_"}
 SPARSE = {*INDEXING, "gather", "scatter_", "index_select", "index_add_", "nll_loss_forward"}
 """they touch only the indexed part of their first operand"""
 SINGLE_KERNELS = {"copy_", "convolution", "convolution_backward"}
-"""torch would choose among kernels of the real device, which the CPU's build lacks"""
+"""torch would choose among kernels of the real device, which cannot run here"""
 OVERWRITING = {"copy_", "fill_", "zero_"}
 
 _C: Any = torch._C
@@ -35,22 +35,25 @@ _libraries: list[Any] = []
 
 
 def register_aten() -> None:
+    """This also replaces every kernel that the build of torch has for the real device."""
     key, library = meter.kind.upper(), _library("aten")
-    for full_name in _C._dispatch_get_all_op_names():
-        space, _, rest = full_name.partition("::")
-        name, _, overload = rest.partition(".")
-        if space != "aten" or name == "set_" or _C._dispatch_has_kernel_for_dispatch_key(full_name, key):
-            continue
-        is_one_kernel = rest in SINGLE_KERNELS or (name.startswith("_foreach_") and meter.kind != "mps")
-        if is_one_kernel or _C._dispatch_has_kernel_for_dispatch_key(full_name, "CPU"):
-            operator = getattr(getattr(torch.ops.aten, name), overload or "default")
-            library.impl(operator, _kernel(operator, name), key)
-    library.impl("scaled_dot_product_attention", _attention, f"Autograd{key}")
     emulated: dict[str, Callable[..., Any]] = {}
     if meter.kind != "mps":  # Metal has no fused backward
         emulated |= {"_fused_rms_norm": _rms_norm, "_fused_rms_norm_backward": _rms_norm_backward}
     if meter.kind == "cuda":
         emulated |= {"_flash_attention_forward": varlen.forward, "_flash_attention_backward": varlen.backward}
+    for full_name in _C._dispatch_get_all_op_names():
+        space, _, rest = full_name.partition("::")
+        name, _, overload = rest.partition(".")
+        if space != "aten" or name in emulated:
+            continue
+        has_real_kernel = _C._dispatch_has_kernel_for_dispatch_key(full_name, key)
+        is_one_kernel = rest in SINGLE_KERNELS or (name.startswith("_foreach_") and meter.kind != "mps")
+        is_computed = name != "set_" and (is_one_kernel or _C._dispatch_has_kernel_for_dispatch_key(full_name, "CPU"))
+        if is_computed or has_real_kernel:
+            operator = getattr(getattr(torch.ops.aten, name), overload or "default")
+            library.impl(operator, _kernel(operator, name) if is_computed else _generic(operator), key)
+    library.impl("scaled_dot_product_attention", _attention, f"Autograd{key}")
     for name, on_cpu in emulated.items():
         library.impl(name, _kernel(getattr(torch.ops.aten, name).default, name, on_cpu), key)
 
@@ -67,10 +70,15 @@ def _library(space: str) -> Any:
     return _libraries[-1]
 
 
+def _generic(operator: Any) -> Callable[..., Any]:
+    """For an operator whose kernel for the CPU touches no values itself, such as a view or a composite."""
+    return lambda *args, **kwargs: operator.redispatch(_CPU_KEY, *args, **kwargs)
+
+
 def _kernel(operator: Any, name: str, on_cpu: Callable[..., Any] | None = None) -> Callable[..., Any]:
     """`on_cpu` computes an operator that has no kernel for the CPU."""
     if name in VIEWS:
-        return lambda *args, **kwargs: operator.redispatch(_CPU_KEY, *args, **kwargs)
+        return _generic(operator)
     takes_numbers = _C._should_allow_numbers_as_tensors(name)
     wants_tensor = [str(argument.type) == "Tensor" and not takes_numbers for argument in operator._schema.arguments]
 

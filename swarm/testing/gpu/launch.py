@@ -52,8 +52,8 @@ def why_unavailable() -> str:
     """Why this machine cannot have the stand-in, or ""."""
     if sys.platform != "linux":
         return "the stand-in GPU needs Linux"
-    if any((_torch_folder() / "lib").glob("libtorch_[ch][ui][dp]*.so")):
-        return "the stand-in GPU needs the CPU build of torch"
+    if any((_torch_folder() / "lib" / f"libtorch_{name}.so").exists() for name in ("hip", "xpu")):
+        return "the stand-in GPU needs the CPU or CUDA build of torch"
     return "" if shutil.which("g++") else "the stand-in GPU needs g++"
 
 
@@ -79,8 +79,10 @@ class _TorchLoader(importlib.machinery.SourceFileLoader):
         self._settings = settings
 
     def exec_module(self, module: ModuleType) -> None:
-        ctypes.CDLL(str(_compiled(self._settings.kind) / "guard.so"))  # first: torch looks for its devices only once
+        # First, since torch looks for its devices only once.
+        guard = ctypes.CDLL(str(_compiled(self._settings.kind) / "guard.so"))
         super().exec_module(module)
+        guard.install_guard()
         importlib.import_module("swarm.testing.gpu.runtime").install(self._settings)
 
 

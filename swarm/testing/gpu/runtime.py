@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import functools
 import json
 from types import SimpleNamespace
 from typing import Any
@@ -60,6 +61,7 @@ def install(settings: StandIn) -> None:
     else:
         _install_mps()
     _patch(torch, Generator=_Generator)
+    _patch(torch.version, cuda="13.0" if settings.kind == "cuda" else None)
     _patch(device_timing, product_seconds=_product_seconds)
     _patch(torch._C, _get_accelerator=lambda: torch.device(settings.kind))
     _patch(
@@ -97,7 +99,6 @@ def _install_card() -> None:
     module = getattr(torch, meter.kind)
     _patch(torch.Tensor, record_stream=lambda self, stream: None)
     if meter.kind == "cuda":
-        _patch(torch.version, cuda="13.0")
         _patch(torch.backends.cuda, is_flash_attention_available=lambda: True)
         _patch(torch._C, _cuda_getCurrentRawStream=lambda index: 0)
     _patch(
@@ -131,7 +132,8 @@ def _install_card() -> None:
 
 
 def _install_mps() -> None:
-    _patch(torch.backends.mps, is_available=lambda: True, is_built=lambda: True)
+    # The compiler looks for the function inside the cache of `is_available`.
+    _patch(torch.backends.mps, is_available=functools.cache(lambda: True), is_built=lambda: True)
     _patch(torch.backends.mps, is_macos_or_newer=lambda major, minor: True)
     _patch(
         torch.mps,
