@@ -7,8 +7,10 @@ these. Here the packages are created without running them.
 
 import importlib
 import importlib.util
+import multiprocessing
 import os
 import sys
+import threading
 import types
 
 _UTILS = {
@@ -42,9 +44,20 @@ def skip_hivemind_init() -> None:
         setattr(utils, name, getattr(importlib.import_module(f"hivemind.utils.{module}"), name))
     logger = sys.modules["hivemind.utils.logging"].get_logger("hivemind")
     logger.setLevel(os.environ.get("HIVEMIND_LOGLEVEL", "CRITICAL"))
-    if importlib.util.find_spec("uvloop") is None:
+    _import_asyncio_utils()
+
+
+def _import_asyncio_utils() -> None:
+    """The module imports uvloop, and makes a `multiprocessing.Lock` that only threads share. For that lock, Python
+    would start a second interpreter, which warns of a leaked semaphore whenever a peer is killed or pauses."""
+    lacks_uvloop = importlib.util.find_spec("uvloop") is None
+    if lacks_uvloop:
         sys.modules["uvloop"] = types.ModuleType("uvloop")
-        try:
-            importlib.import_module("hivemind.utils.asyncio")
-        finally:
+    process_lock = multiprocessing.Lock
+    vars(multiprocessing)["Lock"] = threading.Lock
+    try:
+        importlib.import_module("hivemind.utils.asyncio")
+    finally:
+        vars(multiprocessing)["Lock"] = process_lock
+        if lacks_uvloop:
             del sys.modules["uvloop"]  # uvicorn would use it

@@ -26,6 +26,12 @@ def test_the_dht_loads_without_torch():
     assert "hivemind.dht.node" in loaded and not {"torch", "hivemind.moe"} & loaded
 
 
+def test_loading_the_dht_starts_no_process_and_leaves_no_semaphore():
+    program = "import os, psutil, swarm.network.discovery.dht; os._exit(len(psutil.Process().children()))"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 @pytest.mark.parametrize(
     ("steps", "variables", "level"),
     [
