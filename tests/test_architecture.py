@@ -257,6 +257,27 @@ def test_the_lowest_layer_uses_the_standard_library_and_yaml_only():
             assert {module.split(".")[0] for module in modules} <= light, name_of(path)
 
 
+def names_used_while_loading(node):
+    """Bodies and annotations of functions are evaluated later. Dataclasses and pydantic evaluate those of fields."""
+    if isinstance(node, ast.Name):
+        yield node.id
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        children = [*node.decorator_list, *node.args.defaults, *filter(None, node.args.kw_defaults)]
+    else:
+        children = [] if isinstance(node, ast.Lambda | ast.TypeAlias) else ast.iter_child_nodes(node)
+    for child in children:
+        yield from names_used_while_loading(child)
+
+
+def test_loading_a_module_resolves_none_of_its_lazy_imports():
+    def resolved(tree):
+        lazy = [alias for node in tree.body if getattr(node, "is_lazy", False) for alias in node.names]
+        return {alias.asname or alias.name.split(".")[0] for alias in lazy} & set(names_used_while_loading(tree))
+
+    assert resolved(ast.parse("lazy from a import B, C\nclass D:\n b: B\n def f(self) -> C: C()")) == {"B"}
+    assert [(name_of(path), name) for path, tree in trees_with(r"\nlazy ").items() for name in resolved(tree)] == []
+
+
 def test_no_file_exceeds_the_line_limit():
     ours = [path for folder in ("swarm", "scripts", "tests") for path in (ROOT / folder).rglob("*.py")]
     assert [name_of(path) for path in ours if len(path.read_text().splitlines()) > MAX_LINES] == []
@@ -333,6 +354,6 @@ def test_only_the_store_names_the_files_of_a_run():
 def test_simulated_code_has_neither_a_clock_nor_randomness_of_its_own():
     """Otherwise a seed would not fix the outcome of a simulation. Use the loop's time and `Context.chance`."""
     folders = [ROOT / "swarm" / name for name in ("averaging", "testing/faults", "testing/large", "testing/week")]
-    leak = re.compile(r"^(?:import|from) (?:time|datetime)\b|\brandom\.(?:[a-z]+\(|Random\(\))", re.MULTILINE)
+    leak = re.compile(r"^(?:lazy )?(?:import|from) (?:time|datetime)\b|\brandom\.(?:[a-z]+\(|Random\(\))", re.MULTILINE)
     texts = {path: text for path, text in PACKAGE.items() if any(map(path.is_relative_to, folders))}
     assert [(name_of(path), found) for path, text in texts.items() for found in leak.findall(text)] == []
