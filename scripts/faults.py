@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, Any
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # for the simulators, which are not installed
 
 from swarm.errors import ConfigError
+from swarm.host.libraries.triton_leaks import hide_leak_report
 from swarm.host.program import guarded, quiet_libraries, start
 
 if TYPE_CHECKING:
@@ -286,6 +287,7 @@ def play_days(size: str, seeds: Sequence[int], *, hours: float, halves: bool) ->
     from simulators.week.gpt_jt import play_gpt_jt_day
 
     _quiet()
+    hide_leak_report()
     gc.freeze()
     failed = 0
     for seed in seeds:
@@ -305,6 +307,7 @@ def _quiet() -> None:
 def _start_worker() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process handles Ctrl+C
     quiet_libraries(False)
+    hide_leak_report()
     _quiet()
     importlib.import_module("simulators.faults.scenario")
     gc.freeze()  # or the collector would visit all objects of torch again and again

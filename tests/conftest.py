@@ -26,6 +26,7 @@ import pytest
 from hypothesis.internal.conjecture import providers
 
 import swarm.network  # noqa: F401  # tests can import hivemind only after this
+from swarm.host.libraries.triton_leaks import hide_leak_report
 from tests.warm_python import serving, warm_starts
 
 OURS = ("p2pd", "watchdog.py")
@@ -113,6 +114,7 @@ def pytest_collectstart():
 
 
 def pytest_collection_finish():
+    hide_leak_report()
     gc.freeze()  # libraries and tests are there to the end: the collector need not go through them again and again
     gc.set_threshold(20_000)  # most objects of a test are freed without it
     gc.enable()

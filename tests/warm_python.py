@@ -7,9 +7,10 @@ that a fork starts are forks too. It does not suit tests of imports, of the vari
 a process's memory or children.
 """
 
+import atexit
 import contextlib
 import gc
-import importlib
+import importlib.util
 import json
 import os
 import runpy
@@ -80,6 +81,8 @@ def request_run(address, *arguments):
 
 def serve():
     """Returns only in a fork, with the request that it should run."""
+    if importlib.util.find_spec("triton"):  # as in swarm/host/libraries/triton_leaks.py
+        atexit.register(lambda: os.dup2(os.open(os.devnull, os.O_WRONLY), 2))
     gc.disable()
     for name in LIBRARIES:
         importlib.import_module(name)

@@ -23,6 +23,7 @@ from typing import Any, NoReturn, TextIO
 
 from swarm.errors import SwarmError, did_you_mean
 from swarm.host import operations, system
+from swarm.host.libraries.triton_leaks import hide_leak_report
 from swarm.host.output_filter import filter_standard_streams
 from swarm.host.pasted import plain_addresses, plain_arguments
 
@@ -218,6 +219,7 @@ def import_quickly(modules: Sequence[str]) -> None:
     once more at the exit."""
     if all(name in sys.modules for name in modules):
         return
+    hide_leak_report()
     gc.disable()
     try:
         for name in modules:
