@@ -132,15 +132,18 @@ class Link:
         try:
             envelope = frames.pack_json({"m": method, "h": header or {}, "n": len(body)})
             self._outbox.send(frames.REQUEST, call, envelope, body, steady=steady)
-            answer = await asyncio.wait_for(waiting.future, timeout_s)
+            # After a stall of this process, `wait_for` would give up before an answer that has arrived is read.
+            await asyncio.wait([waiting.future], timeout=timeout_s)
+            if not waiting.future.done():
+                self._backoff.on_timeout(call, method, factor)
+                raise PeerGone(f"{method}: no answer from {self.peer_id[-6:]} within {timeout_s:.1f} s")
+            answer = waiting.future.result()
             self._fastest_call_s = min(self._fastest_call_s, clock() - began)
             if clock() - began <= deadline_s:
                 self._backoff.on_timely_answer(method)
             return answer
-        except TimeoutError:
-            self._backoff.on_timeout(call, method, factor)
-            raise PeerGone(f"{method}: no answer from {self.peer_id[-6:]} within {timeout_s:.1f} s") from None
         finally:
+            waiting.future.cancel()  # an error that came with this call's cancellation is then not logged
             del self._calls[call]
             if not waiting.answered and not self.closed.is_set():
                 self._cancel(call)

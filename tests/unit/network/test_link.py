@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 
 import pytest
 
@@ -61,8 +62,9 @@ def test_calls_interleave_both_ways_and_every_answer_finds_its_call():
                 assert answer == ({"n": number}, body)
 
             await asyncio.gather(*(ask(one, number) for number in range(30) for one in (asker, answerer)))
-            assert asker.bytes_sent == answerer.bytes_received
-            assert answerer.bytes_sent == asker.bytes_received
+            # The last acknowledgments may still be on their way.
+            await soon(lambda: asker.bytes_sent == answerer.bytes_received)
+            await soon(lambda: answerer.bytes_sent == asker.bytes_received)
 
     run(test)
 
@@ -277,6 +279,19 @@ def test_a_deadline_doubles_only_after_a_late_answer():
     run(test)
 
 
+def test_an_answer_that_arrives_while_this_peer_stalls_is_not_late():
+    async def test():
+        loop = asyncio.get_running_loop()
+        async with one_link() as (link, reader, writer):
+            asking = asyncio.create_task(link.call("echo", deadline_s=100))
+            _, call, _ = await read_frame(reader)
+            writer.write(frames.pack(frames.ANSWER, call, frames.pack_json({"h": {"a": 1}, "n": 0})))
+            loop.time = lambda: time.monotonic() + 101
+            assert await asking == ({"a": 1}, b"")
+
+    asyncio.run(test())
+
+
 def test_a_deadline_is_an_error_and_frees_the_other_side():
     async def test():
         started, cancelled = asyncio.Event(), asyncio.Event()
@@ -294,8 +309,8 @@ def test_a_deadline_is_an_error_and_frees_the_other_side():
                 await asker.call("forever", {}, b"body", deadline_s=0.2)
             await asyncio.wait_for(started.wait(), PATIENCE_S)
             await asyncio.wait_for(cancelled.wait(), PATIENCE_S)
-            await soon(lambda: not answerer._inbox._answering)
-            assert not asker._calls and answerer._inbox._budget.used == 0
+            await soon(lambda: answerer._inbox._budget.used == 0)  # once the cancelled handler's task is done
+            assert not asker._calls and not answerer._inbox._answering
             assert await asker.call("echo", {"a": 1}, deadline_s=PATIENCE_S) == ({"a": 1}, b"")
 
     run(test)

@@ -72,7 +72,7 @@ def test_cancelled_work_is_not_computed() -> None:
         task = asyncio.ensure_future(work(lambda: done.append(1), urgency=OWN))
         await asyncio.sleep(0)
         task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await asyncio.sleep(0)  # a future passes its cancellation on in a callback
         assert work.run_next() and done == []
 
     asyncio.run(scenario())
