@@ -160,7 +160,7 @@ class FileSections:
     @property
     def _random_access(self) -> tuple[RowReader, int] | None:
         """A reader and the smallest section, if each row can be read by itself."""
-        with self._lock:  # in Python 3.11, a `cached_property` would probe only one of all files at a time
+        with self._lock:  # a `cached_property` would let each thread probe the file, which may be remote
             if not self._is_probed:
                 self._access = self._probe()
                 self._is_probed = True

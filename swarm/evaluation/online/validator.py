@@ -119,10 +119,6 @@ class Validator:
         self._had_room = True
         self._has_skipped_answers = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
-        self._has_ended = threading.Event()
-        """Used instead of `join`: if Ctrl+C interrupts that, Python before 3.13 takes the thread for ended, and the
-        process aborts when it exits while the thread is inside torch."""
-        self._has_ended.set()
         self._in_stages: StageValidator | None = None
 
     def __enter__(self) -> Validator:
@@ -154,7 +150,6 @@ class Validator:
         """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
         self._shared = SharedValidation(peer.run, peer.network, peer.entry.store)
         peer.bus.listen(self._on_event)
-        self._has_ended.clear()
         self._thread.start()
 
     def finish(self) -> None:
@@ -163,10 +158,11 @@ class Validator:
         self._wake.set()
         timer = operations.StallTimer()
         with operations.track("validating the final weights"):
-            while not self._has_ended.wait(POLL_S):
+            while self._thread.is_alive():
                 if timer.has_stalled(operations.count()):
                     self._say_not_measured(f"its last validation has not advanced for {timer.limit_s:.0f} s")
                     return
+                self._thread.join(POLL_S)
 
     def close(self) -> None:
         self._is_closed = True
@@ -174,8 +170,8 @@ class Validator:
         if self._in_stages is not None:
             self._in_stages.close()
         self._evaluator.close()  # the thread may be waiting for a reward function
-        if self._has_ended.wait(ABANDON_S) and self._thread.is_alive():
-            self._thread.join(ABANDON_S)  # it still frees its tensors
+        if self._thread.is_alive():
+            self._thread.join(ABANDON_S)
 
     def _snapshots_that_fit(self, memory: MemoryPlan) -> int:
         """A state stays in memory until it is measured, while rounds make newer ones. The plan counts one."""
@@ -194,7 +190,7 @@ class Validator:
 
     def _on_event(self, event: Event) -> None:
         """Notes the weights at a milestone as soon as its round is applied. The last one is left to `finish`."""
-        if not isinstance(event, Round) or self._is_closed or self._has_ended.is_set():
+        if not isinstance(event, Round) or self._is_closed or not self._thread.is_alive():
             return
         snapshot = self._snapshot()
         before, self._milestone = self._milestone, self._milestone_of(snapshot)
@@ -218,7 +214,6 @@ class Validator:
             self._evaluator.between = lambda: None
             self._waiting.clear()
             self._evaluator.close()
-            self._has_ended.set()
 
     def _measure_forever(self) -> None:
         snapshot, is_extra, is_last = self._start, False, False

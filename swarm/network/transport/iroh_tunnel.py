@@ -20,7 +20,7 @@ from swarm.errors import PeerGone
 from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait
 from swarm.network.wire.keys import Keypair, key_of_peer_id, peer_id_of_key
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
-from swarm.network.wire.sockets import private_socket_pair
+from swarm.network.wire.sockets import nodelay_socket_pair
 
 HANDSHAKE_S, FLUSH_S = 10.0, 1.0
 HEAD_START_S = 1.0
@@ -122,7 +122,7 @@ class IrohTunnel:
 
     async def _as_socket(self, connection: iroh.Connection, stream: iroh.BiStream) -> Stream:
         """A socket pair gives links the flow control and the errors that they have with libp2p."""
-        inner, outer = private_socket_pair()
+        inner, outer = nodelay_socket_pair()
         outer.setblocking(False)
         self._background.spawn(_splice(connection, stream, outer))
         return await asyncio.open_connection(sock=inner, limit=CHUNK_BYTES)

@@ -36,15 +36,10 @@ def listen_error(listen: list[str], reason: str) -> NetworkError:
     )
 
 
-def private_socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Like `socket.socketpair`. On Windows that connects through a loopback port, and Python before 3.12.5 accepts
-    whichever program connects first. Raises OSError if another one did."""
+def nodelay_socket_pair() -> tuple[socket.socket, socket.socket]:
+    """Like `socket.socketpair`. On Windows that is a TCP connection, which would delay small writes."""
     one, other = socket.socketpair()
     if one.family == socket.AF_INET:
-        if one.getpeername() != other.getsockname() or other.getpeername() != one.getsockname():
-            one.close()
-            other.close()
-            raise ConnectionError("another program connected to an internal port")
         for end in (one, other):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return one, other

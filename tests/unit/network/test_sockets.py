@@ -3,26 +3,17 @@
 import ipaddress
 import socket
 
-import pytest
-
 from swarm.network.wire import interfaces
-from swarm.network.wire.sockets import private_socket_pair
+from swarm.network.wire.sockets import nodelay_socket_pair
 
 
-@pytest.mark.parametrize("has_intruder", [False, True])
-def test_a_pair_through_loopback_is_used_only_if_both_ends_are_ours(monkeypatch, has_intruder):
+def test_a_pair_through_loopback_does_not_delay_small_writes(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        clients = [socket.create_connection(listener.getsockname()) for _ in range(1 + has_intruder)]
-        pair = listener.accept()[0], clients[-1]
-        monkeypatch.setattr(socket, "socketpair", lambda: pair)
-        if has_intruder:
-            with pytest.raises(ConnectionError, match="another program"):
-                private_socket_pair()
-        else:
-            assert private_socket_pair() == pair
-        assert [end.fileno() == -1 for end in pair] == [has_intruder, has_intruder]
-    for one in (*pair, *clients):
-        one.close()
+        client = socket.create_connection(listener.getsockname())
+        monkeypatch.setattr(socket, "socketpair", lambda: (listener.accept()[0], client))
+        for end in nodelay_socket_pair():
+            with end:
+                assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
 def test_windows_offers_its_home_network_first_and_none_of_virtual_machines(monkeypatch):
