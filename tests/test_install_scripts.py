@@ -202,6 +202,18 @@ def test_install_uses_the_pins_of_its_source_and_joins(machine, kind):
     assert machine.installed == {"swarm_train": "1.0", "hivemind": "1.0", "torch": "2.16.0+cpu", "pip": "2.0"}
 
 
+UV_WITH_ONE_INDEX = """
+[ "$1" != --version ] || { echo uv 9.0.0; exit; }
+for word; do
+    share="$word/share/swarm-train"
+    if [ "$last" = --target ]; then mkdir -p "$share"; : >"$share/constraints.txt"; fi
+    last=$word
+done
+case "$*" in *compile*"$BUILD") echo "torch==2.16.0+$BUILD" ;; *compile*) exit 1 ;; *) echo "$*" ;; esac
+[ "$1" = pip ]
+"""
+
+
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "source, url",
@@ -213,15 +225,17 @@ def test_install_uses_the_pins_of_its_source_and_joins(machine, kind):
 )
 def test_remote_sources_and_the_build_are_passed_to_uv(machine, source, url):
     (machine.home / "bin" / "uv").unlink()
-    unpack = """for word; do
-        share="$word/share/swarm-train"
-        if [ "$last" = --target ]; then mkdir -p "$share"; : >"$share/constraints.txt"; fi
-        last=$word
-    done"""
-    version = '[ "$1" != --version ] || exec echo uv 9.0.0'
-    machine.program("uv", f'{unpack}; {version}; echo "torch==2.16.0+cpu $*"; [ "$1" = pip ]')
-    output = machine.run("install", source, code=1, PYTHON=sys.executable, SWARM_TORCH_INDEX="")
+    machine.program("uv", UV_WITH_ONE_INDEX)
+    output = machine.run("install", source, code=1, PYTHON=sys.executable, SWARM_TORCH_INDEX="", BUILD="cpu")
     assert f"swarm-train[all] @ {url}\n" in output and "--torch-backend=cpu" in output
+
+
+def test_rocm_is_the_version_for_which_torch_was_built(machine):
+    (machine.home / "bin" / "uv").unlink()
+    machine.program("uv", UV_WITH_ONE_INDEX)
+    machine.add_cards([RADEON])
+    output = machine.run("install", code=1, PYTHON=sys.executable, SWARM_TORCH_INDEX="", BUILD="rocm10.1")
+    assert "/whl/rocm10.1 " in output and "taking the default build" not in output
 
 
 @pytest.mark.parametrize("arguments", [["swarm-train"], ["absent.whl"], ["--torch"], ["--gpu"], [".", "word"]])
