@@ -76,7 +76,6 @@ def test_the_plain_loop_learns_the_digits(folder, warm_executable):
 
 
 def test_the_trl_script_learns_its_rows(folder, warm_executable):
-    pytest.importorskip("trl", reason="it needs Python 3.11")
     rows = [json.dumps({"prompt": f"{n}:", "completion": " a number"}) for n in range(100)]
     (folder / "rows.jsonl").write_text("\n".join(rows))
     output = run_example(folder, "trl_sft.py", "EleutherAI/pythia-14m", "rows.jsonl", python=warm_executable)

@@ -16,7 +16,7 @@ CAUSAL_WINDOW = (-1, 0)
 
 
 def has_flash_attention(device: torch.device) -> bool:
-    """The build matters as well as the card: torch 2.13 for Windows has none."""
+    """The build matters as well as the card: one for Windows may have none."""
     return device.type == "cuda" and has_fast_bf16(device) and torch.backends.cuda.is_flash_attention_available()
 
 

@@ -1,8 +1,8 @@
-"""Keeps grouped-query attention fused on NVIDIA cards without flash attention, such as a T4 or any on Windows.
+"""Keeps grouped-query attention fused on cards without flash attention.
 
-Without a mask, transformers passes grouped keys to `scaled_dot_product_attention`. In torch 2.13 only flash attention
-takes those, so other cards, and fp32 on any card, would store all scores. With repeated keys the memory-efficient
-kernel applies.
+Without a mask, transformers passes grouped keys to `scaled_dot_product_attention`. With ROCm only flash attention takes
+those, so other cards, and fp32 on any card, would store all scores. With repeated keys the memory-efficient kernel
+applies, on the cards of AMD and NVIDIA alike.
 """
 
 from typing import Any
