@@ -1,7 +1,6 @@
 """Works around three bugs of hivemind's client of p2pd (hivemind 1.1.12).
 
-A call to p2pd that fails leaves its connection open. Python from 3.11.5 on closes it with the garbage collection. With
-older versions, a peer that keeps dialling another one that has left runs out of file descriptors within hours.
+A call to p2pd that fails leaves its connection open. Only the garbage collector would close it, at some later time.
 
 If p2pd's answer arrives just as its call is cancelled, the client stops reading: no DHT request is answered from then
 on, and no error is shown.
