@@ -19,6 +19,9 @@ os.environ["GOMAXPROCS"] = "1"  # the same for each p2pd
 os.environ["SWARM_MDNS"] = "off"  # multicast must not leave this machine; the lab turns it on in its namespaces
 # Printed commands depend on whether the environment is active.
 os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
+# Some tests load models with plain transformers, whose httpx2 fails with a timeout of more than 24 days.
+if etag_timeout_s := os.environ.get("HF_HUB_ETAG_TIMEOUT"):
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = str(min(int(etag_timeout_s), 86_400))
 
 import hypothesis
 import psutil
