@@ -361,7 +361,7 @@ def test_llguidance_is_the_newest_wheel_up_to_its_pin(machine, script):
 def test_every_requirement_is_pinned_to_an_allowed_version():
     settings = configparser.ConfigParser()
     settings.read(ROOT / "setup.cfg")
-    extras = [text for name, text in settings["options.extras_require"].items() if name != "bench"]
+    extras = [text for name, text in settings["options.extras_require"].items() if name not in ("bench", "torchft")]
 
     def applicable(text):
         found = [Requirement(line) for line in text.splitlines() if line and not line.startswith("#")]

@@ -46,7 +46,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     if is_trl and (options.data is None or set(systems) - set(SYSTEMS[:3])):
         raise ConfigError("the trl example needs --data, and runs only alone and with swarm")
     if "torchft" in systems and not torchft_diloco.LIGHTHOUSE.exists():
-        raise ConfigError("torchft is not installed", do='pip install -e ".[bench]", or leave it out of --systems')
+        raise ConfigError("torchft is not installed", do='pip install -e ".[torchft]", or leave it out of --systems')
     with tempfile.TemporaryDirectory() as temporary:
         folder, rows = (options.keep or Path(temporary)).absolute(), {}
         folder.mkdir(parents=True, exist_ok=True)
