@@ -10,6 +10,7 @@ files, too. A malicious run could thus read local files, or hosts that only this
 import contextlib
 import os
 import re
+import threading
 import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -21,6 +22,7 @@ from datasets import Dataset, DatasetBuilder, IterableDataset, config, load_data
 from datasets.exceptions import DatasetGenerationError, DatasetNotFoundError
 from datasets.packaged_modules import _PACKAGED_DATASETS_MODULES
 from datasets.packaged_modules.parquet.parquet import ParquetConfig
+from datasets.utils import tqdm
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
@@ -58,6 +60,8 @@ DAMAGE = (ValueError, BadGzipFile, zlib.error, FileNotFoundError)
 """The errors of parsers and archives for a damaged file. Other errors, such as those of sockets, may be temporary."""
 
 install_hub_client()
+# For the default lock, Python starts a process that warns of a leaked semaphore whenever a peer is killed or pauses.
+tqdm.set_lock(threading.RLock())
 
 
 class MissingSubset(ConfigError):

@@ -1,7 +1,9 @@
 """`swarm start MODEL owner/name` trains on a data set of the hub."""
 
 import dataclasses
+import threading
 
+import datasets
 import pytest
 import yaml
 import zstandard
@@ -172,3 +174,7 @@ def test_a_large_data_set_is_streamed_or_its_download_is_announced(start, hub, m
 
 def test_local_text_can_be_streamed(start):
     assert run_from_model(start("letters", "--set", "streaming=true"))[0].sources["data"].streaming
+
+
+def test_progress_bars_of_data_sets_need_no_semaphore():
+    assert isinstance(datasets.utils.tqdm(disable=True).get_lock(), type(threading.RLock()))
