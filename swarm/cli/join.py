@@ -25,9 +25,9 @@ from swarm.peer.management.spoken_code import add_wormhole_option, is_spoken_cod
 from swarm.peer.options.last_limits import with_last_limits
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments, split_operands, verb_parser
-from swarm.peer.process import launch
 from swarm.units import printable
 lazy from swarm.network.access.invitation_word import sender_in
+lazy from swarm.peer.process import launch
 
 _SHOWN = ("initial_peers", "ticket", "name", "data", "device", "max_memory", "max_upload", "hours", "home")
 _PROGRAMS = (["swarm", "join"], ["swarm", "peer"], ["python", "-m", "swarm.peer"])

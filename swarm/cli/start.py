@@ -39,7 +39,7 @@ from swarm.new_run.run_files import list_run_files, options_of
 from swarm.peer.options.last_limits import with_last_limits
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import split_operands, verb_parser
-from swarm.peer.process import launch
+lazy from swarm.peer.process import launch
 
 THE_PILE = "hf://datasets/EleutherAI/the_pile_deduplicated"
 _RARE = ("encoding", "recipe_form", "lora", "chat", "expected_upload")
