@@ -273,6 +273,15 @@ def test_a_script_that_ends_without_finish_hands_over_its_steps(folder):
     assert "Traceback" not in done.stderr and not (folder / "control.sock").exists()
 
 
+def test_a_script_that_its_workers_run_again_is_told_to_add_a_guard(folder):
+    (script := folder / "train.py").write_text(ENDS_EARLY)
+    root = Path(__file__).parents[2]
+    variables = {**os.environ, "SWARM_HOME": str(folder / "home"), "SWARM_LISTEN": LOOPBACK, "PYTHONPATH": str(root)}
+    done = subprocess.run([sys.executable, script], env=variables, capture_output=True, text=True)
+    assert done.returncode == 1 and 'put the training under `if __name__ == "__main__":`' in done.stderr
+    assert "is in use" not in done.stderr
+
+
 def make_trainer(folder, *, step_s=0.0, fails_at=None):
     import transformers
 

@@ -4,6 +4,7 @@ import concurrent.futures.thread  # noqa: F401  registers its exit hook now, so 
 import contextlib
 import hashlib
 import math
+import multiprocessing
 import os
 import random
 import sys
@@ -58,7 +59,7 @@ MAX_SHOWN_LOSS = 1e6
 """A status has room for losses from 0 to this"""
 
 _OPEN: dict[tuple[int, Path], LoopPeer] = {}
-"""By process id and home folder. The workers of a DataLoader are forks, and must not close their parent's peer"""
+"""By process id and home folder. The workers of a DataLoader can be forks, and must not close their parent's peer"""
 _COMPLETED: set[str] = set()
 """The runs that this process has seen complete. If it trains one again, it means another experiment"""
 
@@ -143,6 +144,7 @@ class LoopPeer:
 
     def join(self) -> None:
         """Join the run and load its weights, or raise and leave nothing behind. Call it before any other method."""
+        _refuse_in_starting_worker()
         if earlier := _OPEN.get(self._key):  # as when a notebook's cell runs again
             earlier._refusal = replaced_error()
             earlier.close()
@@ -349,3 +351,13 @@ def _end_open_peers() -> None:
 
 # `atexit` would be too late: rounds and checkpoints need thread pools, which Python has shut down by then
 threading._register_atexit(_end_open_peers)  # type: ignore[attr-defined]
+
+
+def _refuse_in_starting_worker() -> None:
+    """Otherwise the error would be that the home is in use, and would advise a second one."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise ConfigError(
+            "a worker process runs the training script again",
+            why="Python imports the script for the workers of a DataLoader",
+            do='put the training under `if __name__ == "__main__":`',
+        )
