@@ -419,7 +419,8 @@ def recent_characters(writer):
 @home("0.9-stages", exports=())
 def stages_with_adapters(writer):
     model = {"source": writer.model(), "lora": {"rank": 2}}
-    stages(writer, writer.run_file(writer.letters(), model=model))
+    train = {"learning_rate": 0.002}  # with the usual rate, the loss of these stages rises again
+    stages(writer, writer.run_file(writer.letters(), model=model, train=train))
 
 
 @home("0.9-killed")
