@@ -82,7 +82,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="COMMIT",
-        help="also the peers of these commits, or of folders with a copy of one",
+        help="also the peers of these commits, or of folders with a copy of one and perhaps its .venv",
     )
     parser.add_argument("--limit", action="store_true", help="also time only the matrix products of the peer's steps")
     parser.add_argument("--steps", type=int, default=12, help="timed steps of each system; 0 times rounds only (12)")
@@ -145,8 +145,10 @@ def _started(root: Path, *, is_peer: bool) -> Iterator[_Worker]:
     """`root`: the checkout whose worker, package and simulators run."""
     environment = dict(os.environ)
     environment.pop(HUGE_PAGES_VARIABLE, None)  # set for this process; each system has its own defaults
+    own_python = root / ".venv" / "bin" / "python"
+    python = str(own_python) if root != ROOT and own_python.exists() else sys.executable
     with subprocess.Popen(
-        [sys.executable, "-m", "benches.throughput.worker", "peer" if is_peer else "trl"],
+        [python, "-m", "benches.throughput.worker", "peer" if is_peer else "trl"],
         cwd=root,
         text=True,
         env=environment | {"PYTHONPATH": str(root / "scripts")},
