@@ -104,7 +104,7 @@ function Test-OtherBuild {
 function Install-Packages {
     $options = @('--python', $PythonVersion, '--constraints', 'constraints.txt', '--build-constraints', 'constraints.txt')
     $options += '--compile-bytecode', '--reinstall-package', 'swarm-train', '--with', 'pip'
-    $options += '--upgrade-package', 'chardet' # its pin is only an upper limit
+    $options += '--upgrade-package', 'chardet', '--upgrade-package', 'python-dateutil' # their pins are upper limits
     if ($build -ne 'cpu') { $options += '--torch-backend', $build, '--with', 'bitsandbytes' } # PyPI's build is for CPUs
     if (Test-OtherBuild) { $options += '--reinstall-package', 'torch' }
     $options += '--managed-python' # an installed Python may be a 32-bit one, for which torch has no build
