@@ -1,12 +1,16 @@
 """A fragment outlives its only holder: real peers, sockets, disks and kills."""
 
+import functools
 from pathlib import Path
 
 import pytest
 
+from simulators.forked import Forked
+from swarm.averaging.spares import rebuild
 from swarm.network.wire.records import Tip
 from swarm.peer.local_swarm import LocalPeer, LocalSwarm
 from swarm.train.storage import state_file
+from tests.cheap_peers import cheap_peer
 from tests.swarm.support import GPTJ, Swarm, write_run
 from tests.swarm.test_faults import Watch, assert_gone, kill, rounds_go_on
 
@@ -83,6 +87,12 @@ def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_ho
         assert not watch.disagreements([first, last, newcomer])
 
 
+def impatient_peer(arguments: list[str]) -> int:
+    """No holder of the fragment will return, so a longer wait would show nothing."""
+    rebuild.LOST_AFTER_S = 3.0
+    return cheap_peer(arguments)
+
+
 @pytest.mark.slow
 def test_fragment_without_spare_copies_is_reported_as_lost(tmp_path: Path) -> None:
     watch = Words()
@@ -91,6 +101,7 @@ def test_fragment_without_spare_copies_is_reported_as_lost(tmp_path: Path) -> No
         swarm.wait_for(lambda: set(watch.newest) == {0, 1, 2}, timeout_s=90, what="a round of every fragment")
         rounds_go_on(swarm, watch, by=3)
         assert_gone(kill(victim))
+        swarm._launch = functools.partial(Forked, impatient_peer)
         newcomer = swarm.start_peer(
             "--initial-peers", *first.last("ready", "maddrs"), "--fragments", STAGES[1], "--spare-disk", "0", number=7
         )
