@@ -18,6 +18,7 @@ from swarm.model.compute.autocast import fast_half_dtype, set_fast_half_dtype
 from swarm.testing.gpu import kernels
 from swarm.train.holding.checks import device_check
 from swarm.train.holding.checks.device_check import check_device, choose_checked_device, measure_precision
+from tests.gpu.support import short_device_check
 from tests.unit.train.step.support import scale_attention_gradients
 
 GPU = torch.device("cuda")
@@ -132,7 +133,8 @@ def test_a_gpu_is_checked_at_the_first_start_only(tmp_path, meter, capability, h
 def test_a_gpu_that_is_wrong_in_16_bits_trains_in_fp32(tmp_path, monkeypatch):
     break_operator(monkeypatch, "silu_backward", [torch.bfloat16])
     said = []
-    device, _, config = choose_checked_device(PeerConfig(), tmp_path, said.append)
+    with short_device_check():
+        device, _, config = choose_checked_device(PeerConfig(), tmp_path, said.append)
     assert (device.type, config.weights) == ("cuda", "fp32") and "using fp32" in said[0].text
     assert fast_half_dtype(GPU) is None
 
