@@ -133,8 +133,9 @@ def test_stages_continue_together(stored, name):
     ada.first("ready")
     bo = folder.repeat("bo")
     bo.first("round")
+    first_loss(ada)
+    ada.stop()  # first, or each would wait for the microbatches of the other until its timeout
     bo.stop()
-    ada.stop()
     check_continues(folder, "ada", ada)
     assert bo.first("ready")["run_id"] == folder.said["bo"]["run_id"]
     assert bo.first("round")["version"] == folder.said["bo"]["rounds"]["1"][0] + 1
