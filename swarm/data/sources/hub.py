@@ -35,7 +35,6 @@ from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError, NetworkError, one_line
 from swarm.host.hub.hub_answer import LOG_IN, HubAnswer, find_hub_answer
 from swarm.host.hub.hub_client import install_hub_client
-from swarm.host.libraries.installation import install_command
 from swarm.host.remote_paths import leaves_folder, may_look_up
 from swarm.units import is_path, printable
 
@@ -173,12 +172,6 @@ def _check_files(hub: str, builder: DatasetBuilder) -> None:
 
 
 def _refused(source: SourceConfig, error: Exception) -> ConfigError:
-    if "zstd not supported" in str(error):
-        return ConfigError(
-            f"the data set {source.hub!r} is compressed with zstandard",
-            why="`datasets` needs a package to read it",
-            do=install_command("zstandard"),
-        )
     if listed := re.search(r"(?:available configs|not found\. Available): \[(.*?)\]", str(error)):
         missing = MissingSubset(
             f"cannot load the data set {source.hub!r} from the hub",

@@ -189,12 +189,6 @@ def test_each_data_set_of_the_recipe_has_its_advice(name: str) -> None:
     assert hub.REPLACED[name] in refused.do and "no longer supported" in refused.why
 
 
-def test_a_package_that_is_missing_is_named() -> None:
-    error = ValueError("Compression type zstd not supported")
-    refused = hub._refused(SourceConfig(hub="monology/pile-uncopyrighted"), error)
-    assert "pip install zstandard" in refused.do
-
-
 def test_a_data_set_whose_card_names_other_files_is_refused(tmp_path: Path) -> None:
     path = write_jsonl(tmp_path / "letters.jsonl", [{"text": "made up"}])
     builder = datasets.load_dataset_builder("json", data_files=[str(path)], cache_dir=str(tmp_path / "cache"))
