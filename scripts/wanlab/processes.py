@@ -1,16 +1,16 @@
 """Finds the lab's own processes, and ends no others.
 
-A pid alone may name another process by the time it is used. So each is first held by a pidfd, then looked at once
-more, and only then is the signal sent, through the pidfd.
+A pid alone may name another process by the time it is used. So each is first held by a `psutil.Process`, which
+refuses to signal a reused pid, and then looked at once more. The Python that uv downloads has no `os.pidfd_open`.
 """
 
 import contextlib
 import os
-import select
-import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
+
+import psutil
 
 from swarm.errors import SwarmError
 
@@ -44,17 +44,15 @@ def end_with_command(command: list[str]) -> None:
 
 
 def _end(pid: int, is_ours: Callable[[int], bool]) -> None:
-    try:
-        held = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return
-    try:
-        with contextlib.suppress(ProcessLookupError):
-            if is_ours(pid):
-                signal.pidfd_send_signal(held, signal.SIGKILL)
-                select.select([held], [], [], END_S)
-    finally:
-        os.close(held)
+    with contextlib.suppress(psutil.NoSuchProcess):
+        held = psutil.Process(pid)
+        if not is_ours(pid):
+            return
+        held.kill()
+        # `held.wait` would take the exit code from a `Popen` that started the process.
+        deadline = time.monotonic() + END_S
+        while held.status() != psutil.STATUS_ZOMBIE and time.monotonic() < deadline:
+            time.sleep(0.01)
 
 
 def _pids() -> list[int]:
