@@ -12,6 +12,13 @@ from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.errors import ConfigError
 
 
+def _forwarded(name: str) -> Any:
+    """A property that reads and writes this attribute of the wrapped optimizer."""
+    return property(
+        lambda self: getattr(self.optimizer, name), lambda self, value: setattr(self.optimizer, name, value)
+    )
+
+
 class Optimizer(torch.optim.Optimizer):
     """Wraps an optimizer, and averages the model with the other peers of a run while the loop trains. Experimental.
 
@@ -41,6 +48,11 @@ class Optimizer(torch.optim.Optimizer):
 
     _step_supports_amp_scaling = False
     """so that a GradScaler unscales the gradients itself, even if the wrapped optimizer is fused"""
+
+    # Lightning recognizes an optimizer by a protocol, and `isinstance` does not call `__getattr__` for that.
+    param_groups = _forwarded("param_groups")
+    defaults = _forwarded("defaults")
+    state = _forwarded("state")
 
     def __init__(
         self,
