@@ -13,8 +13,9 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from multiprocessing import get_context
+from multiprocessing import forkserver, get_context
 from multiprocessing.connection import Connection
+from typing import Any
 
 from swarm.peer.supervision.restart import PRELOADED_MODULES
 
@@ -31,6 +32,7 @@ LOADED = ["swarm.peer.process", *PRELOADED_MODULES, *_TINY_MODEL_MODULES, *_LATE
 
 _context = get_context("forkserver")
 _context.set_forkserver_preload(LOADED)
+_server: Any = forkserver._forkserver  # type: ignore[attr-defined]
 
 
 def _new_session() -> None:
@@ -47,7 +49,9 @@ class Forked:
         """`main`: what runs with `arguments` and returns an exit code. `enter`: what is done in the new process
         before."""
         (out, out_end), (err, err_end) = _context.Pipe(duplex=False), _context.Pipe(duplex=False)
-        self._process = _context.Process(target=_run, args=(main, list(arguments), enter, out_end, err_end))
+        _server.ensure_running()
+        run_arguments = (main, list(arguments), enter, out_end, err_end, _server._forkserver_authkey)
+        self._process = _context.Process(target=_run, args=run_arguments)
         self._process.start()
         out_end.close()
         err_end.close()
@@ -103,7 +107,9 @@ def _run(
     enter: Callable[[], object],
     out: Connection,
     err: Connection,
+    server_key: bytes,
 ) -> None:
+    _server._forkserver_authkey = server_key  # so that a follower can fork its peers from the same server
     gc.freeze()  # or each fork would scan, and thereby copy, the objects of all libraries
     for end, number in ((out, 1), (err, 2)):
         os.dup2(end.fileno(), number)
