@@ -18,6 +18,8 @@ NARROWEST = 192
 """BLAS is as fast for a matrix with fewer rows or columns"""
 TOLERANCE = 2.0**-25
 """float16 rounds bfloat16 values below 2^-17 by at most this much, which is as little as fp32 rounds a sum"""
+CHECKED_VALUES = 2**16
+"""How many are compared at once. Larger temporaries get fresh pages, which costs more than the comparison"""
 
 
 class Panels(NamedTuple):
@@ -41,9 +43,9 @@ def gains_from_panels(shape: tuple[int, int]) -> bool:
 
 def add_panels(values: torch.Tensor, rows: int | None = None) -> None:
     """Make panels of a frozen matrix, or of each slice with this many rows, unless float16 would change its values."""
-    parts = values.detach().split(rows or len(values))  # type: ignore[no-untyped-call]
-    if all(float(part.half().float().sub_(part).abs_().max()) <= TOLERANCE for part in parts):
-        vars(values)["panels"] = [_panels(part) for part in parts]
+    chunks = torch.split(values.detach().flatten(), CHECKED_VALUES)
+    if all(float(chunk.half().float().sub_(chunk).abs_().max()) <= TOLERANCE for chunk in chunks):
+        vars(values)["panels"] = [_panels(part) for part in torch.split(values.detach(), rows or len(values))]
 
 
 def add_decoded_panels(codes: torch.Tensor, decoded: torch.Tensor) -> None:
