@@ -73,7 +73,6 @@ def test_rounds_work_without_numba(kernels, monkeypatch, caplog):
     assert round_trip(torch.ones(256), 0, 8)[1].equal(torch.ones(256))
 
 
-@pytest.mark.usefixtures("warm_python")
 def test_a_small_round_does_not_import_numba():
     program = (
         "import sys, torch, swarm.participant.participant; from swarm.codec import compress;"
