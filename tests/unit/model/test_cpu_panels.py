@@ -64,9 +64,11 @@ def test_panels_are_only_for_a_whole_model_with_memory_to_spare():
 
 
 @pytest.mark.parametrize("value, is_exact", [(0.5, True), (1e-9, True), (0.1, False), (1e5, False), (torch.nan, False)])
-def test_values_that_float16_would_change_get_no_panels(value, is_exact):
-    values = torch.ones(256, 256)
-    values[200, 3] = value
+@pytest.mark.parametrize("position", [(0, 0), (200, 3), (-1, -1)])
+def test_values_that_float16_would_change_get_no_panels(value, is_exact, position):
+    values = torch.ones(256, 600)
+    assert 2 * cpu_panels.CHECKED_VALUES < values.numel()
+    values[position] = value
     cpu_panels.add_panels(values, 100)
     assert len(cpu_panels.panels_of(values)) == 3 * is_exact
 
