@@ -127,3 +127,13 @@ def test_lightning_resumes_with_a_scheduler_and_may_step_past_the_end(folder):
         trainer.save_checkpoint(folder / "last.ckpt")
     assert module.loop.optimizer.is_finished and num_runs(folder / "home") == 1
     assert_same_weights(module.model, Loop().train().model)
+
+
+@pytest.mark.parametrize("name", ["param_groups", "defaults", "state"])
+def test_an_assigned_attribute_reaches_the_optimizer_that_steps(name, folder):
+    loop = Loop()
+    wrapped = loop.optimizer
+    with loop.wrap(folder) as optimizer:
+        value = getattr(wrapped, name).copy()
+        setattr(optimizer, name, value)
+        assert getattr(wrapped, name) is value and getattr(optimizer, name) is value
