@@ -1,7 +1,7 @@
 """Finds the lab's own processes, and ends no others.
 
 A pid alone may name another process by the time it is used. So each is first held by a `psutil.Process`, which
-refuses to signal a reused pid, and then looked at once more. The Python that uv downloads has no `os.pidfd_open`.
+refuses to signal a reused pid, and then looked at once more. Some builds of Python have no `os.pidfd_open`.
 """
 
 import contextlib
