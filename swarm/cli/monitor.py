@@ -85,7 +85,8 @@ def _follow(observer: Observer, options: argparse.Namespace, page: PublicPage | 
     while True:
         view = show(observer, options, history, overviews.newest)
         if page is not None:
-            page.write(view, stages_of(observer.seen(), observer.run.fragments), observer.blocks(), overviews.newest)
+            blocks = observer.blocks() or overviews.stored_blocks()
+            page.write(view, stages_of(observer.seen(), observer.run.fragments), blocks, overviews.newest)
         if view["peers"] < options.min_peers:
             print(f"{view['peers']} peers, fewer than {options.min_peers}", file=sys.stderr)
             return 1
@@ -102,7 +103,7 @@ def _write_stored_page(html: Path, run: RunConfig, home: Path) -> None:
     overviews = OverviewReader(run, home)
     overviews.read_stored()
     view = summary(run.run_id, [], num_fragments=run.fragments, overview=overviews.newest)
-    PublicPage(html, run).write(view, stages_of([], run.fragments), (), overviews.newest)
+    PublicPage(html, run).write(view, stages_of([], run.fragments), overviews.stored_blocks(), overviews.newest)
     print(f"{html} now has the last known figures", file=sys.stderr)
 
 
@@ -159,7 +160,8 @@ def summary(
     names = {one.peer_id: one.name for one in overview.contributors if one.peer_id}
     names |= {peer.peer_id: peer.status.name for peer in seen}
     contributors = contributor_rows(credit, names)
-    if overview.is_complete and len(overview.contributors) >= len(contributors):  # `credit` may lack the last rounds
+    is_final = overview.is_complete and len(overview.contributors) >= len(contributors)
+    if is_final or not contributors:  # `credit` may lack the last rounds, and is empty if no holder has answered
         contributors = [one.model_dump() for one in overview.contributors]
     alive = [peer for peer in seen if peer.alive]
     following = [peer for peer in alive if not peer.status.is_dormant]  # the others only keep old states

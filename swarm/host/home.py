@@ -2,7 +2,7 @@
 
     identity.key     32 random bytes, the Ed25519 seed of the peer id; mode 600, made once
     lock             locked while a peer runs: two peers with one identity would answer for each other
-    state.json       addresses of all peers ever met, those through which others can join, the last port, the last run
+    state.json       addresses of all peers ever met, those through which others can join, the last ports and run
     runs/<run_id>/   the files of one run (store/run_store.py)
 
 A swarm has no central server, so a peer can rejoin through any peer that it has met (I5). If state.json is lost, the
@@ -161,6 +161,16 @@ class Home:
             self._update("listen_port", port)
 
     @property
+    def page_port(self) -> int | None:
+        """The port that the web page last had. An open tab has it, so the next start uses it again."""
+        port: int | None = self._state["page_port"]
+        return port
+
+    def remember_page_port(self, port: int) -> None:
+        with self._mutex, contextlib.suppress(DiskFull):
+            self._update("page_port", port)
+
+    @property
     def last_run_id(self) -> str | None:
         run_id: str | None = self._state["last_run_id"]
         return run_id
@@ -209,7 +219,7 @@ class Home:
         if not isinstance(found, dict):
             self.notes.append(f"{path} is damaged and was ignored: it is not a JSON object")
             found = {}
-        port, run_id, books = found.get("listen_port"), found.get("last_run_id"), {}
+        run_id, books = found.get("last_run_id"), {}
         for key in ("address_book", "join_maddrs"):
             book = found.get(key, [])
             good = [maddr for maddr in book if _is_address(maddr)] if isinstance(book, list) else []
@@ -220,7 +230,8 @@ class Home:
         return {
             **books,
             "name": name if isinstance(name, str) and is_peer_name(name) else None,
-            "listen_port": port if type(port) is int and 0 < port < 65536 else None,
+            "listen_port": _valid_port(found.get("listen_port")),
+            "page_port": _valid_port(found.get("page_port")),
             "last_run_id": run_id if isinstance(run_id, str) and _RUN_ID.fullmatch(run_id) else None,
         }
 
@@ -252,6 +263,10 @@ def _check_run_id(run_id: str) -> None:
     if not _RUN_ID.fullmatch(run_id):
         why = "a run id looks like demo-0123456789ab"
         raise HomeError(f"{run_id[:80]!r} is not a run id", why=why, do="check --run-id; swarm runs lists the ids")
+
+
+def _valid_port(port: object) -> int | None:
+    return port if type(port) is int and 0 < port < 65536 else None
 
 
 def _is_address(maddr: object) -> bool:

@@ -18,14 +18,14 @@ from typing import Any, NoReturn
 
 from swarm.config import PeerConfig
 from swarm.config.consent import NeedsConsent, TextWithheld
-from swarm.errors import SwarmError
+from swarm.errors import SwarmError, one_line
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host import operations, system
 from swarm.host.first_command import record_first_command
 from swarm.host.home import Home
 from swarm.host.hub.download_progress import redirect_download_progress
 from swarm.host.processes import STOPS
-from swarm.host.program import can_ask, confirm, print_error, print_wrapped, quiet_libraries
+from swarm.host.program import can_ask, confirm, print_error, print_wrapped, quiet_libraries, start_words
 from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
 from swarm.network.nat.first_contact import lacks_network
@@ -40,6 +40,7 @@ from swarm.peer.options import peer_options
 from swarm.peer.options.kept_invitation import with_kept_invitation
 from swarm.peer.options.last_limits import store_limits
 from swarm.peer.options.mdns_choice import with_mdns_choice
+from swarm.peer.options.meant_run import meant_run
 from swarm.peer.options.stored_role import store_role
 from swarm.peer.pause_notice import PauseNotice
 from swarm.peer.process_shell import open_log_and_socket
@@ -52,6 +53,7 @@ from swarm.peer.supervision.shutdown_deadline import run_or_exit
 from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
+from swarm.ui.ending import home_option
 from swarm.ui.journal import Journal, json_line
 from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
@@ -209,7 +211,8 @@ class Peer:
         self._stop = Stop(echo_s=ECHO_S if config.restart else 0.0)
         self._participant: Participant | None = None
         """set once the peer has joined"""
-        self._page: Page | None = None
+        self._last = Activity("stopped")
+        """the state in which the page is left when this process ends"""
         self._stack = contextlib.ExitStack()
 
     def __enter__(self) -> Peer:
@@ -226,15 +229,22 @@ class Peer:
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         if error is not None:
             self._log.write(f"error: {error}")
+            parts = [error.summary, error.do] if isinstance(error, SwarmError) else [one_line(error)]
+            self._last = Activity("failed", "; ".join(filter(None, parts)))
         self._stack.close()
 
     def _open_home(self) -> None:
         self._home = home = self._stack.enter_context(Home.open(self._config.home))
         self._config = config = with_kept_invitation(self._config, home)
-        if not config.new_swarm and not config.initial_peers:
-            self._dashboard.recall(home.run_folder(saved_run(home, config.run_id).run_id))
         self._steering = self._stack.enter_context(contextlib.closing(Steering(config, home.path)))
         self._steering.start()
+        pause = self._steering.pause_reason()
+        if not config.new_swarm and not config.initial_peers:
+            self._dashboard.recall(home, saved_run(home, config.run_id).run_id)
+        elif pause and (run := meant_run(config, home)):  # otherwise the start soon tells for certain
+            self._dashboard.recall(home, run.run_id)
+        if pause:  # before the page's first answer
+            self._dashboard(Activity("paused", pause))
 
     def _open_views(self) -> None:
         config, home, bus, closing = self._config, self._home, self._bus, contextlib.closing
@@ -247,12 +257,26 @@ class Peer:
         if note := store_limits(config):
             bus.emit(Check("limits", note, 0.0))
         if config.page_port != 0:
-            key = page_key(home.path)
-            page = Page(config.page_port, self._dashboard, on_command=self._handle_command, key=key, phone=config.phone)
-            self._page = self._stack.enter_context(closing(page))
-            bus.emit(Check("page", f"{page.url} in a browser", 0.0))
-            if config.phone:
-                bus.emit(Check("phone", page.phone_url() or "this machine has no local network address", 0.0))
+            self._open_page()
+
+    def _open_page(self) -> None:
+        config, home = self._config, self._home
+        commands = {"resume": "follow" if FOLLOWING_VARIABLE in os.environ else "start", "status": "status"}
+        page = Page(
+            config.page_port,
+            self._dashboard,
+            on_command=self._handle_command,
+            key=page_key(home.path),
+            phone=config.phone,
+            last_port=home.page_port,
+            commands={purpose: start_words(name) + home_option(home) for purpose, name in commands.items()},
+        )
+        self._stack.callback(lambda: page.close(self._last))
+        if config.page_port is None:
+            home.remember_page_port(page.port)
+        self._bus.emit(Check("page", f"{page.url} in a browser", 0.0))
+        if config.phone:
+            self._bus.emit(Check("phone", page.phone_url() or "this machine has no local network address", 0.0))
 
     def _show_download(self, text: str) -> None:
         if self._participant is None:
@@ -296,6 +320,9 @@ class Peer:
         self._bus.emit(Left(reason))
         if self._stop.asked:
             return _code_after_stop()
+        if code == PAUSED:
+            pause = self._steering.pause_reason()
+            self._last = Activity("paused", pause) if pause else Activity("starting", "again")
         return code
 
     def interruptible(self) -> contextlib.AbstractContextManager[None]:
@@ -328,7 +355,8 @@ class Peer:
             if activity != shown:
                 self._bus.emit(shown := activity)
             time.sleep(POLL_S)
-        if shown is not None or self._config.ui != "json":  # for scripts, the checklist comes first
+        has_waited = self._dashboard.state.activity.state != "starting"
+        if has_waited or self._config.ui != "json":  # for scripts, the checklist comes first
             self._bus.emit(Activity("starting"))
 
     def _join(self, stack: contextlib.ExitStack) -> Participant:
@@ -341,7 +369,11 @@ class Peer:
             participant = join_swarm(config, self._home, bus, on_run=self._begin_records)
             stack.callback(self._shut_down, participant, participant.close)
         stack.enter_context(announcing(participant, self._home, config, bus.emit))
-        self._dashboard.recall_validations(participant.entry.folder)
+        stack.callback(self._dashboard.save_view)
+        if participant.is_complete():  # no `Ready` or `Progress` may follow
+            self._dashboard.recall(self._home, participant.run.run_id)
+        else:
+            self._dashboard.recall_validations(participant.entry.folder)
         if config.ui != "json" and (curve := self._dashboard.state.validations):
             self._screen(curve[0])  # so that a resumed run keeps its baseline
             if len(curve) > 1:
@@ -381,6 +413,7 @@ class Peer:
 
     def _begin_records(self, folder: Path) -> None:
         store = RunStore(folder)
+        self._dashboard.enter(store.run_id)
         store_role(store, self._config.role)
         if not store.events.exists():
             record_first_command(folder)
@@ -408,6 +441,7 @@ class Peer:
                     self._validate_final_weights(participant, validator, members)
             return self._end_run(participant, scores, late_texts)
         participant.start()
+        self._dashboard.save_view()
         reason = None
         pause = ""
         validator = Validator(
@@ -452,9 +486,7 @@ class Peer:
     def _shut_down(self, participant: Participant, step: Callable[[], None]) -> None:
         run_or_exit(step, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
 
-    def _wait_for_viewers(self) -> None:
-        if self._page is not None:
-            self._page.wait_for_browsers()
+    def _wait_for_monitors(self) -> None:
         if not self._stop.asked:
             self._overview.wait_for_monitors()
 
@@ -467,7 +499,7 @@ class Peer:
             self._bus,
             self._stop,
             scores,
-            self._wait_for_viewers,
+            self._wait_for_monitors,
             late_texts=late_texts,
             has_model=participant.has_model,
             blocks=participant.blocks,

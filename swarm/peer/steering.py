@@ -19,7 +19,9 @@ from swarm.config.hours import format_clock_time, format_minute, minute_of_day, 
 from swarm.errors import ConfigError, HomeError
 from swarm.host.files import atomic_write
 from swarm.host.hardware import sensors
+from swarm.host.home import Home
 from swarm.peer.options.peer_options import LIMITS_HELP, parse_peer_config
+from swarm.ui.ending import home_option
 
 STEERING_FILE = "steering.json"
 NO_LIMIT = "off"
@@ -42,6 +44,7 @@ class Steering:
         self.config = self._started_with = config
         """the peer's config with the current limits"""
         self._file, self._clock, self._lock = home / STEERING_FILE, clock, threading.RLock()
+        self._home_option = home_option(Home.open(home, exclusive=False))
         self._pause: PauseRequest | None = None
         self._changes: dict[str, dict[str, Any]] = {}
         self._is_on_battery = False
@@ -101,7 +104,7 @@ class Steering:
         """Why the peer must not train now, and until when; empty if it may."""
         pause, hours = self._pause, self.config.hours
         if pause is not None and pause.until is None:
-            return f"until swarm resume: {pause.why}"
+            return f"until swarm resume{self._home_option}: {pause.why}"
         if pause is not None and pause.until is not None and self._clock() < pause.until:
             return f"until {format_clock_time(pause.until, self._clock())}: {pause.why}"
         if hours is not None and minute_of_day() not in parse_hours(hours):

@@ -1,28 +1,39 @@
 """Collects the state of a running peer for its web page, `swarm status` and Prometheus."""
 
-import contextlib
 import dataclasses
+import re
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from swarm.config import RunConfig, run_from_json
-from swarm.config.describe import model_name
+from swarm.config import RunConfig
 from swarm.errors import SwarmError
-from swarm.events import Event, Progress
+from swarm.events import Activity, Event, Operations, Progress
 from swarm.host.home import Home
 from swarm.host.libraries.installation import ARCHIVE
 from swarm.host.program import runnable
+from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
 from swarm.participant.reports.stage_map import format_stage
 from swarm.train.storage.validation_record import read_validations, shown_curve
 from swarm.ui.blocks import ending_block, wrap_words
 from swarm.ui.curve_start import curve_start
-from swarm.ui.journal import json_safe, last_progress
+from swarm.ui.journal import json_safe
 from swarm.ui.peer_summary import summarise_peer
-from swarm.ui.status import UiState, age_of, answer_rows, apply_event, detail_lines, headline, trend_of
+from swarm.ui.recalled_run import MAX_ROWS, LastView, RecalledRun, at_rest
+from swarm.ui.status import (
+    UiState,
+    activity_line,
+    age_of,
+    answer_rows,
+    apply_event,
+    detail_lines,
+    headline,
+    outlook_fields,
+    trend_of,
+)
 from swarm.units import printable
 lazy from swarm.averaging.state.credit import Credit
 lazy from swarm.participant.contacts.inviting import named_invitation
@@ -33,8 +44,6 @@ if TYPE_CHECKING:
 
 MAX_POINTS = 600
 """Limit on the points of the loss curve; beyond it, every other point is dropped"""
-MAX_ROWS = 100
-"""Limit on the rows of the tables of peers and contributors"""
 SECRET_CHECKS = ("page", "phone")
 """Checks that contain the secret link that controls the peer"""
 METRICS = {
@@ -53,6 +62,7 @@ METRICS = {
     "no_signal": ("no_signal_ratio", "Share of recent groups whose rewards were all equal"),
 }
 """field of `Progress` -> name and meaning"""
+_TERMINAL_HINT = re.compile(r"[;.] [^;.]*Ctrl\+C[^;]*")
 
 
 class WatchedPeer(Protocol):
@@ -65,16 +75,20 @@ class WatchedPeer(Protocol):
     @property
     def run(self) -> RunConfig: ...
     def contributors(self) -> tuple[Credit, Mapping[str, str]]: ...
+    def is_complete(self) -> bool: ...
 
 
 class Dashboard:
-    """A listener for `Bus.listen`. Any thread may read it."""
+    """A listener for `Bus.listen`. Any thread may read it.
+
+    It describes one run. What the events and the watched peer have not told yet comes from that run's folder."""
 
     def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock, self._began, self._lock = clock, clock(), threading.Lock()
         self._status, self._curve = UiState(), Curve()
         self._peer: WatchedPeer | None = None
-        self._run_id, self._model = "", ""
+        self._home: Home | None = None
+        self._recalled = RecalledRun()
 
     @property
     def state(self) -> UiState:
@@ -91,27 +105,42 @@ class Dashboard:
         self._peer = peer
 
     def invite(self, name: str) -> dict[str, Any]:
-        """A new invitation to the run of the watched peer. Raises SwarmError."""
-        if self._peer is None:
+        """A new invitation to the run. Raises SwarmError."""
+        if self._peer is not None:
+            return named_invitation(self._peer.home, self._peer.run, name)
+        if self._home is None:
             raise SwarmError("this peer has not joined its run yet", do="try again when it trains")
-        return named_invitation(self._peer.home, self._peer.run, name)
+        return named_invitation(self._home, saved_run(self._home, self._recalled.run_id), name)
 
     def attachment(self) -> Path | None:
         """The copy of swarm that `invite` has written for a friend, if any."""
-        file = self._peer.home.path / ARCHIVE if self._peer else None
-        return file if file and file.is_file() else None
+        home = self._peer.home if self._peer else self._home
+        return home.path / ARCHIVE if home and (home.path / ARCHIVE).is_file() else None
 
-    def recall(self, folder: Path) -> None:
-        """Restore the last progress from a run's folder, so that a paused peer can show it."""
-        self._run_id, last = folder.name, last_progress(RunStore(folder))
-        with contextlib.suppress(OSError, SwarmError):
-            self._model = model_name(run_from_json(RunStore(folder).config.path.read_bytes()))
-        self.recall_validations(folder)
-        if last is not None:
-            idle = dataclasses.replace(
-                last, tokens_per_s=0.0, seconds_left=None, memory_bytes=0, peers=1, names=[], stages=[]
-            )
-            self._status = apply_event(self._status, idle)
+    def recall(self, home: Home, run_id: str) -> None:
+        """Show a stored run until the peer has joined it."""
+        store = home.run_store(run_id, make=False)
+        recalled = RecalledRun.read(store)
+        self.recall_validations(store.folder)
+        with self._lock:
+            self._home, self._recalled = home, recalled
+            self._status = dataclasses.replace(self._status, members=recalled.view.members)
+            if recalled.progress is not None:
+                self._status = apply_event(self._status, recalled.progress)
+
+    def enter(self, run_id: str) -> None:
+        """Forget the recalled run if the peer has turned out to be in another one."""
+        with self._lock:
+            if self._recalled.run_id not in ("", run_id):
+                self._home, self._recalled = None, RecalledRun()
+                self._status = dataclasses.replace(self._status, progress=None, version=0, validations=(), members=())
+
+    def save_view(self) -> None:
+        """Store what the next `recall` cannot derive from the run's other files."""
+        status, peer = self._status, self._peer
+        if peer is not None and (ready := status.ready) is not None:
+            view = LastView(ready.peer_id, ready.can_invite, peer.blocks, status.warned, status.members)
+            view.write(peer.home.run_store(ready.run_id))
 
     def recall_validations(self, folder: Path) -> None:
         """Restore the validation curve from a run's folder."""
@@ -119,23 +148,33 @@ class Dashboard:
         with self._lock:
             self._status = dataclasses.replace(self._status, validations=() if record is None else record.curve)
 
-    def document(self) -> dict[str, Any]:
-        """The data that the page shows, ready for JSON."""
+    def document(self, last: Activity | None = None) -> dict[str, Any]:
+        """The data that the page shows, ready for JSON. `last`: the state in which this process ends, if it does."""
         with self._lock:
-            status, curve, peer = self._status, list(self._curve.points), self._peer
+            status, curve, peer, recalled = self._status, list(self._curve.points), self._peer, self._recalled
+        # `complete` waits for the swarm, where the owner may have extended the run. The page keeps the result meanwhile
+        ending = recalled.ending if recalled.ending and (peer is None or peer.is_complete()) else None
+        if last is not None:
+            activity = Activity("complete") if last.state == "stopped" and (status.complete or ending) else last
+            progress = status.progress and at_rest(status.progress)
+            status = dataclasses.replace(status, activity=activity, progress=progress, operations=Operations([]))
         if peer is None:
-            found = page_data(status, curve, {})
+            if status.activity.state == "paused":
+                status = dataclasses.replace(status, warned=(*recalled.view.warned, *status.warned))
+            # a scorecard has the credit for the whole model, and a stage's checkpoint only for its layers
+            rows = [] if status.complete and status.complete.result else recalled.contributors
+            found = page_data(status, curve, {}, rows, blocks=recalled.view.blocks, recalled=recalled)
         else:
             rows = contributor_rows(*peer.contributors(), most=MAX_ROWS)
-            found = page_data(status, curve, peer.alive_statuses, rows, blocks=peer.blocks)
-        recalled = {"run_id": found["run_id"] or self._run_id, "model": found["model"] or self._model}
-        return dict(json_safe(found | recalled))
+            statuses = {} if last else peer.alive_statuses
+            found = page_data(status, curve, statuses, rows, blocks=peer.blocks, recalled=recalled)
+        return dict(json_safe(found | {"stored_ending": ending and ending.as_json(), "is_last": last is not None}))
 
     def lines(self) -> list[str]:
         """A short summary for a terminal."""
         status = self._status
-        run_id = status.ready.run_id if status.ready else self._run_id
-        model = printable(status.ready.model if status.ready else self._model)
+        run_id = status.ready.run_id if status.ready else self._recalled.run_id
+        model = printable(status.ready.model if status.ready else self._recalled.model)
         answers = [f"{label}: {text}" for label, text in answer_rows(status, verbose=True)]
         warnings = [wrap_words(runnable(f"warning: {printable(text)}"), 79, indent=" " * 9) for text in status.warnings]
         links = [f"{check.name}: {check.text}" for check in status.checks if check.name in SECRET_CHECKS]
@@ -185,6 +224,7 @@ def page_data(
     contributors: Sequence[dict[str, Any]] = (),
     *,
     blocks: Sequence[tuple[int, int]] = (),
+    recalled: RecalledRun = RecalledRun(),  # noqa: B008  # it is frozen
 ) -> dict[str, Any]:
     """The data that the page shows. `blocks`: the block range of each fragment, if known. A pure function."""
     now, ready = status.progress, status.ready
@@ -196,18 +236,21 @@ def page_data(
 
     return {
         "headline": headline(status),
+        "doing": _TERMINAL_HINT.sub("", activity_line(status.activity)),
+        "outlook": [] if status.complete else outlook_fields(status),
         "activity": status.activity.as_json(),
         "operations": status.operations.running,
-        "model": ready.model if ready else "",
+        "model": ready.model if ready else recalled.model,
+        "peer_id": ready.peer_id if ready else recalled.view.peer_id,
         "trend": trend_of(status.validations),
-        "can_invite": bool(ready and ready.can_invite),
+        "can_invite": ready.can_invite if ready else recalled.view.can_invite,
         "maddrs": ready.maddrs if ready else [],
         "validations": [result.as_json() for result in shown_curve(status.validations)],
         "member_scores": [score.as_json() for score in status.members],
         "held_out_age": age_of(status.validations[-1]) if status.validations else "",
         "counted": status.counted_share,
         "complete": status.complete and status.complete.as_json(),
-        "run_id": ready.run_id if ready else "",
+        "run_id": ready.run_id if ready else recalled.run_id,
         "left": status.left,
         "join": ready.join if ready and not ready.invite else "",
         "checks": [check.as_json() for check in status.checks if check.name not in SECRET_CHECKS],

@@ -2,34 +2,41 @@
 
     GET   /  /status.json  /metrics               only numbers, for any user of this machine
     GET   /KEY  /KEY/status.json  /KEY/metrics    everything, and with --phone also for the home network
+    GET   /last.json  /KEY/last.json              the status with which the peer ends; answered only then
     POST  /KEY/pause  /KEY/resume  /KEY/finish
     POST  /KEY/invite?name=NAME                   answers with a new invitation
 
 The key is a secret in the home folder. Pages of other sites can neither read nor steer: a request must name this
 machine by its address, which a site that points its own name here cannot do, and must come from no other origin.
+
+The page polls, but browsers slow or stop the timers of a tab in the background, and the peer does not outlive its run.
+So the page also keeps one request for last.json open, whose answer the browser holds until the tab wakes up.
 """
 
 import asyncio
 import contextlib
 import ipaddress
+import itertools
 import json
 import re
 import secrets
 import socket
 import threading
-import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import uvicorn
 from starlette.requests import Request
-from starlette.responses import FileResponse, HTMLResponse, PlainTextResponse, Response
+from starlette.responses import FileResponse, HTMLResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from swarm.errors import ConfigError, HomeError, SwarmError
+from swarm.events import Activity
 from swarm.host.files import atomic_write
+from swarm.host.program import runnable
 from swarm.network.wire.interfaces import usable_addresses
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.public_status import public_status
@@ -38,8 +45,12 @@ HOST, FIRST_PORT, PORTS = "127.0.0.1", 8390, 10
 IDLE_S = 10.0
 """timeout after which an idle connection is closed"""
 MAX_BROWSER_CONNECTIONS = 64
-BROWSER_POLL_S = 3.0
-"""a visible page polls more often than this"""
+MAX_WAITING = 4
+"""Open requests for last.json from one machine, beside one without the key. A browser opens at most six connections
+to a server, so more would block its polls. Tabs pass the answer on to each other"""
+TICK_S = 0.1
+STOPPED = Activity("stopped")
+KEY_PATTERN = "[0-9a-f]{20}"
 PAGE_FILE = Path(__file__).with_name("page.html")
 PAGE_HEADERS = {
     "Cache-Control": "no-store",
@@ -54,7 +65,7 @@ PAGE_HEADERS = {
 def page_key(home: Path) -> str:
     """The secret in the page's link. It is persistent, so an open page keeps working after a restart."""
     with contextlib.suppress(OSError, ValueError):
-        if re.fullmatch("[0-9a-f]{20}", key := (home / "page.key").read_text(encoding="ascii")):
+        if re.fullmatch(KEY_PATTERN, key := (home / "page.key").read_text(encoding="ascii")):
             return key
     key = secrets.token_hex(10)
     with contextlib.suppress(HomeError):
@@ -70,15 +81,20 @@ class Page:
         port: int | None,
         dashboard: Dashboard,
         *,
-        on_command: Callable[[dict[str, Any]], object],
+        on_command: Callable[[dict[str, Any]], Mapping[str, Any] | None],
         key: str,
         phone: bool = False,
+        last_port: int | None = None,
+        commands: Mapping[str, str] = {},
     ) -> None:
-        """If `port` is None, use the first free one from `FIRST_PORT` on, or any. `on_command` handles the user's
-        commands. Raises ConfigError if `port` is in use."""
+        """If `port` is None, use `last_port`, or else the first free one from `FIRST_PORT` on, or any. `on_command`
+        handles the buttons. `commands` are the command lines for `resume` and `status`, which the page shows once
+        the peer is gone. Raises ConfigError if `port` is in use."""
         self.dashboard, self.on_command, self.key = dashboard, on_command, key
-        self.read_at = float("-inf")
-        listener = _listen("" if phone else HOST, port)
+        self._commands = dict(commands)
+        self._last: dict[str, Any] | None = None
+        self._waiting: dict[tuple[str, bool], deque[object]] = {}
+        listener = _listen("" if phone else HOST, port, last_port)
         self.port: int = listener.getsockname()[1]
         self.url = f"http://{HOST}:{self.port}/{key}"
         config = uvicorn.Config(
@@ -103,12 +119,9 @@ class Page:
         local = (ip for ip in usable_addresses() if ip.version == 4 and not ip.is_global)
         return next((self.url.replace(HOST, str(ip)) for ip in local), None)
 
-    def wait_for_browsers(self) -> None:
-        """Give open pages time to fetch the final state."""
-        if time.monotonic() - self.read_at < BROWSER_POLL_S:
-            time.sleep(BROWSER_POLL_S)
-
-    def close(self) -> None:
+    def close(self, last: Activity = STOPPED) -> None:
+        """Tell the open pages in which state the peer ends, and stop serving."""
+        self._last = self.dashboard.document(last)
         self._server.should_exit = True
         self._thread.join()
         self._listener.close()
@@ -126,35 +139,62 @@ class Page:
         is_for_us = host.partition(":")[0] in ("localhost", request["server"][0])
         if request.method not in ("GET", "POST"):
             return PlainTextResponse("use GET or POST", 501)
+        if not has_key and re.fullmatch(KEY_PATTERN, first):
+            return PlainTextResponse("this link is out of date; swarm status shows the current one", 403)
         if not (is_allowed and is_for_us and request.headers.get("Origin") in (None, f"http://{host}")):
             return PlainTextResponse("open the link that swarm status shows", 403)
         if request.method == "GET":
-            return self._get(rest if has_key else path, has_key=has_key)
+            return self._get(rest if has_key else path, request, has_key=has_key)
         try:
             return self._post(rest, request)
         except SwarmError as error:
             return PlainTextResponse(error.summary, 400 if isinstance(error, ConfigError) else 500)
 
-    def _get(self, name: str, *, has_key: bool) -> Response:
+    def _get(self, name: str, request: Request, *, has_key: bool) -> Response:
         if name == "":
             return HTMLResponse(PAGE_FILE.read_bytes())
         if name == "status.json":
-            document = self.dashboard.document()
-            self.read_at = time.monotonic()
-            return _json(document if has_key else public_status(document))
+            return Response(self._status(has_key=has_key), media_type="application/json")
+        if name == "last.json":
+            return StreamingResponse(self._await_last(request, has_key=has_key), media_type="application/json")
         if name == "attachment" and has_key and (file := self.dashboard.attachment()):
             return FileResponse(file, filename=file.name, media_type="application/gzip")
         if name == "metrics":
             return Response(self.dashboard.metrics(), media_type="text/plain; version=0.0.4")
         return PlainTextResponse("not found: use /, /status.json or /metrics; swarm status shows the page's link", 404)
 
+    def _status(self, *, has_key: bool) -> str:
+        document = self._last or self.dashboard.document()
+        return _json(document | {"commands": self._commands} if has_key else public_status(document))
+
+    async def _await_last(self, request: Request, *, has_key: bool) -> AsyncIterator[str]:
+        """Yields the last status, or null if newer requests have displaced this one."""
+        waiting = self._waiting.setdefault((request["client"][0], has_key), deque())
+        waiting.append(ticket := object())
+        if len(waiting) > (MAX_WAITING if has_key else 1):
+            waiting.popleft()
+        try:
+            for tick in itertools.count():
+                if self._last is not None or ticket not in waiting:
+                    break
+                if tick % round(IDLE_S / TICK_S) == 0:
+                    yield " "  # keeps tunnels open, and finds out that a phone has gone
+                await asyncio.sleep(TICK_S)
+            yield "null" if self._last is None else self._status(has_key=has_key)
+        finally:
+            with contextlib.suppress(ValueError):
+                waiting.remove(ticket)
+
     def _post(self, name: str, request: Request) -> Response:
         if name == "invite":
-            return _json(self.dashboard.invite(request.query_params.get("name", "")))
+            invitation = self.dashboard.invite(request.query_params.get("name", ""))
+            return Response(_json(invitation), media_type="application/json")
         if name not in ("pause", "resume", "finish"):
             return PlainTextResponse("not found: use pause, resume, finish or invite", 404)
-        self.on_command({"command": name})
-        return PlainTextResponse("done")
+        status = self.on_command({"command": name})
+        if name == "resume" and status and status["pause"]:
+            return PlainTextResponse(runnable(f"Still paused {status['pause']}; swarm limits changes that."))
+        return PlainTextResponse("")
 
 
 class _Connection(H11Protocol):
@@ -169,13 +209,14 @@ class _Connection(H11Protocol):
             transport.abort()
 
 
-def _json(document: object) -> Response:
+def _json(document: object) -> str:
     """Escapes all but ASCII, unlike JSONResponse, which fails on file names that are not UTF-8."""
-    return Response(json.dumps(document, allow_nan=False), media_type="application/json")
+    return json.dumps(document, allow_nan=False)
 
 
-def _listen(host: str, port: int | None) -> socket.socket:
-    for one in [port] if port is not None else [*range(FIRST_PORT, FIRST_PORT + PORTS), 0]:
+def _listen(host: str, port: int | None, last_port: int | None) -> socket.socket:
+    usual = [*filter(None, [last_port]), *range(FIRST_PORT, FIRST_PORT + PORTS), 0]
+    for one in usual if port is None else [port]:
         with contextlib.suppress(OSError):
             return socket.create_server((host, one))
     raise ConfigError(

@@ -101,9 +101,11 @@ class PublicPage:
             self._samples = downsample([*self._samples, now])
         samples = self._samples
         losses = [(sample.time_s, sample.loss) for sample in samples if sample.loss is not None]
+        contributors = self._contributors(view["contributors"])
         if overview is not None and overview.tokens < tokens and not view["answering"]:
             overview = None  # it is from a home folder that has missed later rounds
-        figures = _Figures(overview=self._completed(overview), contributors=self._contributors(view["contributors"]))
+            contributors = max(self._figures.contributors, contributors, key=_total_tokens)
+        figures = _Figures(overview=self._completed(overview), contributors=contributors)
         self._figures = figures
         curve = figures.overview.curve
         page = self._template.render(
@@ -184,6 +186,10 @@ def _chart(points: Sequence[tuple[float, float]], *, from_zero: bool = False) ->
     height = max(values) - low or math.inf
     places = (f"{100 * (at - first) / width:.2f},{100 - 100 * (value - low) / height:.2f}" for at, value in points)
     return Chart(" ".join(places), low, max(values), first, max(positions))
+
+
+def _total_tokens(contributors: Sequence[Contributor]) -> int:
+    return sum(one.tokens for one in contributors)
 
 
 def _hashed(text: str) -> str:

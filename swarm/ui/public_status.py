@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-STATES = ("starting", "training", "waiting", "paused", "leaving", "complete", "serving")
+STATES = ("starting", "training", "waiting", "paused", "leaving", "complete", "serving", "stopped", "failed")
 _SCORE = "before after rows is_share"
 ALLOWED: Mapping[str, Any] = {
     "progress": "tokens swarm_tokens trained_tokens total_tokens loss tokens_per_s peers versions fragments bytes_sent"
@@ -17,6 +17,7 @@ ALLOWED: Mapping[str, Any] = {
     "complete": {"result": {"tokens": "", "scores": _SCORE, "bits_per_byte": _SCORE, "general_loss": _SCORE}},
     "served": "is_chat",
     **dict.fromkeys(("counted", "times_less", "curve", "curve_start", "validations_start", "fragments"), ""),
+    "is_last": "",
 }
 """For each field, the fields that are allowed in it. A field that is not listed stays private."""
 

@@ -22,9 +22,10 @@ from swarm.network.network import Network
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, TokenCount
 from swarm.participant.reports.model_size import stored_parameters
+from swarm.participant.reports.stage_map import Blocks
 from swarm.train.storage.scorecard import Contributor
 from swarm.train.storage.validation_record import MAX_CURVE_POINTS
-from swarm.ui.dashboard import MAX_ROWS
+from swarm.ui.recalled_run import MAX_ROWS, LastView
 from swarm.ui.stored_run import stored_status
 
 MAX_OVERVIEW_BYTES = 64 * 1024
@@ -115,6 +116,10 @@ class OverviewReader:
         if self.newest is not None:
             self.newest = self.newest.model_copy(update={"seconds_left": None})
         self.read_stored()
+
+    def stored_blocks(self) -> Blocks:
+        """The blocks of each fragment, if the home folder's peer has taken part in the run."""
+        return LastView.read(RunStore.of(self._home, self._run.run_id)).blocks
 
     def read_stored(self) -> None:
         """Take the home folder's figures, unless it lacks the run or friends have trained further."""

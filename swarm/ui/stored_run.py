@@ -9,7 +9,7 @@ from swarm.events import Activity, Complete
 from swarm.host.home import Home
 from swarm.host.program import start_words
 from swarm.host.saved_run import saved_run
-from swarm.host.store.run_store import RunStore, StoredProgress
+from swarm.host.store.run_store import StoredProgress
 from swarm.ui.blocks import ending_block
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import last_ending
@@ -39,11 +39,10 @@ def stored_ending(run: RunConfig, home: Home, progress: StoredProgress) -> Compl
 def stored_status(home: Home, run_id: str | None = None) -> dict[str, Any]:
     """The status of a run whose peer has ended, in the form of a running peer's. Raises SwarmError."""
     run = saved_run(home, run_id)
-    folder = home.run_folder(run.run_id)
-    stored = RunStore(folder).progress(run, is_quick=True)
+    stored = home.run_store(run.run_id).progress(run, is_quick=True)
     ending = stored_ending(run, home, stored)
     dashboard = Dashboard()
-    dashboard.recall(folder)
+    dashboard.recall(home, run.run_id)
     if (progress := dashboard.state.progress) is not None:  # work that is in no checkpoint has to be repeated
         length = stored.tokens + stored.missing_tokens if stored.missing_tokens else stored.total_tokens
         dashboard(

@@ -2,32 +2,24 @@
 
 import contextlib
 import dataclasses
-import shutil
 import time
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 from swarm.config import DataConfig
 from swarm.events import Activity, Complete, Progress, Ready, Round, Validation, Warning
 from swarm.host.home import Home
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.access.tickets import decode
+from tests.lab.browser_support import browser as browser
 from tests.unit.cli.test_invite import make_home
 from tests.unit.inference.test_result_page import served_result
 from tests.unit.ui.test_page import make_page, peer
 from tests.unit.ui.test_public_page import HOSTILE_NAMES, write_page
 
-pytestmark = [pytest.mark.lab, pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")]
+pytestmark = pytest.mark.lab
 HTML = "<img src=x onerror=document.write(1)>"
-expect.set_options(timeout=30_000)
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with sync_playwright() as playwright:
-        only_here = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
-        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=[only_here])
 
 
 @pytest.mark.parametrize("count", [1, 8, 200])
@@ -99,8 +91,10 @@ def test_pages_without_their_links_show_numbers(browser, tmp_path):
         tab.goto(page.url.removesuffix("secret"))
         expect(tab.locator("#scores")).to_have_text("5.000held-out loss")
         expect(tab.locator("#newest")).to_contain_text("fragment 0")
-        expect(tab.locator("#outlook")).to_contain_text("only numbers")
-        assert not {"amber", "Diagnosis", "undefined"} & set(tab.locator("body").inner_text().split())
+        expect(tab.locator("#now")).to_contain_text("25 % done Only numbers")
+        assert not {"amber", "Diagnosis", "undefined", "Invite", "Pause"} & set(
+            tab.locator("body").inner_text().split()
+        )
         with served_result(tmp_path) as url:
             tab.goto(url)
             tab.get_by_label("question").fill("a:")

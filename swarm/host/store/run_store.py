@@ -175,6 +175,7 @@ class RunStore:
     scorecard = File("scorecard.json", "The scorecard of the result", IGNORE)
     baseline = File("baseline.json", "A cache of the original model's outcomes, row by row", REBUILD)
     events = File("events.jsonl", "The peer's events", SKIP)
+    last_view = File("last-view.json", "The warnings and layers that the page shows during a pause", IGNORE)
     tensorboard = Folder("tensorboard", "Logs for TensorBoard", NOT_READ)
     wandb = Folder("wandb", "Logs for Weights & Biases", NOT_READ)
 

@@ -34,7 +34,8 @@ class ResultPage:
                 stored = stored_status(Home.open(self._home, exclusive=False), run.run_id)
                 result = stored["complete"] and stored["complete"]["result"]
                 found = stored if result and result["digests"] == card.digests else found
-        return found | {"headline": f"serving  {target.what}", "served": {"is_chat": target.prompt_format.is_chat}}
+        serving = {"headline": f"serving  {target.what}", "doing": "serving", "outlook": [target.what]}
+        return found | serving | {"served": {"is_chat": target.prompt_format.is_chat}}
 
     def open_original(self) -> OpenedModel:
         """The model before training, which is prompted like the trained one. Raises SwarmError."""

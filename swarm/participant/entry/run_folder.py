@@ -21,9 +21,9 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import run_of_ticket
 from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
-from swarm.participant.text.text_origin import is_text_origin
 from swarm.units import is_path
 lazy from swarm.model.architecture import architecture, is_folder
+lazy from swarm.participant.text.text_origin import is_text_origin
 
 if TYPE_CHECKING:  # these import transformers, which a user's own loop does not need
     from swarm.train.holding.held_model import HeldModel

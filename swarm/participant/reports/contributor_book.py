@@ -9,15 +9,15 @@ import json
 import time
 from collections.abc import Collection, Mapping
 
-from swarm.averaging.averager import Averager
-from swarm.averaging.catch_up.ask_credit import SwarmCredit
 from swarm.averaging.state.credit import Credit
 from swarm.errors import HomeError
 from swarm.host.store.adoption import MAX_KEPT_NAMES
 from swarm.host.store.run_store import RunStore
-from swarm.network.network import Network
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
+lazy from swarm.averaging.averager import Averager
+lazy from swarm.averaging.catch_up.ask_credit import SwarmCredit
+lazy from swarm.network.network import Network
 
 SMALL_SWARM = 64
 LOOKED_S = 10.0
@@ -32,6 +32,8 @@ class ContributorBook:
         self._met: dict[str, str] = {}
         """names of recently present peers, including those without credit so far"""
         self._credit = SwarmCredit(network.endpoint, network.directory, num_fragments)
+        self._own: dict[int, Credit] = {}
+        """the credit of the held fragments, which outlasts the averager of a peer that has left"""
         self._looked_at = float("-inf")
 
     def poll(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, Mapping[str, str]]:
@@ -61,7 +63,9 @@ class ContributorBook:
                 self._saved = names
 
     def _update(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, dict[str, str]]:
-        credit = self._credit.of_model(_own_credit(averager))
+        if averager is not None:
+            self._own = _own_credit(averager)
+        credit = self._credit.of_model(self._own)
         is_small = len(self._met) <= SMALL_SWARM  # a friend may earn all their credit while this peer is away
         met = {peer_id: name for peer_id, name in self._met.items() if is_small or peer_id in credit}
         names = self._names = learnt_names({**self._names, **met}, statuses, credit)

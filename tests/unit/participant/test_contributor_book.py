@@ -32,6 +32,7 @@ def test_departed_peer_keeps_credit_and_name(tmp_path: Path) -> None:
     assert book(tmp_path).poll(None, present) == ({}, {}), "nothing is known yet"
     first = book(tmp_path)
     assert first.poll(holds, present) == (credit, {"ada": "Ada"}), "Eve has trained nothing"
+    assert first.poll(None, present)[0] == credit, "also after this peer has left"
     first.save(holds, {})
     assert book(tmp_path).poll(holds, {}) == (credit, {"ada": "Ada"})
     assert book(tmp_path).poll(holds, {"ada": called("Countess")})[1] == {"ada": "Countess"}

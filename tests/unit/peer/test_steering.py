@@ -61,7 +61,7 @@ def test_heat_pauses_for_a_while_and_never_shortens_a_pause(tmp_path, monkeypatc
     assert not made.pause_reason()
     made.pause()
     made.read_sensors()
-    assert "until swarm resume" in made.pause_reason()
+    assert f"until swarm resume --home {tmp_path}:" in made.pause_reason()
 
 
 @pytest.mark.parametrize("plugged", [True, False, None])

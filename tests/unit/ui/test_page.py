@@ -34,10 +34,10 @@ def peer(name="amber", tips=(TIP, None), **more):
     return PeerStatus(run_id="demo-0123456789ab", name=name, role="trainer", tips=list(tips), **more)
 
 
-def make_page(port=None, statuses=(), credit=({}, {}), on_command=print, phone=False, **more):
+def make_page(port=None, statuses=(), credit=({}, {}), on_command=print, phone=False, commands=(), **more):
     dashboard, blocks = Dashboard(), [(0, 2), (2, 4)]
     dashboard.watch(SimpleNamespace(alive_statuses=dict(statuses), blocks=blocks, contributors=lambda: credit, **more))
-    return Page(port, dashboard, on_command=on_command, key="secret", phone=phone)
+    return Page(port, dashboard, on_command=on_command, key="secret", phone=phone, commands=commands)
 
 
 @pytest.fixture
@@ -237,3 +237,44 @@ def test_idle_and_surplus_connections_are_closed(page, monkeypatch, limit):
     monkeypatch.setattr(pages, limit, 0)
     with socket.create_connection((HOST, page.port), timeout=60) as connection:
         assert connection.recv(1) == b""
+
+
+def test_a_home_keeps_its_port_while_that_is_free():
+    def page_at(port):
+        return contextlib.closing(Page(None, Dashboard(), on_command=print, key="secret", last_port=port))
+
+    with socket.create_server((HOST, 0)) as taken, page_at(port := taken.getsockname()[1]) as moved:
+        assert moved.port != port
+    with page_at(port) as page:
+        assert page.port == port
+
+
+def test_the_newest_waiting_requests_get_the_last_status():
+    page = make_page(commands={"resume": "swarm start --home /SECRET"})
+    page.dashboard(Progress(1, 37, 3.0, 900.0, 2, total_tokens=100, seconds_left=720.0))
+    urls = [page.url] * (pages.MAX_WAITING + 1) + [page.url.removesuffix("/secret")]
+    answers = [urllib.request.urlopen(f"{url}/last.json", timeout=60) for url in urls]
+    assert all(answer.read(1) == b" " for answer in answers) and json.load(answers[0]) is None
+    page.close(Activity("failed", "SECRET"))
+    *own, public = map(json.load, answers[1:])
+    assert [(one["is_last"], one["doing"], one["outlook"]) for one in own] == 4 * [
+        (True, "failed SECRET", ["37 % done"])
+    ]
+    assert public["is_last"] and public["activity"] == {"state": "failed"} and "SECRET" not in str(public)
+
+
+def test_a_link_with_another_key_is_out_of_date(page):
+    code, _, text = get(page.url.replace("secret", "0123456789" * 2) + "/status.json")
+    assert code == 403 and "out of date" in text
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("for the scores; Ctrl+C cuts them short", "for the scores"),
+        ("for disk space: it is full. Ctrl+C twice gives up the newest weights", "for disk space: it is full"),
+        ("for ada; press Ctrl+C to quit; she has layers 1-2", "for ada; she has layers 1-2"),
+    ],
+)
+def test_the_page_names_no_key_of_the_terminal(text, shown):
+    assert page_data(apply_event(UiState(), Activity("waiting", text)), [], {})["doing"] == f"waiting {shown}"

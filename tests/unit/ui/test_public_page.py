@@ -129,6 +129,12 @@ def test_page_has_the_outlook_and_keeps_names_and_the_result(tmp_path):
     assert "Complete" not in write_page(path, overview=running), "the run was extended"
 
 
+def test_a_home_that_has_missed_later_rounds_does_not_replace_the_contributors(tmp_path):
+    write_page(tmp_path / "page")
+    earlier = RunOverview(tokens=500, contributors=[Contributor(peer_id="id-0", name="ada", tokens=500, share=1.0)])
+    assert "bob 1k 50.0 %" in text_of(write_page(tmp_path / "page", [], overview=earlier))
+
+
 def test_a_page_without_stored_figures_is_continued(tmp_path):
     path = tmp_path / "page"
     path.write_text(write_page(path).partition("<template")[0])

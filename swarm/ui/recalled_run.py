@@ -1,0 +1,83 @@
+"""Reads what the views show of a run while its peer is not in the swarm: before it joins, in a pause, and later."""
+
+import contextlib
+import dataclasses
+import json
+from dataclasses import dataclass, field
+from typing import Any
+
+lazy from pydantic import TypeAdapter
+
+from swarm.config import run_from_json
+from swarm.config.describe import model_name
+from swarm.errors import HomeError, SwarmError
+from swarm.events import Complete, MemberScore, Progress, Warning
+from swarm.host.store.entries import UNREADABLE
+from swarm.host.store.run_store import RunStore
+from swarm.host.store.states import StoredState
+from swarm.host.store.transaction import numbered_folders
+from swarm.ui.journal import last_ending, last_progress
+lazy from swarm.averaging.state.credit import mean_credit
+lazy from swarm.participant.reports.contributor_book import read_names
+lazy from swarm.ui.contributors import contributor_rows
+
+MAX_ROWS = 100
+"""Limit on the rows of the tables of peers and contributors"""
+
+
+@dataclass(frozen=True)
+class LastView:
+    """What a peer has shown that only a member of the swarm knows. A pause replaces the process, so it is stored."""
+
+    peer_id: str = ""
+    can_invite: bool = False
+    blocks: list[tuple[int, int]] = field(default_factory=list)
+    """The block range of each fragment"""
+    warned: tuple[tuple[float, Warning], ...] = ()
+    members: tuple[MemberScore, ...] = ()
+
+    @classmethod
+    def read(cls, store: RunStore) -> LastView:
+        """An empty view if the file is missing or damaged."""
+        return store.last_view.read(lambda content: TypeAdapter(cls).validate_python(json.loads(content))) or cls()
+
+    def write(self, store: RunStore) -> None:
+        with contextlib.suppress(HomeError):  # checkpoints report a full disk
+            store.last_view.write(json.dumps(dataclasses.asdict(self)))
+
+
+@dataclass(frozen=True)
+class RecalledRun:
+    run_id: str = ""
+    model: str = ""
+    progress: Progress | None = None
+    contributors: list[dict[str, Any]] = field(default_factory=list)
+    ending: Complete | None = None
+    view: LastView = LastView()
+
+    @classmethod
+    def read(cls, store: RunStore) -> RecalledRun:
+        """Damaged files are left out. No weights are read, so this is quick for a model of any size."""
+        model = ""
+        with contextlib.suppress(OSError, SwarmError):
+            model = model_name(run_from_json(store.config.path.read_bytes()))
+        if (progress := last_progress(store)) is not None:
+            progress = at_rest(progress)
+        ending = None if store.result_signature() is None else last_ending(store)
+        return cls(store.run_id, model, progress, _stored_contributors(store), ending, LastView.read(store))
+
+
+def at_rest(progress: Progress) -> Progress:
+    """The progress without the figures that hold only while the peer is in the swarm."""
+    return dataclasses.replace(
+        progress, tokens_per_s=0.0, seconds_left=None, memory_bytes=0, peers=1, names=[], stages=[]
+    )
+
+
+def _stored_contributors(store: RunStore) -> list[dict[str, Any]]:
+    """The credit in the newest checkpoint whose headers can be read."""
+    for checkpoint in reversed(numbered_folders(store.checkpoints)):
+        with contextlib.suppress(*UNREADABLE):
+            tables = [StoredState.read(file).credit for file in checkpoint.glob("fragment-*.safetensors")]
+            return contributor_rows(mean_credit(tables), read_names(store), most=MAX_ROWS)
+    return []

@@ -1,0 +1,134 @@
+"""A peer that is not in the swarm shows the run that its command means, and nothing of any other."""
+
+import dataclasses
+import sys
+from subprocess import run as run_program
+from types import SimpleNamespace
+
+import pytest
+
+from swarm.cli import monitor
+from swarm.config import PeerConfig
+from swarm.events import Activity, Complete, MemberScore, Ready, Warning
+from swarm.host.home import Home
+from swarm.host.run_lookup import record_inputs
+from swarm.host.saved_run import save_run
+from swarm.new_run.chosen_text import choose_data
+from swarm.new_run.run_files import add_run_file, options_of
+from swarm.participant.entry.run_folder import folder_stamp
+from swarm.peer.options.meant_run import meant_run
+from swarm.ui.dashboard import Dashboard
+from swarm.ui.recalled_run import LastView, RecalledRun
+from tests.unit.cli.test_runs_command import FIRST, store
+
+ENDING = Complete(["The run is complete."], {"export it": "swarm export first"})
+
+
+@pytest.fixture
+def home(tmp_path):
+    with Home.open(tmp_path / "home") as opened:
+        store(opened, FIRST, 400, ENDING)
+        yield opened
+
+
+def joined(home, *, is_complete=False):
+    credit = {"me": 1}, {}
+    parts = {"contributors": lambda: credit, "is_complete": lambda: is_complete}
+    return SimpleNamespace(home=home, blocks=[(0, 2), (2, 6)], alive_statuses={}, **parts)
+
+
+def recalled(home):
+    dashboard = Dashboard()
+    dashboard.recall(home, FIRST.run_id)
+    return dashboard
+
+
+def test_a_pause_keeps_the_warnings_the_layers_and_the_right_to_invite(home):
+    before, warning = Dashboard(), "caf\udce9.txt is not UTF-8"
+    before.watch(joined(home))
+    for event in (Ready(FIRST.run_id, "me", ["/ip4"], "join"), Warning(warning), MemberScore("b", "bob", {}, "fine")):
+        before(event)
+    before.save_view()
+    after = recalled(home)
+    after(Activity("paused"))
+    seen = after.document()
+    for key in ("run_id", "peer_id", "can_invite", "warnings", "warned_at", "member_scores", "fragment_layers"):
+        assert seen[key] == before.document()[key] and seen[key], key
+    assert seen["maddrs"] == [], "it cannot be joined"
+    after(Activity("starting"))
+    assert after.document()["warnings"] == [], "the new start warns of what still holds"
+
+
+def test_nothing_of_a_recalled_run_stays_in_another_one(home):
+    home.run_store(FIRST.run_id).result.write('{"amendment": 0}')
+    dashboard = recalled(home)
+    dashboard.enter(FIRST.run_id)
+    assert all(dashboard.document()[key] for key in ("progress", "validations", "stored_ending"))
+    dashboard.enter("second-0123456789ab")
+    assert dashboard.document() == Dashboard().document() and dashboard.lines() == Dashboard().lines()
+
+
+def test_a_stored_result_is_shown_until_the_run_turns_out_to_go_on(home):
+    assert recalled(home).document()["stored_ending"] is None, "the result is from before a change of the run"
+    home.run_store(FIRST.run_id).result.write('{"amendment": 0}')
+    dashboard = recalled(home)
+    seen = dashboard.document(Activity("stopped"))
+    assert (seen["doing"], seen["complete"], seen["stored_ending"]) == ("complete", None, ENDING.as_json())
+    dashboard.watch(joined(home))
+    assert dashboard.document()["stored_ending"] is None
+
+
+@pytest.mark.parametrize("content", ["", "[]", '{"blocks": [1]}', '{"warned": [[1, {"text": 2}]]}', "[" * 5000])
+def test_a_damaged_view_is_left_out(home, content):
+    files = home.run_store(FIRST.run_id)
+    files.last_view.write(content)
+    found = RecalledRun.read(files)
+    assert found.view == LastView() and found.progress.swarm_tokens == 400
+
+
+def test_the_public_page_of_a_stopped_run_has_its_contributors_and_layers(home, tmp_path, monkeypatch):
+    monkeypatch.setattr("swarm.host.store.states.StoredState.credit", {"id-0": 300, "id-1": 100})
+    files = home.run_store(FIRST.run_id)
+    files.names.write('{"id-0": "ada", "id-1": "bob"}')
+    LastView(blocks=[(index, index + 1) for index in range(FIRST.fragments)]).write(files)
+    monitor._write_stored_page(tmp_path / "index.html", FIRST, home.path)
+    page = (tmp_path / "index.html").read_text()
+    assert all(part in page for part in ("<td>ada</td>", "75.0 %", f"layers 1-{FIRST.fragments}", "No peer is online"))
+
+
+def test_a_repeated_command_means_its_own_run(home, tmp_path):
+    (text := tmp_path / "notes.txt").write_text("some text")
+    (model := tmp_path / "model").mkdir()
+    config = PeerConfig(home=str(home.path), new_swarm=True, model=str(model), data=str(text))
+    assert meant_run(config, home) is None
+    chosen, content = choose_data(config), f"model: {{source: {model}}}\ndata: {{files: [{text}]}}\nname: mine\n"
+    file = add_run_file(home.path, chosen.name, lambda path: content, options_of(config, chosen), chosen).path
+    run = dataclasses.replace(FIRST, name="mine")
+    save_run(run, home)
+    record_inputs(file, files := home.run_store(run.run_id))
+    files.base_stamp.write(folder_stamp(str(model)))
+    save_run(FIRST, home)  # the last run is another one
+
+    def meant(**changes):
+        found = meant_run(dataclasses.replace(config, **changes), home)
+        return found and found.run_id
+
+    assert meant() == meant(new_data=True) == meant(model=None, data=None, run=str(file)) == run.run_id
+    assert meant(new_swarm=False, initial_peers=["/ip4/127.0.0.1/tcp/1"], run_id=run.run_id) == run.run_id
+    assert meant(epochs=0.3) is meant(data=str(tmp_path / "missing")) is None
+    text.write_text("some other text")
+    assert meant(new_data=True) is None and meant() == run.run_id
+    (model / "model.safetensors").touch()
+    assert meant() is None, "other weights begin another run"
+
+
+@pytest.mark.slow
+def test_a_paused_peer_finds_and_reads_its_run_without_torch(home):
+    program = """
+import sys
+from swarm.peer import process
+home = process.Home.open(sys.argv[1], exclusive=False)
+process.Dashboard().recall(home, process.meant_run(process.PeerConfig(), home).run_id)
+sys.exit("torch" in sys.modules)
+"""
+    assert run_program([sys.executable, "-c", program, home.path]).returncode == 0
