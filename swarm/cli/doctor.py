@@ -13,11 +13,9 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import psutil
-
 from swarm.errors import SwarmError, one_line
 from swarm.host.control_socket import ask_peer
-from swarm.host.hardware import sensors
+from swarm.host.hardware import container, sensors
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.network.wire.interfaces import usable_addresses
@@ -50,11 +48,14 @@ def run(options: argparse.Namespace) -> int:
 def _machine(home: Path) -> Iterator[tuple[str, str]]:
     yield "swarm", f"{VERSION}, Python {platform.python_version()}, {platform.platform()}"
     yield "packages", ", ".join(f"{name} {_version(name)}" for name in PACKAGES)
-    memory, disk = psutil.virtual_memory(), shutil.disk_usage(next(p for p in (home, *home.parents) if p.exists()))
-    yield "memory", f"{format_bytes(memory.available)} free of {format_bytes(memory.total)}"
+    disk = shutil.disk_usage(next(p for p in (home, *home.parents) if p.exists()))
+    yield "memory", f"{format_bytes(container.available_bytes())} free of {format_bytes(container.total_bytes())}"
     yield "disk", f"{format_bytes(disk.free)} free of {format_bytes(disk.total)}"
     celsius, power = sensors.hottest_celsius(), "on battery" if sensors.is_on_battery() else "plugged in"
-    yield "processor", f"{psutil.cpu_count()} threads, {power}, {f'{celsius:.0f} C' if celsius else 'no heat sensor'}"
+    yield (
+        "processor",
+        f"{container.usable_cores()} threads, {power}, {f'{celsius:.0f} C' if celsius else 'no heat sensor'}",
+    )
     yield "GPU", "; ".join(sensors.query_gpus("name,memory.total,driver_version")) or "nvidia-smi finds none"
 
 

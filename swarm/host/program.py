@@ -23,6 +23,7 @@ from typing import Any, NoReturn, TextIO
 
 from swarm.errors import SwarmError, did_you_mean
 from swarm.host import operations, system
+from swarm.host.hardware.container import limit_threads
 from swarm.host.libraries.triton_leaks import hide_leak_report
 from swarm.host.output_filter import filter_standard_streams
 from swarm.host.pasted import plain_addresses, plain_arguments
@@ -238,6 +239,7 @@ def quiet_libraries(verbose: bool) -> None:
     if not (verbose or sys.warnoptions):
         warnings.simplefilter("ignore")  # such as a library's use of functions that another one has deprecated
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    limit_threads()
     use_huge_pages()
     os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
     for name, value in PRIVATE.items():

@@ -6,7 +6,6 @@ Outcomes are kept for each version of the weights, so the scorecard continues th
 import contextlib
 import functools
 import math
-import os
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -31,6 +30,7 @@ from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Check, Validation
+from swarm.host.hardware.container import usable_cores
 from swarm.host.hardware.device import available_bytes, is_single_threaded
 from swarm.host.hardware.reading_memory import validates_by_layer
 from swarm.inference.layerwise_model import LayerwiseModel
@@ -391,8 +391,7 @@ class Evaluator:
 
 
 def _has_idle_cores() -> bool:
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return 2 * torch.get_num_threads() <= cores
+    return 2 * torch.get_num_threads() <= usable_cores()
 
 
 def model_with_states(peer: MeasuredPeer, states: Sequence[GlobalState]) -> CausalModel:
