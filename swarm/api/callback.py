@@ -123,6 +123,8 @@ def _close_after_training(peer: LoopPeer) -> None:
     def watch() -> None:
         while is_training():
             time.sleep(WATCH_S)
+        if peer.signals.has_arrived:
+            peer.end(None)
         peer.close()
 
     if loop is not None:

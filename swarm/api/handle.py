@@ -12,15 +12,16 @@ from typing import Any
 from tqdm.auto import tqdm
 lazy from transformers import PreTrainedTokenizerBase
 
-from swarm.api.process import FINISH_TIMEOUT_S, PeerProcess
+from swarm.api.process import PeerProcess
 from swarm.api.rows import PathLike
 from swarm.errors import SwarmError
 from swarm.events import Activity, Check, Complete, Event, Progress, Ready, Validation, Warning
-from swarm.host.control_socket import NotRunning, ask_peer, pause_peer
+from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.home import Home
 from swarm.host.libraries.installation import as_invitation
 from swarm.host.program import print_stderr
 from swarm.host.saved_run import saved_run
+from swarm.peer.supervision.peer_waits import await_pause
 from swarm.ui.stored_run import stored_status
 from swarm.units import DURATIONS, printable
 lazy from swarm.inference.current_model import load_current_model
@@ -139,7 +140,8 @@ class PeerHandle:
     def pause(self, seconds: float | None = None) -> None:
         """Hand over the peer's work and free its GPU and memory, for `seconds` or until `resume`."""
         self._ask("status")
-        pause_peer(self.home, seconds, timeout_s=FINISH_TIMEOUT_S)
+        ask_peer(self.home, "pause", seconds=seconds)
+        await_pause(self.home)
 
     def resume(self) -> None:
         self._ask("resume")

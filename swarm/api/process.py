@@ -25,13 +25,15 @@ from swarm import errors, events
 from swarm.config import PeerConfig
 from swarm.events import Event, Failed, Ready
 from swarm.host.first_command import COMMAND_VARIABLE
-from swarm.host.processes import OWN_GROUP, TERMINATED, ask_to_finish
+from swarm.host.processes import OWN_GROUP, TERMINATED
 from swarm.peer.options.peer_options import peer_command, without_settings
+from swarm.peer.supervision.peer_waits import finish_child
 from swarm.peer.supervision.restart import PARENT_VARIABLE, describe_exit
 
 KEPT_EVENTS = 10_000
 KEPT_STDERR_LINES = 20
-FINISH_TIMEOUT_S = 300.0
+LAST_EVENTS_S = 60.0
+"""A process that the peer has started can keep its output open"""
 _EVENT_TYPES = {cls.kind: cls for cls in vars(events).values() if isinstance(cls, type) and issubclass(cls, Event)}
 
 
@@ -84,15 +86,11 @@ class PeerProcess:
                 return
 
     def finish(self) -> None:
-        """Ask the peer to leave, and wait until it has. A second call, such as after Ctrl+C, ends it at once."""
+        """Ask the peer to leave, and wait until it has. If this call is interrupted, the peer goes on leaving."""
         self._is_asked_to_finish = True
-        ask_to_finish(self._process, self.home)
+        finish_child(self._process, self.home)
         with self._changed:
-            # The last rounds of a large model take longer than any fixed time, but the peer sends events meanwhile.
-            while not self._has_ended:
-                if not self._changed.wait(FINISH_TIMEOUT_S):
-                    self._process.kill()
-                    return
+            self._changed.wait_for(lambda: self._has_ended, LAST_EVENTS_S)
 
     def raise_if_failed(self) -> None:
         """Raise the error with which the peer has ended, if any."""

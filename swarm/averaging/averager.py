@@ -79,6 +79,8 @@ class Averager:
         """factor on this peer's learning rate while it recovers from a divergence"""
         self.is_diverged = False
         """whether training pauses because the loss has exploded (participant/control/recovery.py)"""
+        self.awaits_disk = False
+        """whether training pauses because checkpoints keep failing, and no other peer could keep the work"""
         self.take_turn: Callable[[], bool] = lambda: True
         """chooses the text of this peer's next step; False while it must wait for other texts (texts/pacer.py)"""
         self._fragments: dict[int, FragmentAverager] = {}
@@ -269,8 +271,8 @@ class Averager:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether this peer's uncommitted work has reached its limit (lead.py)."""
-        return self._scheduler.is_stalled
+        """Whether this peer's uncommitted work has reached its limit (lead.py), or cannot be saved."""
+        return self._scheduler.is_stalled or self.awaits_disk
 
     def awaits_round(self) -> bool:
         """Whether to read no more text until a round has succeeded, at this peer or at a later stage."""

@@ -6,12 +6,11 @@ swarm pause 2h    for two hours
 
 import argparse
 from collections.abc import Sequence
-from typing import Any
 
 from swarm.cli.invite import duration_s
-from swarm.cli.stop import FINISH_S
-from swarm.host.control_socket import pause_peer
+from swarm.host.control_socket import ask_peer
 from swarm.host.program import CommandParser, guarded, print_stderr
+from swarm.peer.supervision.peer_waits import StopProgress, await_pause
 
 OTHERS_WAIT = "note: the run needs your text, so the others wait until this pause is over"
 
@@ -22,12 +21,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    def announce(status: dict[str, Any]) -> None:
-        if status.get("text_is_needed"):
-            print_stderr(OTHERS_WAIT)
-        print("handing over the peer's work ...", flush=True)
-
-    print(f"paused {pause_peer(options.home, options.time, timeout_s=FINISH_S, on_asked=announce)}")
+    if ask_peer(options.home, "pause", seconds=options.time).get("text_is_needed"):
+        print_stderr(OTHERS_WAIT)
+    print("handing over the peer's work ...", flush=True)
+    print(f"paused {await_pause(options.home, StopProgress(print_stderr))}")
     return 0
 
 

@@ -1,15 +1,12 @@
-"""swarm stop: stop the peer on this machine as Ctrl+C does, and wait until it has handed over its work."""
+"""swarm stop: stop the peer on this machine as Ctrl+C does, and wait until it has saved its work and left."""
 
 import argparse
-import time
 from collections.abc import Sequence
 
-from swarm.errors import SwarmError
-from swarm.host.control_socket import NotRunning, ask_peer
-from swarm.host.program import CommandParser, guarded, runnable
+from swarm.host.control_socket import ask_peer
+from swarm.host.program import CommandParser, guarded, print_stderr, runnable
+from swarm.peer.supervision.peer_waits import StopProgress, await_stop
 lazy from swarm.peer.group.following import FOLLOWING_FILE
-
-FINISH_S = 300.0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -23,15 +20,9 @@ def run(options: argparse.Namespace) -> int:
     if (options.home.expanduser() / FOLLOWING_FILE).exists():
         then = "swarm follow continues to follow your group"
     print("handing over the peer's work ...", flush=True)
-    deadline = time.monotonic() + FINISH_S
-    while time.monotonic() < deadline:
-        time.sleep(0.2)
-        try:
-            ask_peer(options.home, "status")
-        except NotRunning:
-            print(runnable(f"the peer has finished; {then}"))
-            return 0
-    raise SwarmError(f"the peer has not finished within {FINISH_S:.0f} s", do=f"stop it now: kill {status['pid']}")
+    await_stop(options.home, StopProgress(print_stderr))
+    print(runnable(f"the peer has finished; {then}"))
+    return 0
 
 
 def make_parser(command: str = "stop") -> argparse.ArgumentParser:

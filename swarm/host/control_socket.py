@@ -17,10 +17,11 @@ import socket
 import socketserver
 import struct
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
+
+lazy import psutil
 
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.host import operations, system
@@ -38,6 +39,10 @@ CommandHandler = Callable[[dict[str, Any]], dict[str, Any]]
 
 
 class NotRunning(SwarmError):
+    pass
+
+
+class Suspended(SwarmError):
     pass
 
 
@@ -113,7 +118,7 @@ def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
         do = f"{start}, or give another home folder: --home DIR"
         raise NotRunning(f"no peer is running in {home}", do=do) from None
     except OSError as error:
-        do = "run this as the user who started it; if it hangs, end its process"
+        do = "try again, as the user who started it. A peer that is short of memory can be silent for minutes"
         raise SwarmError(f"the peer in {home} does not answer", why=one_line(error), do=do) from None
     if "error" in answer:
         raise (ConfigError if answer.get("code") == ConfigError.exit_code else SwarmError)(**answer["error"])
@@ -132,26 +137,6 @@ def status_in_run(home: Path, run_id: str | None) -> dict[str, Any]:
 def text_states(home: Path, run_id: str | None = None) -> list[dict[str, str]]:
     """The name, id and state of each text as the running peer sees it. Empty if no peer is in that run."""
     return list(status_in_run(home, run_id).get("texts", []))
-
-
-def pause_peer(
-    home: Path,
-    seconds: float | None,
-    *,
-    timeout_s: float,
-    on_asked: Callable[[dict[str, Any]], None] = lambda status: None,
-) -> str:
-    """Pause the peer and wait until it has handed over its work. Returns the pause's description. Raises SwarmError."""
-    status = ask_peer(home, "pause", seconds=seconds)
-    deadline = time.monotonic() + timeout_s
-    on_asked(status)
-    while status["pause"] and status["activity"]["state"] not in ("paused", "complete"):
-        if time.monotonic() > deadline:
-            raise SwarmError("the peer has not paused yet", do="swarm status shows what it is doing")
-        time.sleep(0.2)
-        with contextlib.suppress(NotRunning):  # for a moment, while its process is replaced
-            status = ask_peer(home, "status")
-    return str(status["pause"])
 
 
 def can_hold_socket(folder: Path) -> bool:
@@ -196,10 +181,20 @@ def _stored_bytes(home: Path) -> int:
     return 0
 
 
+def _refuse_if_suspended(home: Path) -> None:
+    """Raises Suspended, as after Ctrl+Z. The request would otherwise take effect whenever the peer continues."""
+    with contextlib.suppress(OSError, ValueError, psutil.Error):
+        pid = int((home / "lock").read_text("ascii"))
+        if psutil.Process(pid).status() == psutil.STATUS_STOPPED:
+            do = f"let it continue with fg in its terminal, or with kill -CONT {pid}, and try again"
+            raise Suspended(f"the peer in {home} is suspended", why="Ctrl+Z or SIGSTOP has halted it", do=do)
+
+
 def _exchange_on_unix_socket(home: Path, request: bytes, writes_checkpoint: bool) -> bytes:
     with socket.socket(socket.AF_UNIX) as link, _short_path(home) as path:
         link.settimeout(COMMAND_S)
         link.connect(path)
+        _refuse_if_suspended(home)
         link.sendall(request)
         if writes_checkpoint:
             _await_checkpoint(home, link)
@@ -210,6 +205,7 @@ def _exchange_on_unix_socket(home: Path, request: bytes, writes_checkpoint: bool
 def _exchange_on_loopback(home: Path, request: bytes, writes_checkpoint: bool) -> bytes:
     port, request_secret, answer_secret = _ADDRESS.unpack(read_file(home / SOCKET_FILE))
     with socket.create_connection((LOOPBACK, port), COMMAND_S) as link, link.makefile("rb") as lines:
+        _refuse_if_suspended(home)
         link.sendall(request_secret + request)
         if writes_checkpoint:
             _await_checkpoint(home, link)

@@ -2,7 +2,8 @@
 
     join             choose the run, meet its peers, and bring the working weights to the swarm's newest state
     start_averaging  answer other peers, and take part in rounds
-    leave            the last contribution goes into a round, others get what they lack, a checkpoint is written
+    stop_and_save    stop training, and write the weights, the optimizer and the work that is in no round yet
+    leave            that work goes into a last round, others get what they lack, and the outcome is saved
     retire           after a complete run, propose a result and serve it from disk (result/)
 
 Subclasses add the model and the training. Failures raise SwarmError, and `close` releases everything from any state.
@@ -16,7 +17,7 @@ import statistics
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -60,13 +61,13 @@ from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.storage.amendment_file import save_if_newer
 from swarm.train.storage.autosave import Autosave, save_position
-from swarm.train.storage.paused import PausedState
+from swarm.train.storage.saver import Saver
 from swarm.units import format_bytes
 from swarm.version import VERSION
 
 PROGRESS_S, REACHABILITY_CHECK_S = 1.0, 15.0
 MAX_OWN_MADDRS = 8
-LONG_HAND_OVER_S = 30.0
+SAFE = "it is safe to switch off"
 
 log = logging.getLogger(__name__)
 
@@ -98,8 +99,6 @@ class BaseParticipant(ABC):
         self.blocks: list[tuple[int, int]] = []
         """[first, end) of each fragment, if the model is made of blocks"""
         self._amendments: AmendmentKeeper | None = None
-        self._paused: PausedState | None = None
-        self._saving = Autosave(bus.emit)
         self._alone = AloneWarning(bus.emit)
         self._reporter = ProgressReporter(config.fragment_span)
         self._late_members = LateMemberWarning()
@@ -109,6 +108,11 @@ class BaseParticipant(ABC):
     def phase(self) -> PeerPhase:
         """Any thread may read it."""
         return self._phase
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether it has stopped training, and the end of its process would lose nothing."""
+        return self._saver.is_saved
 
     def _advance(self, phase: PeerPhase) -> None:
         """Enter a phase, unless this peer is past it."""
@@ -142,6 +146,7 @@ class BaseParticipant(ABC):
             self._advance(PeerPhase.CLOSED)
             raise
         self.run = self.entry.run
+        self._saver = Saver(self.entry.store, self._data_position, Autosave(self.bus.emit))
         try:
             self._on_run(self.entry.folder)
             self._meet_peers(began)
@@ -200,8 +205,8 @@ class BaseParticipant(ABC):
         if max(numels, default=0) > SMALL_VALUES:
             context.at_boundary = self._at_boundary_in_thread
         restored = restore_state(weights, context, self.network, self.entry.store, spare_disk=spare_disk)
-        self._paused = restored.paused
-        self._saving = Autosave(self.bus.emit, store=restored.averager.context.states, tokens=restored.saved_tokens)
+        autosave = Autosave(self.bus.emit, store=restored.averager.context.states, tokens=restored.saved_tokens)
+        self._saver = Saver(self.entry.store, self._data_position, autosave, restored.paused)
         self._check("state", restored.summary, began)
         self._install(restored.averager)
         return restored.stream_position
@@ -223,8 +228,8 @@ class BaseParticipant(ABC):
 
     def start_averaging(self) -> None:
         """Start answering other peers and opening rounds, and emit the join command."""
-        if self._paused is not None:
-            self._paused.mark_used()
+        if self._saver.paused is not None:
+            self._saver.paused.mark_used()
         if self.averager is not None and not self.averager.is_serving:
             self.network.run(self._start_averager(self.averager))
         self._join_command.announce()
@@ -235,8 +240,8 @@ class BaseParticipant(ABC):
 
     def _begin_training(self, trainer: TrainingMeter) -> None:
         assert self.averager is not None
-        if self._paused is not None:
-            self._paused.resume_optimizers(trainer.fragment_optimizers())
+        if self._saver.paused is not None:
+            self._saver.paused.resume_optimizers(trainer.fragment_optimizers())
         if self.entry.mailbox is None or not self.entry.mailbox.is_working:
             self._alone.begin(self.averager, self.network.directory.alive().values())
         self._contributors.note_names({self.keypair.peer_id: self.status()})  # a run can end before the next tick
@@ -351,10 +356,19 @@ class BaseParticipant(ABC):
             await asyncio.sleep(PROGRESS_S)
             if self.phase is not PeerPhase.ACTIVE:
                 continue
-            if self._saving.is_due(self.averager):
+            if self._saver.autosave.is_due(self.averager):
                 await asyncio.to_thread(self.write_checkpoint, is_regular=True)
-            if self.averager is not None and self.trainer is not None:
-                noted = await asyncio.to_thread(self._save_position, self.averager, noted)
+            if (averager := self.averager) is not None and self.trainer is not None:
+                autosave = self._saver.autosave
+                if await asyncio.to_thread(autosave.lacks_room, self.entry.store.checkpoints, averager.states()):
+                    await asyncio.to_thread(self.write_checkpoint)  # it fails at once, and warns
+                averager.awaits_disk = autosave.keeps_failing() and not self._others_keep(averager.held())
+                noted = await asyncio.to_thread(self._save_position, averager, noted)
+
+    def _others_keep(self, fragments: Iterable[int]) -> bool:
+        """Whether each of these fragments has another live holder, or a spare copy."""
+        others = [status for status in self.network.directory.alive().values() if not status.is_dormant]
+        return all(any(status.tip(index) or status.spare(index) for status in others) for index in fragments)
 
     def _save_position(self, averager: Averager, noted: list[str]) -> list[str]:
         """Takes and returns the digests of the states for which it is saved."""
@@ -404,17 +418,23 @@ class BaseParticipant(ABC):
             self.bus.emit(event)
 
     def write_checkpoint(self, *, is_regular: bool = False) -> str | None:
-        """Save the global state as it is now. Returns the reason if that fails, as on a full disk."""
-        self._contributors.save(self.averager, self.alive_statuses)
-        if self.averager is None or self.phase >= PeerPhase.AGREEING or not self._writes_checkpoints():
-            return None
-        folder = self.entry.store.checkpoints
+        """Save the global state as it is now, and after a stop also the work that it lacks. Returns the reason if the
+        state is not saved, as on a full disk."""
         averager = self.averager
-        problem = self._saving.write(
-            folder, averager, self._data_position, num_fragments=self.run.fragments, is_regular=is_regular
-        )
+        self._contributors.save(averager, self.alive_statuses)
+        if averager is None or self.phase >= PeerPhase.AGREEING or not self._writes_checkpoints():
+            return None
+        if self.phase is not PeerPhase.STOPPED or self.trainer is None:
+            problem = self._saver.write_checkpoint(averager, is_regular=is_regular)
+        elif not self._will_resume():
+            problem = self._saver.write_last_checkpoint(averager)
+        elif self.is_saved and self._is_cut_off():
+            return None
+        else:
+            with self.boundary.postponed():
+                problem = self._saver.write_everything(averager, self.trainer.fragment_optimizers())
         if averager.synchroniser.unsaved:
-            self.network.submit(averager.synchroniser.on_checkpoint(self._saving.versions))
+            self.network.submit(averager.synchroniser.on_checkpoint(self._saver.autosave.versions))
         return problem
 
     def _writes_checkpoints(self) -> bool:
@@ -425,17 +445,31 @@ class BaseParticipant(ABC):
 
     # -- leave ------------------------------------------------------------------------------------------------------
 
-    def leave(self) -> None:
-        """Finish: the last contribution goes into a round, others get what they lack, a checkpoint is written."""
+    def stop_and_save(self) -> None:
+        """Stop training and save everything, without waiting for a round. `is_saved` tells whether that has worked."""
+        if self.phase >= PeerPhase.STOPPED:
+            return
         self._advance(PeerPhase.LEAVING)
-        self.bus.emit(Activity("leaving", "after its last round"))
+        self.bus.emit(Activity("leaving", "after saving its work"))
         if self.trainer is not None:
-            self.network.run(leave.notify_alive_peers(self.network.directory))  # they send microbatches to others now
+            self.network.submit(leave.notify_alive_peers(self.network.directory))  # they send microbatches to others
             self._stop_training()
         self._advance(PeerPhase.STOPPED)
+        if self.averager is not None and self.trainer is not None:
+            # Others would move on meanwhile. A lone round can wait, and would only slow the saving down.
+            self.averager.leaving |= bool(self.network.directory.alive()) and not self._is_cut_off()
+            self.write_checkpoint()
+
+    def announce_saved(self) -> None:
+        """Tell the user that the rest of leaving may be cut short."""
+        self.bus.emit(Check("saved", f"this peer's work is on disk, so {SAFE}", 0.0))
+        self.bus.emit(Activity("leaving", f"after its last round; {SAFE}"))
+
+    def leave(self) -> None:
+        """Stop and save. Then the last contribution goes into a round, and others get what they lack."""
+        self.stop_and_save()
         if self.averager is not None:
-            self.averager.leaving = True
-            lost = self.network.run(self._hand_over(self.averager))
+            lost = 0 if self._is_cut_off() else self.network.run(self._hand_over(self.averager))
             self.boundary.end_training()  # waits for the last write to the working weights
             if self._amendments is not None:
                 self.network.run(self._amendments.refresh())
@@ -449,17 +483,23 @@ class BaseParticipant(ABC):
             self._emit_progress()
 
     async def _hand_over(self, averager: Averager) -> int:
+        averager.leaving = True
         task = averager.context.spawn(leave.hand_over(averager, self.network.directory, stays=not self.is_pausing))
-        save_at = time.monotonic() + LONG_HAND_OVER_S
         with operations.track("finishing the last round", len(averager.held()), "fragments") as operation:
             while not task.done():
+                if self._is_cut_off():
+                    task.cancel()
+                    return 0
                 operation.done = operation.total - sum(map(bool, averager.pending()))
                 operations.advance()  # the waits of a hand-over have limits of their own
-                if time.monotonic() >= save_at:  # a person or a service manager may soon lose patience
-                    save_at = math.inf
-                    await asyncio.to_thread(self.write_checkpoint)
                 await asyncio.wait([task], timeout=PROGRESS_S)
         return task.result()
+
+    def _is_cut_off(self) -> bool:
+        """Whether the daemon has ended, as after a signal to a whole job, and there were other peers. A round without
+        them would fork the history, and lose work that the next start can still offer to them."""
+        directory = self.network.directory
+        return not self.network.daemon_alive() and bool(directory.alive() or directory.silent())
 
     def unsaved_tokens(self) -> int:
         """At most the training that would be lost if this process ended now."""
@@ -469,7 +509,7 @@ class BaseParticipant(ABC):
         if self.trainer is not None and self.trainer.is_computing:
             tokens += self.run.train.step_tokens
         if not any(status.held() for status in self.network.directory.alive().values()):
-            tokens += self._saving.unsaved_tokens(self.averager.states())
+            tokens += self._saver.autosave.unsaved_tokens(self.averager.states())
         return tokens
 
     def retire(self) -> Handover | None:
@@ -490,17 +530,16 @@ class BaseParticipant(ABC):
         """End everything, from any state; nothing is left behind. Safe to call twice."""
         with self._closing:
             self._stop_training()
-            if self.trainer is not None:
-                self.write_checkpoint()  # after an error this is what resumes; after `leave` there is nothing new
+            if self.trainer is not None and not self.is_saved:
+                self.write_checkpoint()  # after an error this is what resumes
             if (averager := self.averager) is not None:
                 with contextlib.suppress(Exception):
                     self.network.run(averager.stop(), timeout_s=10)
                 if (amendment := averager.context.amendments.newest) is not None:  # it may have just arrived
                     with contextlib.suppress(HomeError, OSError):
                         save_if_newer(self.entry.store, amendment)
-                if self._will_resume() and self._paused and self.trainer:  # no contribution can be sent any more
+                if self.phase is PeerPhase.STOPPED and self.trainer is not None:
                     self.write_checkpoint()  # a commit may have arrived since the last one
-                    self._paused.save(averager.ledgers(), self.trainer.fragment_optimizers(), self._data_position())
                 self.averager = None
             self.network.stop()
             self._advance(PeerPhase.CLOSED)
@@ -513,7 +552,7 @@ class BaseParticipant(ABC):
     def _will_resume(self) -> bool:
         """Whether this peer has stopped training in good order, in a run that continues."""
         is_clean = self.phase is PeerPhase.STOPPED and self.trainer is not None and self.trainer.error is None
-        return is_clean and self._paused is not None and not self.is_complete()
+        return is_clean and self._saver.paused is not None and not self.is_complete()
 
     def _check(self, name: str, text: str, began: float) -> None:
         self.bus.emit(Check(name, text, round(time.monotonic() - began, 1)))

@@ -2,8 +2,8 @@
 
 `python -m swarm.peer` starts a run, joins one, or resumes.
 
-After the first Ctrl+C (or SIGTERM, or a closed terminal) the peer finishes: its last contribution goes into a round,
-and other peers get the states that they lack. The second one ends it at once. SIGUSR1 writes the stack of every thread
+After Ctrl+C, SIGTERM or a closed terminal, the peer saves its work. Then its last contribution goes into a round, and
+other peers get the states that they lack. A second Ctrl+C ends it at once. SIGUSR1 writes the stack of every thread
 to stderr. Exit codes: 0 done, 1 error, 2 wrong usage, 77 not admitted to the run.
 """
 

@@ -21,6 +21,9 @@ class StateHolder(Protocol):
     network: Network
     averager: Averager | None
 
+    @property
+    def is_saved(self) -> bool: ...
+
     def status(self) -> Status: ...
 
     def is_complete(self) -> bool: ...

@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 
 from swarm.config import PeerConfig
 from swarm.config.consent import NeedsConsent, TextWithheld
-from swarm.errors import SwarmError, one_line
+from swarm.errors import NetworkError, SwarmError, one_line
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host import operations, system
 from swarm.host.first_command import record_first_command
@@ -32,6 +32,7 @@ from swarm.network.nat.first_contact import lacks_network
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.new_run.moved_text import run_of_moved_text
+from swarm.participant.phase import PeerPhase
 from swarm.participant.reports.model_size import store_parameters
 from swarm.participant.result.ending import Action, EndingDriver
 from swarm.peer.ending.run_ending import RunEnding, save_last_checkpoint, text_timeout_s
@@ -72,9 +73,6 @@ lazy from swarm.peer.management.withheld_text import withhold_in_stored_runs
 lazy from swarm.ui.run_overview import OverviewServer, RunOverview, overview_of
 
 POLL_S = 0.25
-ECHO_S = 1.0
-"""With --restart, a signal to all processes reaches the peer twice, once through restart.py. A second signal within
-this time is ignored"""
 TRACKER_CLOSE_S = 60.0
 """time for a tracker to upload its last metrics"""
 
@@ -159,7 +157,7 @@ def _damage_of(participant: Participant) -> str:
 
 
 def _leaving_text(unsaved_tokens: int) -> str:
-    text = "finishing the round; Ctrl+C again stops at once"
+    text = "saving its work; Ctrl+C again stops at once"
     return f"{text}, and loses up to {format_count(unsaved_tokens)} tokens of training" if unsaved_tokens else text
 
 
@@ -208,7 +206,7 @@ class Peer:
         self._config = config
         self._bus = Bus()
         self._dashboard = Dashboard()
-        self._stop = Stop(echo_s=ECHO_S if config.restart else 0.0)
+        self._stop = Stop()
         self._participant: Participant | None = None
         """set once the peer has joined"""
         self._last = Activity("stopped")
@@ -295,6 +293,10 @@ class Peer:
             **self._dashboard.document(),
             "lines": self._dashboard.lines(),
             "pid": os.getpid(),
+            "advances": operations.count(),
+            "is_stopping": self._stop.asked,
+            "has_left": participant is not None and participant.phase >= PeerPhase.LEAVING,
+            "is_saved": participant is None or participant.trainer is None or participant.is_saved,
             "pause": steering.pause_reason(),
             "limits": steering.limits(),
             **(participant.diagnostics() if participant else {}),
@@ -316,7 +318,11 @@ class Peer:
                 if not self._stop.asked:
                     raise
             if self._participant is not None and not self._stop.asked:
-                reason, code = self._train(self._participant, on_ready)
+                try:
+                    reason, code = self._train(self._participant, on_ready)
+                except NetworkError:  # a signal to the whole job also ends the daemon
+                    if self._participant.network.daemon_alive() or not self._stop.follows():
+                        raise
         self._bus.emit(Left(reason))
         if self._stop.asked:
             return _code_after_stop()
@@ -453,17 +459,21 @@ class Peer:
             while not (reason or pause or overdue or self._stop.asked):
                 participant.set_limits(self._steering.config)
                 time.sleep(POLL_S)
+                if not participant.network.daemon_alive():
+                    self._shut_down(participant, participant.stop_and_save)
+                    self._stop.follows()
+                if self._stop.asked:
+                    break
                 reason = participant.leave_reason()
                 pause = self._steering.pause_reason() or reason_to_rejoin(participant) or _damage_of(participant)
                 if participant.text_balance is not None:
                     overdue = participant.text_balance.overdue(text_timeout_s(self._config))
-            if self._stop.asked:
+            if self._stop.asked and not participant.is_saved:
                 self._bus.emit(Check("leaving", _leaving_text(participant.unsaved_tokens()), 0.0))
             elif pause and not (reason or overdue) and participant.text_balance is not None:
                 participant.text_balance.announce_pause(self._steering.paused_until())
             participant.is_pausing = bool(pause)
-            self._shut_down(participant, participant.leave)
-            save_last_checkpoint(participant, participant.config, self._bus, self._stop)
+            self._leave(participant)
             if damage := _damage_of(participant):
                 return (TOLD_TO_STOP, 0) if self._stop.asked else (f"paused {damage}", PAUSED)
             if reason:
@@ -477,6 +487,23 @@ class Peer:
         if reason or self._stop.asked:
             return reason or TOLD_TO_STOP, 0
         return f"paused {pause}", PAUSED
+
+    def _leave(self, participant: Participant) -> None:
+        """Save first, and say so, since the last round of a large model takes far longer."""
+        self._shut_down(participant, participant.stop_and_save)
+        is_announced = self._announce_if_saved(participant)
+        self._shut_down(participant, participant.leave)
+        save_last_checkpoint(participant, participant.config, self._bus, self._stop)
+        if not is_announced:
+            self._announce_if_saved(participant)
+
+    def _announce_if_saved(self, participant: Participant) -> bool:
+        is_wanted = self._stop.asked or self._steering.pause_reason()
+        if not (is_wanted and participant.is_saved) or participant.is_complete():
+            return False
+        if is_safe := every_gpu.await_others_saved(self._home.path):
+            participant.announce_saved()
+        return is_safe
 
     def _validate_final_weights(self, participant: Participant, validator: Validator, members: ScoreExchange) -> None:
         with contextlib.suppress(Interrupted), self._stop.at_once():

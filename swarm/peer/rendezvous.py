@@ -27,7 +27,7 @@ lazy from swarm.network.wire.maddr import best_maddrs, host_and_port, is_public
 if TYPE_CHECKING:
     from swarm.network.network import Network
 
-_POLL_S, _ADDRESSES_S, _ECHO_S = 0.25, 15.0, 1.0
+_POLL_S, _ADDRESSES_S = 0.25, 15.0
 _MEMORY_BYTES = 2**29
 """what a small server can spare; it limits the uploads to the mailbox that are in memory at once"""
 _NO_PUBLIC_ADDRESS = (
@@ -53,7 +53,7 @@ def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> i
             why="its job is to be reachable itself and to connect others",
             do="leave it out",
         )
-    stop, bus = Stop(echo_s=_ECHO_S if config.restart else 0.0), Bus()
+    stop, bus = Stop(), Bus()
     stop.install()
     with Home.open(config.home) as home, contextlib.ExitStack() as stack:
         steering = stack.enter_context(contextlib.closing(Steering(config, home.path)))
@@ -122,7 +122,7 @@ class _RendezvousPeer:
     def _serve(self, network: Network) -> None:
         refreshed_at = time.monotonic()
         while not self._stop.asked and not self._steering.pause_reason():
-            if not network.daemon_alive():
+            if not network.daemon_alive() and not self._stop.follows():
                 raise NetworkError("the libp2p daemon has exited", why="something killed p2pd", do="start again")
             network.endpoint.limit_upload(self._steering.config.max_upload or math.inf)
             self._forwarded_bytes = network.endpoint.forwarded_bytes

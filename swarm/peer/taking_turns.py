@@ -19,7 +19,7 @@ def reason_to_rejoin(peer: StateHolder) -> str:
 def deposit_work(peer: StateHolder) -> bool:
     """Upload the last checkpoint, unless a peer that stays will do so. Returns whether the mailbox has it."""
     mailbox = peer.entry.mailbox
-    if mailbox is None:
+    if mailbox is None or not peer.network.daemon_alive():
         return False
     is_continued = not peer.is_complete() and any(
         peer_id in mailbox.online_members and not status.leaving and len(status.held()) == peer.run.fragments

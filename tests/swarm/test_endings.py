@@ -65,10 +65,10 @@ def stuck_peer_with_a_short_deadline(arguments):
 
 
 def peer_with_a_slow_shutdown(arguments):
-    """Its last step and the writing of its drift each exceed the deadline, but advance."""
+    """Its last step and the writing of its optimizer each exceed the deadline, but advance."""
     shutdown_deadline.SHUTDOWN_DEADLINE_S = 4.0
     backward = SpanCompute.backward
-    write = PausedState._write
+    write = PausedState._save_optimizer
 
     def work_slowly(seconds):
         for _ in range(10 * seconds):
@@ -86,7 +86,7 @@ def peer_with_a_slow_shutdown(arguments):
         return write(*given)
 
     SpanCompute.backward = slow_backward
-    PausedState._write = slow_write
+    PausedState._save_optimizer = slow_write
     return cheap_peer(arguments)
 
 

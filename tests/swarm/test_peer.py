@@ -203,9 +203,7 @@ def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
         traces = [Traces(peer) for peer in again]
         again[0].process.kill()
         again[1].process.send_signal(signal.SIGINT)
-        swarm.wait_for(lambda: again[1].last("check", "name") == "leaving", timeout_s=STOP_S, what="a word")
-        again[1].process.send_signal(signal.SIGINT)
-        assert again[1].process.wait(STOP_S) == 130
+        assert again[1].process.wait(STOP_S) == 0
         for left in traces:
             left.assert_gone()
 

@@ -172,7 +172,7 @@ def test_a_checkpoint_that_cannot_be_written_is_a_warning_and_training_goes_on(t
         folder.write_text("in the way")
         peer.participant.write_checkpoint()
         [warning] = texts(peer, "warning")[-1:]
-        assert warning.startswith("a checkpoint was not written; training continues: ") and str(folder) in warning
+        assert warning.startswith("a checkpoint was not written: ") and str(folder) in warning
         wait_for_rounds([peer])
         folder.unlink()
         leave(peer)

@@ -24,12 +24,14 @@ from swarm.api.loop.loop_participant import POLL_S, LoopParticipant
 from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY
 from swarm.api.loop.messages import Messages, complete_error, replaced_error
 from swarm.api.loop.schedule import SwarmSchedule
+from swarm.api.loop.script_signals import ScriptSignals
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.state.credit import OTHERS
 from swarm.config import PeerConfig, RunConfig
 from swarm.config.loop import DRAWN_SEED
 from swarm.errors import ConfigError, SwarmError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
+from swarm.host import operations
 from swarm.host.hardware.stay_awake import stay_awake
 from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
@@ -44,6 +46,7 @@ from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments
 from swarm.peer.participant_views import ResultHolder
 from swarm.peer.process_shell import open_log_and_socket
+from swarm.peer.supervision.peer_signals import ECHO_S
 from swarm.peer.taking_turns import deposit_work
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal
@@ -130,6 +133,7 @@ class LoopPeer:
         self._closing = threading.RLock()
         self._steps = draft.train.total_tokens
         self._is_asked_to_stop = False
+        self._is_saved = False
         self._polled_at = -math.inf
         self._checked_at = -math.inf
         self._start_step = start_step
@@ -139,6 +143,7 @@ class LoopPeer:
         self._bus = Bus()
         self._dashboard = Dashboard()
         self._messages = Messages(progress)
+        self.signals = ScriptSignals()
         self._stack = contextlib.ExitStack()
         self._key = (os.getpid(), Path(config.home).expanduser().absolute())
 
@@ -151,6 +156,7 @@ class LoopPeer:
         try:
             self.participant = self._open(self._config, self._draft)
             self._dashboard.watch(self.participant)
+            self.signals.install()
             leads = self._reconcile(was_loaded=False)
             self.seed = None if leads and self.participant.config.new_swarm else self._reseed()
             if self.participant.is_complete():
@@ -168,6 +174,7 @@ class LoopPeer:
         home = self._stack.enter_context(Home.open(config.home))
         _OPEN[self._key] = self
         self._stack.callback(_OPEN.pop, self._key)
+        self._stack.callback(self.signals.remove)
         self._bus.listen(self._messages)
         self._bus.listen(self._dashboard)
         open_log_and_socket(self._stack, home, self._bus, self._handle_command)
@@ -185,7 +192,7 @@ class LoopPeer:
             raise ConfigError("this peer is a training script, which only answers swarm status and swarm stop")
         self._is_asked_to_stop |= request["command"] == "finish"
         own = {"lines": self._dashboard.lines(), "pid": os.getpid(), "pause": "", "limits": {}}
-        return self._dashboard.document() | own
+        return self._dashboard.document() | own | {"advances": operations.count(), "is_saved": self._is_saved}
 
     def _reconcile(self, *, was_loaded: bool) -> bool:
         """Continue from the step of the script's own checkpoint, which is 0 if it has restored none."""
@@ -236,14 +243,19 @@ class LoopPeer:
         if self.is_finished:
             self._messages.step_after_end()
             return None
-        try:
-            with self.participant.stepping():
-                result = optimizer_step()
-            self._after_step(loss)
-        except SwarmError as error:
-            self._refusal = error
-            self.close()
-            raise
+        result = None
+        with self.signals.deferred():
+            try:
+                with self.participant.stepping():
+                    result = optimizer_step()
+                self._after_step(loss)
+            except SwarmError as error:
+                if not self.participant.network.daemon_alive():
+                    time.sleep(ECHO_S)  # a signal to the whole job may have ended it, and is about to arrive here
+                if not self.signals.is_pending:
+                    self._refusal = error
+                    self.close()
+                    raise
         return result
 
     def _before_first_step(self) -> None:
@@ -276,7 +288,7 @@ class LoopPeer:
 
     def _poll(self) -> None:
         participant = self.participant
-        participant.wait_while(participant.awaits_last_round)
+        participant.wait_while(lambda: participant.awaits_last_round() and not self.signals.is_pending)
         participant.wait_while(self._must_wait, timeout_s=math.inf)
         self._polled_at = time.monotonic()
         if self._is_asked_to_stop or participant.leave_reason() is not None:
@@ -284,21 +296,27 @@ class LoopPeer:
 
     def _must_wait(self) -> bool:
         rounds = self.participant.rounds
-        return (rounds.awaits_round() or not rounds.may_train()) and not self._is_asked_to_stop
+        return (rounds.awaits_round() or not rounds.may_train()) and not self._must_leave()
 
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave, and load the swarm's newest weights into the model."""
         if self.is_finished:
             return
+        with self.signals.deferred(), operations.reporting(self._bus.emit):
+            self._finish(wait=wait)
+
+    def _finish(self, *, wait: bool) -> None:
         participant = self.participant
         was_edited = self._tensors.num_writes() != self._writes
         try:
             participant.discard_if_diverged()
             if wait:
                 participant.rounds.leaving = True  # its last steps go into a round now
-                participant.wait_while(
-                    lambda: participant.others_train() and not self._is_asked_to_stop, timeout_s=math.inf
-                )
+                participant.wait_while(self._waits_for_others, timeout_s=math.inf)
+            participant.stop_and_save()
+            self._is_saved = participant.is_saved
+            if self._is_saved and not participant.is_complete():
+                participant.announce_saved()
             participant.leave()
             participant.check_accepted()
             if not participant.is_complete():
@@ -316,6 +334,12 @@ class LoopPeer:
         if not is_complete:
             self._messages.left(participant.rounds)
 
+    def _waits_for_others(self) -> bool:
+        return self.participant.others_train() and not self._must_leave()
+
+    def _must_leave(self) -> bool:
+        return self._is_asked_to_stop or self.signals.is_pending
+
     def close(self) -> None:
         """Release the home folder and end the network at once, without a last round. Safe to call twice."""
         with self._closing:
@@ -324,7 +348,7 @@ class LoopPeer:
 
     def end(self, error: BaseException | None) -> None:
         """After an error the weights may be unsound, so they go into no further round."""
-        with self._closing:  # the callback's thread may be about to close it
+        with self.signals.deferred(), self._closing:  # the callback's thread may be about to close it
             if error is None or isinstance(error, KeyboardInterrupt | SystemExit):
                 self.finish()
             self.close()

@@ -5,8 +5,9 @@ import sys
 from swarm.averaging.averager import Averager
 from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError
-from swarm.events import Activity, Check, Event, Ready, Round, Warning
+from swarm.events import Activity, Check, Event, Operations, Ready, Round, Warning
 from swarm.host.libraries.installation import as_invitation
+from swarm.host.operations import OperationLines
 from swarm.host.program import runnable
 from swarm.units import printable
 
@@ -19,6 +20,7 @@ class Messages:
     def __init__(self, progress: bool) -> None:
         self._progress, self._most_contributors = progress, 1
         self._warned: set[str] = set()
+        self._operations = OperationLines(self._say)
 
     def __call__(self, event: Event) -> None:
         if isinstance(event, Warning):
@@ -27,6 +29,8 @@ class Messages:
             self._say(_in_steps(event.text.partition("\n")[0]))
         elif isinstance(event, Activity) and event.state == "waiting":
             self._say(f"waiting {event.text}")
+        elif isinstance(event, Operations):
+            self._operations(event)
         elif isinstance(event, Ready) and event.can_invite:
             title = "create an invitation with" if event.invite else "the invitation is"
             self._say(f"to join, friends {HOW_TO_JOIN_LOOP}. {event.note}".strip())

@@ -23,6 +23,7 @@ from swarm.averaging.commits.upload_meter import UploadMeter
 from swarm.averaging.commits.work_report import WorkReport
 from swarm.averaging.decisions.opening import RoundQueue
 from swarm.averaging.decisions.unlinked import UnlinkedReducers
+from swarm.averaging.state.contribution import OpenContribution
 from swarm.averaging.state.roster import Roster, is_owner
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_store import StateStore
@@ -77,6 +78,8 @@ class Context:
     """All random decisions of this peer. They include what it checks, so they must be unpredictable"""
     lacks_text: Callable[[Collection[str]], bool] = lambda failed: False
     """whether a round without these peers would leave out a text that is due (averaging/texts/pacer.py)"""
+    note_contribution: Callable[[int, OpenContribution], Awaitable[None]] | None = None
+    """Set once the drift is being saved. It gets each contribution to a fragment before that is sent, and may refuse"""
     spool: Spool = field(default_factory=MemorySpool)
     saved: SavedStates = field(default_factory=SavedStates)
     precautions: DailyAllowance = field(

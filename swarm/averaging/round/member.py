@@ -281,6 +281,8 @@ class Member:
             return 0
         try:
             contribution = await self._read_weights(partial(self._offer_drift, current))
+            if self._context.note_contribution is not None:
+                await self._context.note_contribution(self._fragment, contribution.record())
             await self._encode_and_push(current, contribution)
         except NotFinite:
             self._discard_broken_drift()

@@ -44,6 +44,10 @@ class Contribution:
     kept: KeptShares = field(default=(), kw_only=True)
     """known once it is in a commit; blocks that are not listed count in full"""
 
+    def record(self) -> OpenContribution:
+        """What is remembered of it without its values."""
+        return OpenContribution(self.proposal_id, self.version, self.tokens)
+
     def absorbed_values(self) -> Vector:
         """What a commit with this contribution takes off the drift, fp32 [numel]."""
         values = self.all_values()

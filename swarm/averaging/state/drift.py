@@ -96,6 +96,14 @@ class Drift:
             owed = [replace(update, terms=[*update.terms]) for update in self._owed]
         return _updated(self._layout.read(self._parameters, start, end), start, owed)
 
+    def snapshot(self) -> Drift:
+        """A copy that later commits do not change. It can be read until the working weights are next written."""
+        copy = Drift(self._layout, self._parameters)
+        for update in self._owed:
+            update.is_open = False
+            copy._owed.append(replace(update))
+        return copy
+
     def move(self, old: Vector, new: Vector, shift: torch.Tensor | None = None) -> None:
         """`shift` is `new - old`, if the caller has it. It is modified."""
         update = self._open_update()

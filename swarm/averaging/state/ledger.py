@@ -162,7 +162,7 @@ class Ledger:
                 tokens = min(self.pending_tokens, max_tokens)
                 copy = self._copy_if_small()
             state = self.state
-            values = self._pending_values(copy, check_is_offered)
+            values = self._pending_values(self._work, copy, check_is_offered)
             contribution = OfferedContribution(
                 proposal_id, version, tokens, state.digest, state.tokens, values, state.contributor_history
             )
@@ -173,10 +173,11 @@ class Ledger:
         numel = self.state.weights.numel()
         return self._work.read(0, numel) if isinstance(self._work, Drift) and numel <= vectors.SMALL_VALUES else None
 
-    def _pending_values(self, copy: torch.Tensor | None, check: Callable[[], None] = lambda: None) -> Vector:
+    def _pending_values(
+        self, work: Drift | GradientAccumulator | NoDrift, copy: torch.Tensor | None, check: Callable[[], None]
+    ) -> Vector:
         """The drift from the present state, in the place of a `copy` of the working weights. Without one it is lazy,
         and each read is followed by `check`, which raises if it is no longer valid."""
-        work = self._work
         if isinstance(work, GradientAccumulator):
             return work.mean()
         assert isinstance(work, Drift)
@@ -213,8 +214,7 @@ class Ledger:
             del self._contributions[old.proposal_id]
 
     def _remember(self, contribution: Contribution) -> None:
-        key = contribution.proposal_id
-        self._unsettled[key] = OpenContribution(key, contribution.version, contribution.tokens)
+        self._unsettled[contribution.proposal_id] = contribution.record()
         if len(self._unsettled) > MAX_UNSETTLED:
             del self._unsettled[next(iter(self._unsettled))]
 
@@ -382,12 +382,22 @@ class Ledger:
         before, self.state, self._applied = self.state, state, None
         self._discard_after_rollback(before)
 
-    def unfinished(self) -> UnfinishedWork:
-        """What is pending in a `local` run, for `resume` in another process. Call it once rounds have stopped."""
+    def snapshot(self) -> tuple[GlobalState, UnfinishedWork]:
+        """The state of a `local` run and what is pending there, for `resume` in another process. The drift is lazy,
+        and can be read until the working weights are next written, even if commits arrive meanwhile."""
+        assert isinstance(self._work, Drift)
         with self.weights_lock, self.lock:
-            drift = self._pending_values(self._copy_if_small())
-            still_open = open_contributions(self._unsettled.values(), self._absorbed, self.pending_tokens)
-            return UnfinishedWork(self.state.digest, self.pending_tokens, drift, still_open)
+            drift = self._pending_values(self._work.snapshot(), None, lambda: None)
+            offered = [one for one in self._contributions.values() if isinstance(one, OfferedContribution)]
+            unsettled = [*self._unsettled.values(), *(one.record() for one in offered)]
+            still_open = open_contributions(unsettled, self._absorbed, self.pending_tokens)
+            return self.state, UnfinishedWork(self.state.digest, self.pending_tokens, drift, still_open)
+
+    def unfinished(self) -> UnfinishedWork:
+        """What is pending in a `local` run, with a copy of the drift if that is small."""
+        with self.weights_lock:
+            _, work = self.snapshot()
+            return replace(work, drift=work.drift[:]) if work.drift.numel() <= vectors.SMALL_VALUES else work
 
     def resume(self, work: UnfinishedWork) -> None:
         """Continue with the `unfinished` work of an earlier process, before anything else is done with this ledger."""

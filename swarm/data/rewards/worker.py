@@ -11,6 +11,7 @@ import inspect
 import json
 import math
 import os
+import signal
 import sys
 import traceback
 import types
@@ -84,6 +85,8 @@ def _describe(error: BaseException, path: str | None) -> str:
 
 
 def main() -> None:
+    # A signal to the whole job must not fail the peer's last step. Unlike SIG_IGN, a handler is not inherited.
+    signal.signal(signal.SIGTERM, lambda number, frame: None)
     requests, replies = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)  # what the function prints must not become a reply

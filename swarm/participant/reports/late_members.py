@@ -24,7 +24,8 @@ class LateMemberWarning:
 
     def poll(self, averager: Averager, others: Mapping[str, Status], now: float) -> Warning | None:
         """A warning if the situation has changed. `others` are the statuses of the other live peers."""
-        self._paused_at = min(self._paused_at, now) if averager.awaits_round() else math.inf
+        is_waiting = averager.awaits_round() and not averager.awaits_disk
+        self._paused_at = min(self._paused_at, now) if is_waiting else math.inf
         text = _describe(averager, others, is_paused=now - self._paused_at >= WARN_AFTER_S)
         if text == self._shown:
             return None

@@ -109,6 +109,8 @@ class ProgressReporter:
             return Activity("waiting", f"for {awaited}")
         if peer.averager is not None and peer.averager.is_diverged:
             return Activity("waiting", "because training has diverged")
+        if peer.averager is not None and peer.averager.awaits_disk:
+            return Activity("waiting", "until a checkpoint can be written: free some disk space, or check the disk")
         if activity := trainer.waiting or trainer.scoring:
             return activity
         backlog = peer.averager.synchroniser.backlog.text if peer.averager is not None else ""

@@ -12,6 +12,7 @@ from swarm.config import PeerConfig
 from swarm.config.peer import TEXT_TIMEOUT_S
 from swarm.errors import HomeError
 from swarm.events import Activity, Bus, Check, Complete, Warning
+from swarm.host import operations
 from swarm.host.home import Home
 from swarm.host.program import start_words
 from swarm.participant.reports.stage_map import Blocks, format_stage
@@ -59,6 +60,9 @@ def save_last_checkpoint(peer: StateHolder, config: PeerConfig, bus: Bus, stop: 
     while (problem := peer.write_checkpoint()) is not None:
         if not peer.is_complete() and _others_have_same_states(peer):
             return
+        if not peer.is_complete() and peer.is_saved:
+            bus.emit(Warning(f"the last round is in no checkpoint, but its work is kept for the next start: {problem}"))
+            return
         if problem != shown:
             shown = problem
             bus.emit(Activity("waiting", f"for disk space: {problem}. Ctrl+C twice gives up the newest weights"))
@@ -70,6 +74,8 @@ def save_last_checkpoint(peer: StateHolder, config: PeerConfig, bus: Bus, stop: 
                 why=problem,
                 do="free some disk space; the same command resumes from the last checkpoint",
             )
+        with operations.track():
+            operations.advance()  # so that no command gives this peer up
         time.sleep(DISK_RETRY_S)
 
 

@@ -19,9 +19,11 @@ from typing import Any
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NotAdmitted
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, Warning
+from swarm.host import operations
 from swarm.host.address_key import key_in, with_key
+from swarm.host.control_socket import status_in_run
 from swarm.host.home import Home
-from swarm.host.processes import OWN_GROUP, ask_to_finish
+from swarm.host.processes import OWN_GROUP
 from swarm.host.program import LAUNCHD_VARIABLE
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import decode_invitation
@@ -46,6 +48,7 @@ from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.steering import Steering
 from swarm.peer.supervision import restart
 from swarm.peer.supervision.peer_signals import Stop
+from swarm.peer.supervision.peer_waits import finish_child
 from swarm.ui.console import make_ui
 from swarm.ui.status import activity_line
 
@@ -56,8 +59,8 @@ FIRST_LETTER_S = 5.0
 """after a start, the stored letter is used only once the boards have had this long to replace it"""
 JOIN_TIMEOUT_S = 120.0
 RETRY_S, MAX_RETRY_S = 5.0, 1800.0
-FINISH_S, LEAVE_S = 300.0, 120.0
-"""time for the peer to end by itself after the owner has closed the run, and to leave once it is told to"""
+FINISH_S = 300.0
+"""time for the peer to end by itself after the owner has closed the run, not counting the ending while it advances"""
 
 
 def follow(config: PeerConfig, following: Following, *, once: bool = False) -> int:
@@ -188,15 +191,20 @@ class Follower:
         """Returns the peer's exit code, and the limit for which it was stopped, if any."""
         run_id, reason = letter.run_id, ""
         hub_baseline = await asyncio.to_thread(hub_cache_bytes) - self._following.hub_bytes.get(run_id, 0)
-        peer, checked_at, offered_at = self._start_peer(letter), time.monotonic(), time.monotonic()
+        peer = self._stop.child = self._start_peer(letter)
+        checked_at = time.monotonic()
+        ending = operations.StallTimer(FINISH_S)
         try:
             while peer.poll() is None and not (self._stop.asked or reason):
                 now = time.monotonic()
-                offered_at = now if _run_of(self._following.letter) else offered_at
+                if _run_of(self._following.letter):
+                    ending = operations.StallTimer(FINISH_S)
                 newest = self._following.letter
                 is_closed = newest is not None and newest.run_id == run_id and not newest.invitation
                 may_finish = is_closed and RunStore.of(self._home, run_id).config.exists()  # it has joined
-                if self._is_superseded(run_id) and (not may_finish or now - offered_at > FINISH_S):
+                if self._is_superseded(run_id) and (
+                    not may_finish or ending.has_stalled(await self._ending_progress())
+                ):
                     break
                 if now - checked_at > CHECK_LIMITS_S:
                     hub_bytes = {run_id: max(0, await asyncio.to_thread(hub_cache_bytes) - hub_baseline)}
@@ -206,10 +214,15 @@ class Follower:
                 await asyncio.sleep(TICK_S)
             code = peer.poll()
         finally:
-            await _end(peer, self._home)
+            await asyncio.to_thread(finish_child, peer, self._home)
         if code == restart.STOPPED_BY_USER:
             self._stop.asked = True
         return peer.returncode, reason
+
+    async def _ending_progress(self) -> int | None:
+        """A count that changes while the peer scores or exchanges the result. None while it is still in the run."""
+        status = await asyncio.to_thread(status_in_run, self._home, None)
+        return status.get("advances") if status.get("has_left") else None
 
     def _start_peer(self, letter: Letter) -> subprocess.Popen[bytes]:
         invitation, config = decode_invitation(letter.invitation), self._config
@@ -275,12 +288,3 @@ def _run_of(letter: Letter | None) -> str:
 def _occasion(letter: Letter | None) -> str:
     """The owner may resume a complete run to fetch its result, so each start of its peer counts as a new occasion."""
     return f"{letter.run_id} {letter.start}" if letter is not None else ""
-
-
-async def _end(peer: subprocess.Popen[bytes], home: Path) -> None:
-    ask_to_finish(peer, home)
-    deadline = time.monotonic() + LEAVE_S
-    while peer.poll() is None:
-        if time.monotonic() > deadline:
-            peer.kill()
-        await asyncio.sleep(0.1)

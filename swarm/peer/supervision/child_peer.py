@@ -16,7 +16,7 @@ from swarm.host.processes import SIGNAL_POLL_S
 from swarm.host.program import print_stderr
 from swarm.peer.options import peer_options
 from swarm.peer.supervision import restart
-from swarm.peer.supervision.peer_signals import on_stop_signals
+from swarm.peer.supervision.peer_signals import Stop
 
 READY_VARIABLE = "STARTED_BY_SWARM_WITH_READY_FILE"
 """set for the child, which creates this file once it is in the swarm"""
@@ -26,37 +26,35 @@ CRASH_CODES = range(0xC0000000, 0x100000000)
 
 def run_as_child(config: PeerConfig) -> int:
     """Run peers until one exits in a final way, and return that exit code. Only on the main thread."""
-    stops: list[int] = []
-    on_stop_signals(lambda number, frame: stops.append(number))
+    stop = Stop()
+    stop.install()
     early = 0
     with tempfile.TemporaryDirectory(prefix="swarm-", ignore_cleanup_errors=True) as folder:
         ready = Path(folder, "ready")
-        while not stops:
+        while not stop.asked:
             began = time.monotonic()
-            code = _run_once(config, ready, stops)
+            code = _run_once(config, ready, stop)
             early = 0 if time.monotonic() - began > restart.EARLY_S else early + 1
             if code != restart.PAUSED:
                 delay_s = restart.restart_delay_s(code, was_ready=ready.exists(), early=early)
-                if delay_s is None or not config.restart or stops or code == restart.STOPPED_BY_USER:
+                if delay_s is None or not config.restart or stop.asked or code == restart.STOPPED_BY_USER:
                     return _final_code(code)
                 restart.announce_restart(code, delay_s)
                 over = time.monotonic() + delay_s
-                while time.monotonic() < over and not stops:
+                while time.monotonic() < over and not stop.asked:
                     time.sleep(min(delay_s, SIGNAL_POLL_S))
             config = dataclasses.replace(restart.resume_config(config), relay=None)  # the home folder has the relay
     return restart.DONE
 
 
-def _run_once(config: PeerConfig, ready: Path, stops: list[int]) -> int:
+def _run_once(config: PeerConfig, ready: Path, stop: Stop) -> int:
     environment = peer_options.without_settings(os.environ)
     environment[READY_VARIABLE] = str(ready)
     environment.setdefault(restart.PARENT_VARIABLE, "")
     environment[restart.PARENT_VARIABLE] += f" {os.getpid()}"
     with subprocess.Popen(peer_options.peer_command(config), env=environment) as child:
+        stop.child = child  # it cannot handle a signal while its main thread waits for a lock
         while child.poll() is None:
-            if len(stops) > 1:  # the child cannot handle a signal while its main thread waits for a lock
-                child.kill()
-                return restart.STOPPED_NOW
             time.sleep(SIGNAL_POLL_S)
     return child.returncode
 

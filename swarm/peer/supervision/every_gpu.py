@@ -1,33 +1,35 @@
 """`swarm peer --device all`: one peer on each GPU of this machine.
 
 The first has the home folder and the screen. The others have the folders gpu-1, gpu-2, ... in it, and join through the
-first. They follow its pauses and limits, share its main memory and upload equally, and finish when it does.
+first. They follow its pauses and limits, share its main memory and upload equally, and stop when it does.
 """
 
 import contextlib
 import dataclasses
 import os
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from types import FrameType
 from typing import Any
-
-import psutil
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.control_socket import ask_peer
+from swarm.host.hardware.container import available_bytes
 from swarm.host.hardware.sensors import query_gpus
 from swarm.host.saved_run import share_local_paths
 from swarm.host.system import refuse_on_windows
 from swarm.peer.options.peer_options import peer_command, without_settings
 from swarm.peer.supervision.peer_signals import finish_with_parent, on_stop_signals
+from swarm.peer.supervision.peer_waits import other_gpu_homes, watch_peer
 from swarm.peer.supervision.restart import resume_config
-lazy from swarm.network.access.own_peers import own_peers_environment
+lazy from swarm.network.access.own_peers import own_peers, own_peers_environment
 
-FOLLOW_S = 0.5
+FOLLOW_S, LATEST_FOLLOW_S = 0.5, 30.0
 UNLIMITED_BYTES = 10**13
 
 
@@ -49,29 +51,58 @@ def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
         config,
         device=devices[0],
         max_upload=config.max_upload and config.max_upload // len(devices),
-        max_memory=(config.max_memory or psutil.virtual_memory().available) // len(devices),
+        max_memory=(config.max_memory or available_bytes()) // len(devices),
         max_gpu_memory=config.max_gpu_memory or config.max_memory or UNLIMITED_BYTES,  # each GPU has its own
     )
     homes = [Path(config.home) / f"gpu-{number}" for number in range(1, len(devices))]
     environ = without_settings(os.environ) | own_peers_environment([Path(config.home), *homes])
     first, others = _start(config, environ, sys.stdout), list[subprocess.Popen[bytes]]()
-    on_stop_signals(lambda number, frame: first.send_signal(number))
+    is_stopping = False
+
+    def stop_all(number: int, frame: FrameType | None = None) -> None:
+        nonlocal is_stopping
+        is_stopping = True
+        for peer in first, *others:
+            peer.send_signal(number)
+
+    on_stop_signals(stop_all)
     while first.poll() is None:
         time.sleep(FOLLOW_S)
         with contextlib.suppress(SwarmError):  # it is starting or ending
             status = ask_peer(Path(config.home), "status")
+            if status["is_stopping"] and not is_stopping:  # now, since each has its own work to save
+                stop_all(signal.SIGTERM)
+            if is_stopping:
+                continue
             if status["maddrs"] and not others:
                 for home in homes:
                     share_local_paths(Path(config.home), home)
                 configs = [_follower(config, status, *pair) for pair in zip(homes, devices[1:], strict=True)]
-                others = [_start(one, environ, subprocess.DEVNULL) for one in configs]
+                others.extend(_start(one, environ, subprocess.DEVNULL) for one in configs)
+                if is_stopping:  # the signal has come before some of them were started
+                    stop_all(signal.SIGTERM)
             for home in homes:
                 with contextlib.suppress(SwarmError):
                     _follow(home, status)
-    for other in others:
-        other.terminate()
+    if not is_stopping:
+        stop_all(signal.SIGTERM)
     codes = [peer.wait() for peer in (first, *others)]
     return next((code if code > 0 else 128 - code for code in codes if code), 0)
+
+
+def await_others_saved(home: Path) -> bool:
+    """In the first peer, wait until the others have saved their work too. Returns False if one of them does not."""
+    follows_by = time.monotonic() + LATEST_FOLLOW_S
+    try:
+        for other in other_gpu_homes(home) if own_peers() else ():
+            for status in watch_peer(other):
+                if status is None or status["is_saved"]:
+                    break
+                if not (status["is_stopping"] or status["pause"]) and time.monotonic() > follows_by:
+                    return False
+    except SwarmError:
+        return False
+    return True
 
 
 def _visible_gpus() -> list[str] | None:

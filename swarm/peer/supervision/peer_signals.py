@@ -5,12 +5,16 @@ import ctypes
 import faulthandler
 import os
 import signal
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from types import FrameType
 
 from swarm.host.processes import HANG_UP, STACK_SIGNALS, STOPS, terminate_main_thread, unblock_stops
 from swarm.network.transport.watchdog import PR_SET_PDEATHSIG
+
+ECHO_S = 1.0
+"""A Ctrl+C that arrives again within this time is the same one, passed on by a wrapper such as `timeout`"""
 
 
 def on_stop_signals(handler: Callable[[int, FrameType | None], object]) -> None:
@@ -35,16 +39,18 @@ class Interrupted(BaseException):
 
 
 class Stop:
-    """The first signal asks the peer to finish, the second one ends it at once.
+    """The first signal asks the peer to finish, and only a later Ctrl+C ends it at once. Programs repeat SIGTERM
+    without meaning that, as when a machine shuts down during a stop, and have SIGKILL if they do mean it.
 
     `asked` is a plain attribute and not an Event. A signal handler can interrupt the main thread within Event.wait(),
     and would then wait forever in Event.set(), for a lock that the main thread holds."""
 
-    def __init__(self, *, echo_s: float = 0.0) -> None:
-        """`echo_s`: signals within this time after the first one do not count."""
+    def __init__(self) -> None:
         self.asked = False
+        self.child: subprocess.Popen[bytes] | None = None
+        """A peer that this process runs, and that has to end at once with it"""
         self._at_once = False
-        self._echo_s, self._asked_at = echo_s, 0.0
+        self._asked_at = 0.0
 
     @contextlib.contextmanager
     def at_once(self) -> Iterator[None]:
@@ -63,6 +69,13 @@ class Stop:
         if not self.asked:
             terminate_main_thread()
 
+    def follows(self) -> bool:
+        """Wait briefly for a stop. A signal to a whole job may end a helper process before it reaches this one."""
+        deadline = time.monotonic() + ECHO_S
+        while not self.asked and time.monotonic() < deadline:
+            time.sleep(ECHO_S / 20)
+        return self.asked
+
     def install(self) -> None:
         on_stop_signals(self._on_signal)
         unblock_stops()  # they are blocked while a peer goes into a pause
@@ -71,10 +84,12 @@ class Stop:
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()
-        if self.asked and (number == HANG_UP or now - self._asked_at < self._echo_s):
-            return  # a closed terminal and its shell both send SIGHUP
         if self.asked:
-            os._exit(130)  # the watchdog ends p2pd and removes its sockets
+            if number == signal.SIGINT and now - self._asked_at >= ECHO_S:
+                if self.child is not None:
+                    self.child.kill()
+                os._exit(130)  # the watchdog ends p2pd and removes its sockets
+            return
         self.asked, self._asked_at = True, now
         if self._at_once:
             raise Interrupted

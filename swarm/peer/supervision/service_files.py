@@ -15,7 +15,9 @@ from swarm.host.hardware.sensors import is_wsl
 from swarm.host.libraries.installation import hf_command
 from swarm.host.program import FINAL_EXIT_CODES, LAUNCHD_VARIABLE
 
-SERVICE_STOP_S, SERVICE_RESTART_S = 120, 30
+SERVICE_START_S, SERVICE_RESTART_S = 240, 30
+LAUNCHD_STOP_S = 7 * 86_400
+"""In effect no limit: a stop takes as long as it advances, and the peer ends one that stands still"""
 PASSED_VARIABLES = ("HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "HF_ENDPOINT", "XDG_CACHE_HOME", "CUDA_VISIBLE_DEVICES")
 """a service does not inherit the shell's environment. HF_TOKEN is left out, since a service file is no place for it"""
 NETWORK_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
@@ -44,7 +46,7 @@ class Service:
             self.file.touch(mode=0o600)  # the URL of a proxy can contain a password
             self.file.write_bytes(self.render(command, folder))
             for step in self.start:
-                _call(step)
+                _call(step, timeout_s=SERVICE_START_S)
         except (OSError, subprocess.SubprocessError) as error:
             self.remove()
             raise SwarmError(
@@ -58,7 +60,7 @@ class Service:
         if not self.file.exists():
             return False
         with contextlib.suppress(OSError, subprocess.SubprocessError):  # it may never have run
-            _call(self.stop)
+            _call(self.stop, timeout_s=None)
         self.file.unlink()
         return True
 
@@ -131,7 +133,8 @@ RestartSec={SERVICE_RESTART_S}
 RestartPreventExitStatus={" ".join(map(str, FINAL_EXIT_CODES))}
 # Only the peer gets the signal: it needs its network process to hand over its work.
 KillMode=mixed
-TimeoutStopSec={SERVICE_STOP_S}
+# Saving a large model takes long. The peer itself ends a stop that stands still.
+TimeoutStopSec=infinity
 
 [Install]
 WantedBy=default.target
@@ -147,12 +150,12 @@ def _launch_agent(label: str, command: list[str], folder: Path) -> bytes:
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
             "ThrottleInterval": SERVICE_RESTART_S,
-            "ExitTimeOut": SERVICE_STOP_S,
+            "ExitTimeOut": LAUNCHD_STOP_S,
             "ProcessType": "Interactive",  # launchd throttles the processor and the disk of all other types
             "EnvironmentVariables": {**_environment(), LAUNCHD_VARIABLE: "1"},
         }
     )
 
 
-def _call(command: list[str]) -> None:
-    subprocess.run(command, capture_output=True, text=True, timeout=2 * SERVICE_STOP_S, check=True)
+def _call(command: list[str], *, timeout_s: float | None) -> None:
+    subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=True)

@@ -8,9 +8,10 @@ wait for a boundary (averaging/state/drift.py), except on a device that only one
 
 import asyncio
 import concurrent.futures
+import contextlib
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from swarm.host import operations
@@ -50,6 +51,15 @@ class Boundary:
             with self._changed:
                 self._training = False
         self._pass_on_rest()
+
+    @contextlib.contextmanager
+    def postponed(self) -> Iterator[None]:
+        """After training has ended, make other threads' functions wait as they would during a microbatch."""
+        try:
+            with self._running:
+                yield
+        finally:
+            self._pass_on_rest()
 
     def run_pending(self, *, wait_s: float = 0.0) -> None:
         """On the training thread: run the queued functions. If there are none, wait up to `wait_s` for one."""

@@ -35,6 +35,9 @@ from swarm.units import format_bytes
 
 AUTOSAVE_S = 60.0
 """the shortest interval; large checkpoints are written less often, so that the disk does not wear out"""
+MAX_UNSAVED_S = 600.0
+"""For how long a peer trains on while its checkpoints fail, if no other peer has its fragments"""
+FAILURE_TOPIC = "failing checkpoints"
 STAGE_CHECKPOINTS = 20
 """A pipeline stage may have the only copy of its fragments, so it also writes at least this many per run"""
 PERIODS = ((3600, 12), (86_400, 14), (600, 6))
@@ -70,8 +73,25 @@ class Autosave:
         """until then, a peer waits for versions that other holders save too"""
         self.versions: dict[int, int] = {}
         """of each fragment in the newest checkpoint"""
-        self._has_failed = False
+        self._failing_since: float | None = None
+        self._room_check_at = self._next_at
         self._saved_tokens = tokens
+
+    def has_saved(self, states: Sequence[GlobalState]) -> bool:
+        """Whether the newest checkpoint has these states."""
+        return [state.digest for state in states] == self._written
+
+    def keeps_failing(self) -> bool:
+        return self._failing_since is not None and self._clock() - self._failing_since >= MAX_UNSAVED_S
+
+    def lacks_room(self, folder: Path, states: Sequence[GlobalState]) -> bool:
+        """Whether a checkpoint would fail now, since the next one may be hours away. It looks once a minute."""
+        if self._failing_since is not None or self._clock() < self._room_check_at:
+            return False
+        self._room_check_at = self._clock() + AUTOSAVE_S
+        with contextlib.suppress(OSError):  # a checkpoint is being deleted
+            return not _has_room(folder, states)
+        return False
 
     def unsaved_tokens(self, states: Sequence[GlobalState]) -> int:
         """The progress of these states that no checkpoint has."""
@@ -79,7 +99,7 @@ class Autosave:
 
     def is_due(self, averager: Averager | None = None) -> bool:
         held = [] if averager is None else averager.states()
-        if not self._has_failed and any(state.num_replayed_steps >= MAX_APPENDED_ROUNDS for state in held):
+        if self._failing_since is None and any(state.num_replayed_steps >= MAX_APPENDED_ROUNDS for state in held):
             return True
         if averager is not None and 0 < len(held) < averager.context.run.fragments:
             unsaved_tokens = min(state.tokens for state in held) - self._tokens
@@ -97,14 +117,17 @@ class Autosave:
         *,
         num_fragments: int,
         is_regular: bool = False,
+        states: list[GlobalState] | None = None,
     ) -> str | None:
         """Save the global state as it is now, unless the newest checkpoint has it. `position()`: where this peer is in
         its text; `num_fragments`: of the run. Returns the reason if that fails, and warns while the peer trains.
-        A regular checkpoint has the common versions instead, if they are due."""
+        A regular checkpoint has the common versions instead, if they are due. A stopping peer names the `states`."""
         with self._lock:
             began = self._clock()
             common = averager.common_versions
-            states = common.due if is_regular and common.due else averager.states()
+            is_stopping = states is not None
+            if states is None:
+                states = common.due if is_regular and common.due else averager.states()
             common.on_saved(0.0)
             newest, problem = [state.digest for state in states], None
             self._next_at, self._tokens = began + AUTOSAVE_S, min((state.tokens for state in states), default=0)
@@ -113,9 +136,10 @@ class Autosave:
                 return None
             num_bytes = sum(state.num_bytes for state in states)
             reserved_bytes = self._store.reserved_disk_bytes(states)
+            has_written = False
             try:
-                if reserved_bytes:
-                    _require_room(folder, states)
+                _require_room(folder, states)
+                has_written = True
                 saved = Checkpoint(states, position(), averager.commits(states))
                 path = checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments, keep=None)
                 for state in states:
@@ -132,14 +156,22 @@ class Autosave:
             if any(state.has_damaged_files for state in states):  # no amount of waiting would make it succeed
                 self._emit(Warning(f"a checkpoint was not written: {problem}. {DAMAGE_ADVICE}"))
                 return None
-            self._has_failed = problem is not None
-            if problem is not None and not averager.leaving:
-                self._emit(Warning(f"a checkpoint was not written; training continues: {problem}"))
+            if self._written != newest:
+                if self._failing_since is None:
+                    self._failing_since = began
+                    if not is_stopping and not averager.leaving:
+                        self._emit(Warning(f"a checkpoint was not written: {problem}", FAILURE_TOPIC))
+                wears_disk = has_written and self._budget.steady_interval_s(num_bytes) > MAX_UNSAVED_S
+                self._next_at = self._latest_at = began + (MAX_UNSAVED_S if wears_disk else AUTOSAVE_S)
+                return problem
+            if self._failing_since is not None and not is_stopping:
+                self._emit(Warning("checkpoints are written again", FAILURE_TOPIC, is_over=True))
+            self._failing_since = None
             interval_s = max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))
             self._next_at = began + interval_s
             self._latest_at = began + MOST_INTERVALS * interval_s
             common.on_saved(interval_s)
-            return None if self._written == newest else problem
+            return None
 
 
 def save_position(store: RunStore, states: Sequence[GlobalState], position: dict[str, Any]) -> None:
@@ -160,24 +192,39 @@ def position_after(store: RunStore, saved: Mapping[int, int], reached: Mapping[i
     return None
 
 
-def _make_room(folder: Path, num_bytes: float) -> bool:
-    """Delete checkpoints, but never the newest, until that many bytes are free. Returns whether they are.
+def _make_room(folder: Path, num_bytes: float) -> None:
+    """Delete checkpoints, but never the newest, until that many bytes are free.
 
     btrfs and ZFS report freed space only seconds later, so the deleted bytes are counted too."""
     free_bytes = state_file.free_bytes(folder.parent)
     for path in checkpoint.all_checkpoints(folder)[:-1]:
         if free_bytes >= num_bytes:
             break
-        free_bytes += sum(file.st_size for file in map(Path.stat, path.iterdir()) if file.st_nlink == 1)
+        free_bytes += _own_bytes(path)
         remove_folder(path)
-    return free_bytes >= num_bytes
+
+
+def _own_bytes(path: Path) -> int:
+    """The bytes that deleting this checkpoint frees."""
+    return sum(file.st_size for file in map(Path.stat, path.iterdir()) if file.st_nlink == 1)
+
+
+def _new_bytes(states: Sequence[GlobalState]) -> int:
+    return sum(state.num_bytes for state in states if state_file.saved_file(state) is None)
+
+
+def _has_room(folder: Path, states: Sequence[GlobalState]) -> bool:
+    """Whether a checkpoint fits once all but the newest one are deleted."""
+    older_bytes = sum(map(_own_bytes, checkpoint.all_checkpoints(folder)[:-1]))
+    return state_file.free_bytes(folder.parent) + older_bytes >= _new_bytes(states)
 
 
 def _require_room(folder: Path, states: Sequence[GlobalState]) -> None:
     """Raises DiskFull before anything is written, because rounds would fail while the disk is full."""
-    needed = sum(state.num_bytes for state in states if state_file.saved_file(state) is None)
-    if not _make_room(folder, needed):
+    needed = _new_bytes(states)
+    if not _has_room(folder, states):
         raise DiskFull(f"the disk of {folder} has no room for {format_bytes(needed)}", do="free some disk space")
+    _make_room(folder, needed)
 
 
 def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_bytes: int) -> set[int]:

@@ -1,21 +1,25 @@
-"""What a peer needs beside its checkpoint to continue after a pause or a clean exit as if it had not stopped: its
-drift, its inner optimizers and its position in the text.
+"""What a peer needs beside its checkpoint to continue after a stop as if it had not stopped: its drift, its inner
+optimizers and its position in the text.
 
-    runs/RUN_ID/paused/fragment-000.safetensors     drift, tensors of the optimizer
-    runs/RUN_ID/paused/manifest.json                tokens, open contributions and hashes; written last
+    runs/RUN_ID/paused/drift-000-4096.safetensors   the drift of a fragment with that many pending tokens
+    runs/RUN_ID/paused/fragment-000.safetensors     the tensors of its optimizer
+    runs/RUN_ID/paused/manifest.json                tokens, open contributions and hashes
 
 The drift of a large fragment is stored in bfloat16, which is more precise than any round but an exact one.
 
-It is used at most once. The manifest is deleted before the peer takes part in a round, so a later crash cannot bring
-back a drift that a commit has absorbed meanwhile (I2).
+A peer saves these before its last round, and may be killed at any moment afterwards. Three rules keep each token either
+committed or pending (I2):
+
+- The manifest lists a contribution before it is sent, so the next process recognizes the commit that has it.
+- The manifest says what is pending at a state before a checkpoint has that state, so it fits whichever is the newest.
+- The manifest is deleted before the next process takes part in a round, so it is used at most once.
 """
 
 import contextlib
-import json
-import shutil
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from pydantic import BaseModel, NonNegativeInt, ValidationError
@@ -23,24 +27,41 @@ from safetensors import SafetensorError
 
 from swarm.averaging.state import vectors
 from swarm.averaging.state.contribution import OpenContribution, UnfinishedWork
+from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import HomeError
 from swarm.host import operations
-from swarm.host.files import atomic_write, sync_folder, when_not_in_use
+from swarm.host.files import atomic_write, remove_file, remove_folder, sync_folder, when_not_in_use
 from swarm.host.store.checkpoints import MANIFEST
 from swarm.host.store.run_store import RunStore
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.storage import state_file
 
 
-class _Fragment(BaseModel):
-    sha256: str
-    base: str
+class Snapshot(NamedTuple):
+    """The states of a peer's fragments, and the work that none of them includes."""
+
+    states: list[GlobalState]
+    works: dict[int, UnfinishedWork]
+
+
+class _Pending(BaseModel):
     tokens: NonNegativeInt
     open_contributions: tuple[OpenContribution, ...]
-    steps: NonNegativeInt
-    """Steps that the inner optimizer has taken"""
+
+
+class _Fragment(_Pending):
+    base: str
+    """The digest of the state at which the drift was saved"""
+    later: dict[str, _Pending] = {}
+    """What is pending at newer states, by their digests"""
+    drift_sha256: str = ""
+    """Empty up to format 9, which has the drift in the optimizer's file"""
+    sha256: str = ""
+    """Of the optimizer's file"""
+    steps: NonNegativeInt = 0
+    """Steps that the inner optimizer has taken; 0 until it is saved"""
 
 
 class _Manifest(BaseModel):
@@ -49,17 +70,24 @@ class _Manifest(BaseModel):
 
 
 class PausedState:
-    """The paused state of one run. Call the methods in the order in which they are defined. Read errors are only
-    warnings, since a peer can always continue from its checkpoint."""
+    """The paused state of one run. Read errors are only warnings, since a peer can continue from its checkpoint."""
 
     def __init__(self, store: RunStore, *, warn: Callable[[str], None]) -> None:
         self._folder = store.paused
         self._warn = warn
         self._manifest = _Manifest()
+        self._lock = threading.Lock()
+        """For the manifest, which rounds change while tensors are being written"""
+        self._sent: dict[int, list[OpenContribution]] = {}
+        """The contributions of each fragment since the last snapshot"""
+        self.is_stored = False
+        """Whether the next process would resume from the manifest"""
+
+    # -- at a start, in this order ------------------------------------------------------------------------------------
 
     def resume_ledgers(self, ledgers: Mapping[int, Ledger]) -> dict[str, Any] | None:
-        """Give each ledger its drift, if it is at the state at which the peer stopped. Returns the position in the
-        text; None: nothing was resumed."""
+        """Give each ledger its drift, if it is at a state at which the peer stopped. Returns the position in the text;
+        None: nothing was resumed."""
         try:
             self._manifest = _Manifest.model_validate_json((self._folder / MANIFEST).read_bytes())
         except FileNotFoundError:
@@ -70,21 +98,23 @@ class PausedState:
         saved, self._manifest.fragments = self._manifest.fragments, {}
         for index, entry in operations.each("reading the last stop's drift", saved.items(), "fragments"):
             ledger = ledgers.get(index)
-            if ledger is None or ledger.state.digest != entry.base:
+            if ledger is None or ledger.state.digest not in (entry.base, *entry.later):
                 if entry.tokens:
                     self._warn(
                         f"{entry.tokens} tokens of fragment {index} from before the last stop are discarded: this peer"
                         " does not continue with the same version of it"
                     )
-            elif (work := self._read_work(index, entry)) is not None:
+            elif (work := self._read_work(index, entry, ledger.state.digest)) is not None:
                 ledger.resume(work)
                 self._manifest.fragments[index] = entry
-        return self._manifest.stream if self._manifest.fragments else None
+        self.is_stored = bool(self._manifest.fragments)
+        return self._manifest.stream if self.is_stored else None
 
     def mark_used(self) -> None:
         """Call it before the peer takes part in rounds. Raises HomeError."""
         try:
-            with contextlib.suppress(FileNotFoundError):
+            with self._lock, contextlib.suppress(FileNotFoundError):
+                self.is_stored = False
                 when_not_in_use((self._folder / MANIFEST).unlink)
                 sync_folder(self._folder)
         except OSError as error:
@@ -97,64 +127,147 @@ class PausedState:
             "reading the optimizer's state", self._manifest.fragments.items(), "fragments"
         ):
             if index in optimizers and entry.steps:
-                with self._reading(index):
-                    if _copy_state(state_file.stored_tensors(self._path(index)), optimizers[index].state()):
+                path = self._optimizer_path(index)
+                with self._reading(path):
+                    if _copy_state(_verified_tensors(path, entry.sha256), optimizers[index].state()):
                         optimizers[index].steps = entry.steps
                     else:
                         changed.append(index)
         if changed:
             self._warn("the inner optimizer was reset: its precision has changed since the last stop")
-        shutil.rmtree(self._folder, ignore_errors=True)
+        self.delete()
 
-    def save(
-        self, ledgers: Mapping[int, Ledger], optimizers: Mapping[int, FragmentOptimizer], stream: dict[str, Any]
-    ) -> None:
-        """Call it once training and rounds have stopped. A full disk is a warning."""
-        manifest = _Manifest(stream=stream)
+    # -- at a stop: `take_snapshot`, a checkpoint of its states, `save` -----------------------------------------------
+
+    def take_snapshot(self, ledgers: Mapping[int, Ledger]) -> Snapshot:
+        """Record what is pending now. Rounds may go on, but must not write to the working weights until `save` has
+        returned. Raises HomeError."""
+        snapshot = Snapshot([], {})
+        with self._lock:
+            self._sent.clear()
+        for index, ledger in ledgers.items():
+            state, snapshot.works[index] = ledger.snapshot()
+            snapshot.states.append(state)
+        with self._lock:
+            has_changed = False
+            for index, entry in self._manifest.fragments.items():
+                work = snapshot.works.get(index)
+                if work is not None and (entry.base, entry.tokens) != (work.base, work.tokens):
+                    entry.later[work.base] = self._pending(index, work)
+                    has_changed = True
+            if has_changed and self.is_stored:
+                self._write_manifest()
+        return snapshot
+
+    def save(self, snapshot: Snapshot, optimizers: Mapping[int, FragmentOptimizer], stream: dict[str, Any]) -> None:
+        """Write what is not saved yet. The drift comes first, in case the time or the disk runs out. Raises HomeError;
+        what was saved until then stays valid."""
         try:
             self._folder.mkdir(exist_ok=True)
-            for index in operations.each("saving the optimizer's state", ledgers, "fragments"):
-                manifest.fragments[index] = self._write(index, ledgers[index].unfinished(), optimizers.get(index))
-            atomic_write(self._folder / MANIFEST, json.dumps(manifest.model_dump(), indent=1).encode())
-        except (HomeError, OSError) as error:
-            shutil.rmtree(self._folder, ignore_errors=True)
-            why = error.summary if isinstance(error, HomeError) else error
-            self._warn(f"the optimizer state and uncommitted training were not saved for the next start: {why}")
+            sync_folder(self._folder.parent)
+            self._manifest.stream = stream
+            for index, work in operations.each("saving the latest training", snapshot.works.items(), "fragments"):
+                self._save_drift(index, work)
+            if not self.is_stored:
+                with self._lock:
+                    self._write_manifest()
+            for index in operations.each("saving the optimizer's state", snapshot.works, "fragments"):
+                if index in optimizers and optimizers[index].steps != self._manifest.fragments[index].steps:
+                    self._save_optimizer(index, optimizers[index])
+        except OSError as error:
+            raise HomeError(f"cannot write to {self._folder}", why=str(error)) from None
+        finally:
+            if not self.is_stored:
+                self.delete()
 
-    def _write(self, index: int, work: UnfinishedWork, optimizer: FragmentOptimizer | None) -> _Fragment:
-        tensors = {"drift": work.drift}
-        if optimizer is not None and optimizer.steps:
-            tensors |= {f"optimizer-{number}": tensor for number, tensor in enumerate(optimizer.state())}
-        return _Fragment(
-            sha256=state_file.write_tensors(self._path(index), tensors, {}, lazy_dtype=torch.bfloat16),
-            base=work.base,
-            tokens=work.tokens,
-            open_contributions=work.open_contributions,
-            steps=optimizer.steps if optimizer is not None else 0,
-        )
+    def note_contribution(self, index: int, contribution: OpenContribution) -> None:
+        """Call it before any of the contribution is sent. Raises HomeError."""
+        with self._lock:
+            self._sent.setdefault(index, []).append(contribution)
+            if (entry := self._manifest.fragments.get(index)) is not None:
+                for pending in entry, *entry.later.values():
+                    pending.open_contributions += (contribution,)
+            if self.is_stored:
+                self._write_manifest()
 
-    def _read_work(self, index: int, entry: _Fragment) -> UnfinishedWork | None:
-        with self._reading(index):
-            if state_file.sha256(self._path(index)) != entry.sha256:
-                raise SafetensorError("it does not match its hash")
-            saved = state_file.stored_tensors(self._path(index))
+    def delete(self) -> None:
+        with self._lock:
+            self.is_stored = False
+            self._manifest = _Manifest()
+            with contextlib.suppress(OSError):
+                remove_file(self._folder / MANIFEST)
+            remove_folder(self._folder)
+
+    def _pending(self, index: int, work: UnfinishedWork) -> _Pending:
+        contributions = dict.fromkeys([*work.open_contributions, *self._sent.get(index, ())])
+        return _Pending(tokens=work.tokens, open_contributions=tuple(contributions))
+
+    def _save_drift(self, index: int, work: UnfinishedWork) -> None:
+        """The commits of other peers' work do not change a drift, so it is written only if its tokens have changed."""
+        earlier = self._manifest.fragments.get(index)
+        if earlier is not None and earlier.tokens == work.tokens:
+            return
+        dtype = torch.bfloat16 if work.drift.numel() > vectors.SMALL_VALUES else torch.float32
+        path = self._drift_path(index, work.tokens)
+        sha256 = state_file.write_tensors(path, {"drift": work.drift}, {}, lazy_dtype=dtype)
+        with self._lock:
+            entry = _Fragment(base=work.base, drift_sha256=sha256, **dict(self._pending(index, work)))
+            if earlier is not None:
+                entry.sha256, entry.steps = earlier.sha256, earlier.steps
+            self._manifest.fragments[index] = entry
+            if self.is_stored:
+                self._write_manifest()
+        if earlier is not None:
+            remove_file(self._drift_path(index, earlier.tokens))
+
+    def _save_optimizer(self, index: int, optimizer: FragmentOptimizer) -> None:
+        tensors = {f"optimizer-{number}": tensor for number, tensor in enumerate(optimizer.state())}
+        sha256 = state_file.write_tensors(self._optimizer_path(index), tensors, {})
+        with self._lock:
+            entry = self._manifest.fragments[index]
+            entry.sha256, entry.steps = sha256, optimizer.steps
+            self._write_manifest()
+
+    def _write_manifest(self) -> None:
+        atomic_write(self._folder / MANIFEST, self._manifest.model_dump_json(indent=1).encode())
+        self.is_stored = True
+
+    def _read_work(self, index: int, entry: _Fragment, digest: str) -> UnfinishedWork | None:
+        """The work that is pending at the state with this digest."""
+        path = self._drift_path(index, entry.tokens) if entry.drift_sha256 else self._optimizer_path(index)
+        with self._reading(path):
+            saved = _verified_tensors(path, entry.drift_sha256 or entry.sha256)
             data, dtype, (numel,) = saved["drift"]
             drift = vectors.stored(data, 0, numel, dtype)
             if "feedback" in saved:  # a stored quantization error belongs to the drift
                 error = vectors.dequantised(QuantisedVector(numel, saved["feedback"].data))
                 drift = vectors.difference(drift, vectors.scaled(error, -1.0))
-            return UnfinishedWork(entry.base, entry.tokens, drift, entry.open_contributions)
+            pending = entry.later.get(digest, entry)
+            tokens = min(pending.tokens, entry.tokens)
+            if tokens < entry.tokens:  # the peer was killed before it could save what its last round has left
+                drift = vectors.scaled(drift, tokens / entry.tokens)
+            still_open = tuple(one for one in pending.open_contributions if 0 < one.tokens <= tokens)
+            return UnfinishedWork(digest, tokens, drift, still_open)
         return None
 
     @contextlib.contextmanager
-    def _reading(self, index: int) -> Iterator[None]:
+    def _reading(self, path: Path) -> Iterator[None]:
         try:
             yield
         except (OSError, SafetensorError) as error:
-            self._warn(f"{self._path(index)} is damaged and was ignored: {error}")
+            self._warn(f"{path} is damaged and was ignored: {error}")
 
-    def _path(self, index: int) -> Path:
+    def _drift_path(self, index: int, tokens: int) -> Path:
+        return self._folder / f"drift-{index:03d}-{tokens}.safetensors"
+
+    def _optimizer_path(self, index: int) -> Path:
         return self._folder / f"fragment-{index:03d}.safetensors"
+
+
+def _verified_tensors(path: Path, sha256: str) -> dict[str, state_file.StoredTensor]:
+    if state_file.sha256(path) != sha256:
+        raise SafetensorError("it does not match its hash")
+    return state_file.stored_tensors(path)
 
 
 def _copy_state(file: Mapping[str, state_file.StoredTensor], state: list[torch.Tensor]) -> bool:

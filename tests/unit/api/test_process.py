@@ -41,15 +41,3 @@ def test_the_error_of_a_peer_keeps_its_class(monkeypatch):
     assert len(list(peer.events())) == 1
     with pytest.raises(DiskFull, match="no room"):
         peer.raise_if_failed()
-
-
-@pytest.mark.slow
-def test_a_leaving_peer_is_killed_only_once_it_is_silent(monkeypatch):
-    monkeypatch.setattr(process, "FINISH_TIMEOUT_S", 2.0)
-    monkeypatch.setattr(process, "ask_to_finish", lambda *arguments: None)
-    event = Validation(1, 1.0)
-    reports = f"[(time.sleep(0.1), print({json_line(event)!r}, flush=True)) for _ in range(25)]"
-    peer = started(monkeypatch, [event], f"{reports}; time.sleep(600)")
-    next(peer.events())
-    peer.finish()
-    assert len(list(peer.events())) == 26

@@ -8,14 +8,13 @@ import pytest
 from swarm.config import PeerConfig
 from swarm.peer.options import peer_options
 from swarm.peer.supervision import child_peer, restart
+from swarm.peer.supervision.peer_signals import Stop
 
 PEER = f"""
-import os, pathlib, sys, time
+import os, pathlib, sys
 for word in sys.argv[1].split(","):
     if word == "ready":
         pathlib.Path(os.environ["{child_peer.READY_VARIABLE}"]).touch()
-    elif word == "hang":
-        time.sleep(600)
     else:
         sys.exit(int(word))
 """
@@ -23,16 +22,17 @@ for word in sys.argv[1].split(","):
 
 def run(monkeypatch, lives, *, num_stops=0, **options):
     """Returns the exit code and the config of each life. `num_stops`: signals that arrive during the first life."""
-    configs, handlers = [], []
+    configs, stop = [], Stop()
 
     def command(config):
         configs.append(config)
         for _ in range(num_stops):
-            handlers[0](signal.SIGINT, None)
+            stop._on_signal(signal.SIGINT, None)
         return [sys.executable, "-c", PEER, lives[len(configs) - 1]]
 
     monkeypatch.setattr(peer_options, "peer_command", command)
-    monkeypatch.setattr(child_peer, "on_stop_signals", handlers.append)
+    monkeypatch.setattr(stop, "install", lambda: None)
+    monkeypatch.setattr(child_peer, "Stop", lambda: stop)
     monkeypatch.setattr(child_peer, "SIGNAL_POLL_S", 0.01)
     return child_peer.run_as_child(PeerConfig(new_swarm=True, run="run.yaml", **options)), configs
 
@@ -58,9 +58,9 @@ def test_a_crashed_peer_is_restarted_as_on_other_systems(monkeypatch, capsys, li
 
 
 @pytest.mark.parametrize(
-    "life, num_stops, code", [(f"ready,{restart.PAUSED}", 1, 0), ("ready,1", 1, 1), ("hang", 2, 130)]
+    "life, num_stops, code", [(f"ready,{restart.PAUSED}", 1, 0), ("ready,1", 1, 1), ("ready,1", 2, 1)]
 )
-def test_the_first_signal_prevents_a_restart_and_the_second_ends_the_peer(monkeypatch, life, num_stops, code):
+def test_a_signal_prevents_a_restart_and_its_echo_changes_nothing(monkeypatch, life, num_stops, code):
     found, configs = run(monkeypatch, [life], num_stops=num_stops, restart=True)
     assert (found, len(configs)) == (code, 1)
 

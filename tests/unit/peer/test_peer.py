@@ -1,11 +1,13 @@
 """The process's end: what the signals do at which time."""
 
+import contextlib
 import os
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 
@@ -27,13 +29,27 @@ def stop(monkeypatch: pytest.MonkeyPatch) -> Iterator[Stop]:
         signal.signal(number, handler)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_the_first_signal_asks_and_the_second_ends(stop: Stop, number: signal.Signals) -> None:
-    assert not stop.asked
-    signal.raise_signal(number)
+@pytest.mark.parametrize("first", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(
+    ("second", "after_s", "ends"),
+    [
+        (signal.SIGINT, 0.02, False),
+        (signal.SIGINT, 1.1, True),
+        (signal.SIGTERM, 0.02, False),
+        (signal.SIGTERM, 300, False),
+        (signal.SIGHUP, 300, False),
+    ],
+)
+def test_the_first_signal_asks_and_only_a_later_ctrl_c_ends(monkeypatch, stop, first, second, after_s, ends):
+    now = [100.0]
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    stop.child = mock.Mock()
+    signal.raise_signal(first)
     assert stop.asked
-    with pytest.raises(SystemExit, match="130"):
-        signal.raise_signal(number)
+    now[0] += after_s
+    with pytest.raises(SystemExit, match="130") if ends else contextlib.nullcontext():
+        signal.raise_signal(second)
+    assert stop.child.kill.called == ends
 
 
 @pytest.mark.parametrize(("inherited", "stops"), [(signal.SIG_DFL, True), (signal.SIG_IGN, False)])
@@ -42,19 +58,6 @@ def test_a_closed_terminal_stops_a_peer_unless_it_runs_under_nohup(stop, inherit
     stop.install()
     signal.raise_signal(signal.SIGHUP)
     assert stop.asked == stops
-
-
-def test_forwarded_duplicate_signal_counts_once(monkeypatch: pytest.MonkeyPatch, stop: Stop) -> None:
-    now = [100.0]
-    monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    passed_on = Stop(echo_s=1.0)
-    passed_on.install()
-    for _ in range(2):
-        signal.raise_signal(signal.SIGTERM)
-    assert passed_on.asked
-    now[0] += 1.1
-    with pytest.raises(SystemExit, match="130"):
-        signal.raise_signal(signal.SIGTERM)
 
 
 def test_while_joining_the_first_signal_calls_it_off(stop: Stop, capfd: pytest.CaptureFixture[str]) -> None:

@@ -54,6 +54,13 @@ def test_launchd_neither_throttles_a_peer_nor_restarts_it_after_a_final_error(ho
     assert [guarded(lambda code=code: code) for code in (0, 1, 2, 77, 130)] == [0, 1, 0, 0, 0]
 
 
+@pytest.mark.parametrize(
+    ("platform", "setting"), [("linux", b"TimeoutStopSec=infinity"), ("darwin", b"<integer>604800</integer>")]
+)
+def test_a_service_manager_does_not_cut_a_long_stop_short(tmp_path, platform, setting):
+    assert setting in service.service_of(tmp_path, platform).render(["swarm"], tmp_path)
+
+
 def test_failed_installation_leaves_no_unit_file(home, tmp_path, capsys):
     assert service.main(["install", "--home", home, "--new-swarm"]) == 2
     with Home.open(home):

@@ -213,3 +213,35 @@ def test_holders_that_start_at_different_times_save_the_same_versions(tmp_path):
         return versions[1:]
 
     assert saved_versions(1, 1) == saved_versions(8, 2) == [33, 66, 99, 132, 164, 197]
+
+
+@pytest.mark.parametrize("cause", ["no room", "a quota"])
+def test_failing_checkpoints_are_noticed_and_retried_within_minutes(tmp_path, monkeypatch, cause):
+    """Checkpoints of this size are hours apart."""
+
+    def refuse(*_, **__):
+        raise DiskFull("the quota is exceeded")
+
+    def pass_minutes(minutes):
+        for _ in range(minutes):
+            peer.now += 60
+            peer.goes_on()
+            if peer.saving.is_due() or peer.saving.lacks_room(tmp_path, peer.books.states()):
+                peer.write()
+
+    peer = Peer(tmp_path)
+    monkeypatch.setattr(WriteBudget, "steady_interval_s", lambda *_: 6 * 3600)
+    monkeypatch.setattr(WriteBudget, "interval_s", lambda *_: 6 * 3600)
+    pass_minutes(1)
+    with monkeypatch.context() as patch:
+        if cause == "no room":
+            patch.setattr(autosave.state_file, "free_bytes", lambda folder: 0)
+        else:
+            patch.setattr(checkpoint, "write_checkpoint", refuse)
+            pass_minutes(6 * 60 - 1)
+        pass_minutes(9)
+        assert len(peer.events) == 1 and not peer.saving.keeps_failing()
+        pass_minutes(3)
+        assert len(peer.events) == 1 and peer.saving.keeps_failing()
+    pass_minutes(10)
+    assert peer.events[-1].is_over and not peer.saving.keeps_failing()

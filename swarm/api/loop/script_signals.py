@@ -1,0 +1,95 @@
+"""Lets a signal stop a training script as it stops a peer. A signal for which the script has a handler is left alone.
+
+SIGTERM raises SystemExit(0), and Ctrl+C raises KeyboardInterrupt as usual; after either, the script's peer saves its
+work and leaves. Neither interrupts an optimizer step or that saving, unless it is a second Ctrl+C.
+"""
+
+import contextlib
+import math
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from swarm.peer.supervision.peer_signals import ECHO_S
+
+_DEFAULTS: dict[int, Any] = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
+
+
+class ScriptSignals:
+    def __init__(self) -> None:
+        self._pid: int | None = None
+        """Of the process whose peer is open"""
+        self._signaled_at = -math.inf
+        self._is_terminated = False
+        self._is_deferring = False
+        self._deferred: BaseException | None = None
+
+    @property
+    def has_arrived(self) -> bool:
+        return self._signaled_at > -math.inf
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether a signal waits for the end of a `deferred` block."""
+        return self._deferred is not None
+
+    def install(self) -> None:
+        self._pid = os.getpid()
+        if _is_main_thread():
+            for number, default in _DEFAULTS.items():
+                handler = signal.getsignal(number)
+                owner = getattr(handler, "__self__", None)
+                if handler == default or (isinstance(owner, ScriptSignals) and owner._pid is None):
+                    signal.signal(number, self._on_signal)
+
+    def remove(self) -> None:
+        """On another thread the handlers have to stay, and then do what the defaults would."""
+        self._pid = None
+        if _is_main_thread():
+            for number, default in _DEFAULTS.items():
+                if signal.getsignal(number) == self._on_signal:
+                    signal.signal(number, default)
+
+    @contextlib.contextmanager
+    def deferred(self) -> Iterator[None]:
+        """Raise a signal's exception only at the end of this block."""
+        if self._is_deferring or not _is_main_thread():
+            yield
+            return
+        self._is_deferring = True
+        try:
+            yield
+        finally:
+            self._is_deferring = False
+            error, self._deferred = self._deferred, None
+        if error is not None:
+            raise error
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if self._pid != os.getpid():  # a fork, such as the worker of a pool
+            signal.signal(number, _DEFAULTS[number])
+            signal.raise_signal(number)
+            return
+        now = time.monotonic()
+        if now - self._signaled_at < ECHO_S or (number == signal.SIGTERM and self._is_terminated):
+            return
+        if number == signal.SIGINT and self.has_arrived:
+            self._signaled_at = now
+            raise KeyboardInterrupt
+        self._signaled_at = now
+        self._is_terminated = number == signal.SIGTERM
+        if number == signal.SIGTERM and hasattr(signal, "SIGCHLD") and callable(signal.getsignal(signal.SIGCHLD)):
+            # A DataLoader would raise an error in the middle of the saving, for workers that the signal has ended.
+            signal.signal(signal.SIGCHLD, lambda number, frame: None)
+        error = SystemExit(0) if number == signal.SIGTERM else KeyboardInterrupt()
+        if not self._is_deferring:
+            raise error
+        self._deferred = error
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()

@@ -1,0 +1,100 @@
+"""Writes a peer's checkpoints, and keeps the work that it has saved at a stop consistent with them (paused.py)."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.state.contribution import OpenContribution
+from swarm.averaging.state.global_state import GlobalState
+from swarm.errors import HomeError, PeerRefused
+from swarm.events import Warning
+from swarm.host.store.run_store import RunStore
+from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+from swarm.train.storage.autosave import Autosave
+from swarm.train.storage.paused import PausedState
+
+
+class Saver:
+    """Any thread may call any method. Each returns the reason if its checkpoint was not written, as on a full disk."""
+
+    def __init__(
+        self,
+        store: RunStore,
+        position: Callable[[], dict[str, Any]],
+        autosave: Autosave,
+        paused: PausedState | None = None,
+    ) -> None:
+        """`position()`: where this peer is in its text. A `sync` run has no `paused` state."""
+        self.autosave = autosave
+        self.paused = paused
+        self.is_saved = False
+        """Whether training has stopped, and the end of this process would lose nothing"""
+        self._folder = store.checkpoints
+        self._position = position
+        self._lock = threading.Lock()
+        self._has_warned = False
+
+    def write_checkpoint(self, averager: Averager, *, is_regular: bool = False) -> str | None:
+        with self._lock:
+            return self._write_checkpoint(averager, is_regular=is_regular)
+
+    def write_last_checkpoint(self, averager: Averager) -> str | None:
+        """For a peer that has stopped, and will not resume its drift."""
+        with self._lock:
+            has_pending_work = any(averager.pending())
+            problem = self._write_checkpoint(averager)
+            if self.paused is not None:  # only now, since the last round may have completed the run
+                averager.context.note_contribution = None
+                self.paused.delete()
+            self.is_saved = self.autosave.has_saved(averager.states()) and not has_pending_work
+            return problem
+
+    def write_everything(self, averager: Averager, optimizers: Mapping[int, FragmentOptimizer]) -> str | None:
+        """Write a checkpoint, and the drift and the optimizers that belong to it. Rounds may go on, but nothing may
+        write to the working weights meanwhile."""
+        assert self.paused is not None
+        with self._lock:
+            averager.context.note_contribution = self._note_contribution
+            try:
+                snapshot = self.paused.take_snapshot(averager.ledgers())
+            except HomeError as error:
+                return error.summary
+            problem = self._write(averager, snapshot.states)
+            if self.autosave.has_saved(snapshot.states):
+                try:
+                    self.paused.save(snapshot, optimizers, self._position())
+                    self.is_saved = True
+                except HomeError as error:
+                    self._warn(averager, error)
+            return problem
+
+    def _write_checkpoint(self, averager: Averager, *, is_regular: bool = False) -> str | None:
+        if self.paused is None or not self.paused.is_stored:
+            return self._write(averager, is_regular=is_regular)
+        try:
+            return self._write(averager, self.paused.take_snapshot(averager.ledgers()).states)
+        except HomeError as error:
+            return error.summary
+
+    def _write(
+        self, averager: Averager, states: list[GlobalState] | None = None, *, is_regular: bool = False
+    ) -> str | None:
+        fragments = averager.context.run.fragments
+        return self.autosave.write(
+            self._folder, averager, self._position, num_fragments=fragments, is_regular=is_regular, states=states
+        )
+
+    def _warn(self, averager: Averager, error: HomeError) -> None:
+        if not (self.is_saved or self._has_warned):
+            self._has_warned = True
+            text = "the optimizer state and uncommitted training were not saved for the next start"
+            averager.context.emit(Warning(f"{text}: {error.summary}"))
+
+    async def _note_contribution(self, index: int, contribution: OpenContribution) -> None:
+        assert self.paused is not None
+        try:
+            await asyncio.to_thread(self.paused.note_contribution, index, contribution)
+        except HomeError as error:  # after a kill, the saved work would be offered a second time
+            raise PeerRefused("this peer cannot use its disk", why=error.summary) from None
