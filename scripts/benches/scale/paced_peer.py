@@ -2,7 +2,8 @@
 
     python -m benches.scale.paced_peer LEVEL STEP_SECONDS peer ...
 
-It trains once the file `../go` exists, and appends a `StepRecord` to the file `steps` after each step.
+It trains once the file `../go` exists, and appends a `StepRecord` to the file `steps` after each step. The file
+`commits` gets the contributions to each commit, and `resumed` what the peer has of each fragment before it trains.
 """
 
 import json
@@ -15,6 +16,7 @@ from unittest import mock
 
 import psutil
 
+from swarm.host.files import atomic_write
 from swarm.host.hardware import retention, write_budget
 
 if TYPE_CHECKING:
@@ -38,6 +40,12 @@ class StepRecord(NamedTuple):
     """Of the peer and its daemon so far, without the steps"""
     rounds: float
     """Of the average fragment"""
+
+
+class Resumed(NamedTuple):
+    version: int
+    pending_tokens: int
+    optimizer_steps: int
 
 
 def cpu_seconds() -> float:
@@ -67,6 +75,7 @@ class SleepingSteps:
         began_cpu_s = time.thread_time()
         waited_s = 0.0
         states = averager.states()
+        optimizers = step.fragments.optimizers()
         for index in reversed(range(len(states))):
             due_s = self._step_s * (1 - 0.75 * (index + 1) / len(states))
             time.sleep(max(0.0, began + waited_s + due_s - time.time()))
@@ -78,6 +87,7 @@ class SleepingSteps:
                 first = int(torch.randint(2**20, ()))
                 layout.add(self._noise[first : first + size].clone(), step.parameters, self._count % NOISY_SHARE * size)
                 averager.trained_fragment(index, tokens)
+                optimizers[index].steps += 1  # so that a stop saves its state
         cpu_s = cpu_seconds()
         self._own_cpu_s += time.thread_time() - began_cpu_s
         self._count += 1
@@ -95,6 +105,7 @@ def main() -> None:
 
     quiet_libraries(False)
     load_libraries()
+    from swarm.averaging.commits.apply import Applier
     from swarm.evaluation.dataset import Subset
     from swarm.evaluation.validation_set import ValidationSet
     from swarm.train.holding.plan.mode_selector import MemoryModeSelector
@@ -105,12 +116,24 @@ def main() -> None:
     steps = SleepingSteps(float(sys.argv.pop(1)))
     train = trainer.Trainer._train
     load_held_out = ValidationSet.__init__
+    emit_round = Applier._emit_round
 
     def in_turns(selector: Any, part: tuple[int, int], why: str) -> Any:
         planner = next(one for one in selector._in_turns if one.memory_mode.splits_weights == keep.in_files)
         return planner.with_mode(retention=keep, validates_concurrently=keep.in_files).plan_span(part, why, least=0)
 
+    def record_round(applier: Any, commit: Any, *arguments: Any, **options: Any) -> None:
+        with Path("commits").open("a", encoding="ascii") as file:
+            print(json.dumps([applier.fragment, commit.proposal.version, dict(commit.contributions)]), file=file)
+        emit_round(applier, commit, *arguments, **options)
+
     def train_together(self: Any) -> None:
+        optimizers = self.fragment_optimizers()
+        found = []
+        for index, ledger in self._averager.ledgers().items():
+            state, work = ledger.snapshot()
+            found.append(Resumed(state.version, work.tokens, optimizers[index].steps))
+        atomic_write(Path("resumed"), json.dumps(found).encode())
         while not Path("../go").exists():
             self._idle(0.2)
         train(self)
@@ -125,6 +148,7 @@ def main() -> None:
         return steps.train(updates._averager, step, batch.numel())
 
     with (
+        mock.patch.object(Applier, "_emit_round", record_round),
         mock.patch.object(ValidationSet, "__init__", with_one_row),
         mock.patch.object(MemoryModeSelector, "best", in_turns),
         mock.patch.object(write_budget.WriteBudget, "interval_s", return_value=write_budget.MAX_INTERVAL_S / SCALE),

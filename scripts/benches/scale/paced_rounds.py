@@ -2,12 +2,17 @@
 
     PYTHONPATH=scripts python -m benches.scale.paced_rounds share --level buffered
     PYTHONPATH=scripts python -m benches.scale.paced_rounds cost
+    PYTHONPATH=scripts python -m benches.scale.paced_rounds stop --kill early
 
 Rounds, files and the network are real, and a step sleeps (paced_peer.py).
 
 `share` is the time in which an RTX 3090 would compute during the run `gpt-jt`. The model has a 64th of the weights, so
 one second stands for 64, and fixed delays count 64 times too much. Two peers send half as much as 32, so their uplinks
 have 10 Mbit/s. Copies to the GPU and reads from a real disk are left out.
+
+`stop` sends the second peer SIGTERM and then SIGKILL, starts it again, and counts its tokens in each fragment. The kill
+comes after two minutes or twice the time that this disk needs for the state (`early`), once the peer says that it is
+safe to switch off (`saved`), or when its last round has taken all of its work (`round`).
 
 `cost` is the CPU time of a round in memory, beside that of hivemind's averager with 16 bits and torch's Nesterov step,
 as in OpenDiLoCo. Both sides have two peers on loopback, and count their daemons but not their first round.
@@ -16,20 +21,23 @@ as in OpenDiLoCo. Both sides have two peers on loopback, and count their daemons
 import argparse
 import contextlib
 import json
+import math
 import os
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import yaml
 lazy import torch
 
-from benches.scale.paced_peer import LEVELS, SCALE, StepRecord, cpu_seconds
+from benches.scale.paced_peer import LEVELS, SCALE, Resumed, StepRecord, cpu_seconds
+from swarm.host.files import atomic_write
 lazy from benches.systems.whole_hivemind import import_whole_hivemind
 
 SCRIPTS = Path(__file__).resolve().parents[2]
@@ -42,6 +50,9 @@ LARGE_FRAGMENTS = 4
 VALUES = 94_639_260
 """Of that shape"""
 HIVEMIND_ROUNDS = 4
+STEP_TOKENS = 64
+PAUSED_BYTES = 4 * VALUES
+"""The drift in bfloat16, and two moments in 8 bits"""
 
 
 def write_run(path: Path, *, fragments: int, has_rounds: bool = True) -> None:
@@ -49,7 +60,7 @@ def write_run(path: Path, *, fragments: int, has_rounds: bool = True) -> None:
     del run["sources"], run["phases"]
     run["fragments"] = fragments
     run |= {"model": {"config": run["model"]["config"] | SHAPE}, "tokenizer": "bytes", "data": {"stdlib": True}}
-    run["train"] |= {"sequence_length": 64, "batch_sequences": 1, "total_tokens": 432_000, "warmup_tokens": 64}
+    run["train"] |= {"sequence_length": STEP_TOKENS, "batch_sequences": 1, "total_tokens": 432_000, "warmup_tokens": 64}
     run["averaging"]["tokens_per_round"] = 400  # three steps of each peer, as with 32 of them
     if not has_rounds:
         run["train"]["total_tokens"] *= 1000
@@ -63,7 +74,7 @@ def events(folder: Path, kind: str) -> list[dict[str, Any]]:
 
 
 def start_peer(folder: Path, level: str, step_s: float, words: Sequence[str]) -> subprocess.Popen[bytes]:
-    folder.mkdir()
+    folder.mkdir(exist_ok=True)
     command = [sys.executable, "-m", "benches.scale.paced_peer", level, str(step_s), "peer", *words]
     command += "--home home --ui json --threads 1 --listen /ip4/127.0.0.1/tcp/0 --mdns off".split()
     command += "--no-compile --optimizer-bits 8".split()
@@ -78,19 +89,30 @@ def kill(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-def run_peers(work: Path, level: str, step_s: float, seconds: float, words: Sequence[str]) -> tuple[float, float]:
-    """Returns when the second peer got Ctrl+C, and how long it took to leave."""
+def wait_for(condition: Callable[[], object], process: subprocess.Popen[bytes], folder: Path) -> None:
+    while not condition():
+        if process.poll() is not None:
+            raise SystemExit(f"a peer has exited: {events(folder, 'error')}")
+        time.sleep(0.05)
+
+
+@contextlib.contextmanager
+def two_peers(work: Path, level: str, step_s: float, words: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
+    """Yields the second one, once both train."""
     entry = ["--new-swarm", "--run", str(work / "run.yaml")]
     with contextlib.ExitStack() as stack:
         for folder in work / "0", work / "1":
             process = start_peer(folder, level, step_s, [*entry, *words])
             stack.callback(kill, process)
-            while not events(folder, "ready"):
-                if process.poll() is not None:
-                    raise SystemExit(f"a peer has exited: {events(folder, 'error')}")
-                time.sleep(0.2)
+            wait_for(partial(events, folder, "ready"), process, folder)
             entry = ["--initial-peers", events(folder, "ready")[0]["maddrs"][0]]
         (work / "go").touch()
+        yield process
+
+
+def run_peers(work: Path, level: str, step_s: float, seconds: float, words: Sequence[str]) -> tuple[float, float]:
+    """Returns when the second peer got Ctrl+C, and how long it took to leave."""
+    with two_peers(work, level, step_s, words) as process:
         time.sleep(seconds)
         stopped_at = time.time()
         process.send_signal(signal.SIGINT)
@@ -122,6 +144,77 @@ def gpu_share(work: Path, options: argparse.Namespace) -> dict[str, Any]:
             }
         )
     return {"peers": peers, "minutes_to_leave": round(leaving_s * SCALE / 60), "left": events(work / "1", "left")}
+
+
+def disk_seconds(folder: Path, num_bytes: int) -> float:
+    """The time to write and sync that many bytes, in one file for each fragment."""
+    content = os.urandom(num_bytes // FRAGMENTS)
+    began = time.time()
+    for index in range(FRAGMENTS):
+        atomic_write(folder / f"probe-{index}", content)
+    return time.time() - began
+
+
+def committed_tokens(folder: Path, peer_id: str, versions: Sequence[float]) -> list[int]:
+    """A peer's tokens in the commits of each fragment up to these versions, in the history of the peer in `folder`."""
+    lines = (folder / "commits").read_text(encoding="ascii").split("\n")[:-1]
+    newest = {(fragment, version): tokens.get(peer_id, 0) for fragment, version, tokens in map(json.loads, lines)}
+    totals = [0] * FRAGMENTS
+    for (fragment, version), tokens in newest.items():
+        totals[fragment] += tokens if version <= versions[fragment] else 0
+    return totals
+
+
+def killed_stop(work: Path, options: argparse.Namespace) -> dict[str, Any]:
+    write_run(work / "run.yaml", fragments=FRAGMENTS)
+    words = ["--max-upload", "10mbit", "--no-validation"]
+    stayer, leaver = work / "0", work / "1"
+    with two_peers(work, options.level, GPU_STEP_S, words) as process:
+        checkpoint = min(stayer.glob("home/runs/*/checkpoints/0*"))
+        state_bytes = sum(file.stat().st_size for file in checkpoint.iterdir()) + PAUSED_BYTES
+        disk_s = disk_seconds(work, state_bytes)
+        peer_id = events(leaver, "ready")[0]["peer_id"]
+        time.sleep(options.seconds or 60)
+        process.terminate()
+        stopped_at = time.time()
+        saved_s = None
+
+        def is_time_to_kill() -> bool:
+            nonlocal saved_s
+            elapsed_s = time.time() - stopped_at
+            if saved_s is None and any(event["name"] == "saved" for event in events(leaver, "check")):
+                saved_s = elapsed_s
+            if options.kill == "early":
+                return elapsed_s >= max(120 / SCALE, 2 * disk_s)
+            if saved_s is None or options.kill == "saved":
+                return saved_s is not None
+            trained = STEP_TOKENS * len(steps_until(leaver, math.inf))
+            return min(committed_tokens(leaver, peer_id, [math.inf] * FRAGMENTS)) >= trained
+
+        wait_for(is_time_to_kill, process, leaver)
+        kill(process)
+        killed_s = time.time() - stopped_at
+        steps = len(steps_until(leaver, math.inf))
+        for file in work / "go", leaver / "resumed":
+            file.unlink()
+        again = start_peer(leaver, options.level, GPU_STEP_S, words)
+        try:
+            wait_for((leaver / "resumed").exists, again, leaver)
+        finally:
+            kill(again)
+    resumed = [Resumed(*one) for one in json.loads((leaver / "resumed").read_bytes())]
+    committed = committed_tokens(stayer, peer_id, [one.version for one in resumed])
+    return {
+        "state_gb": round(state_bytes * SCALE / 1e9),
+        "minutes_of_the_disk": round(disk_s * SCALE / 60, 1),
+        "minutes_until_safe": saved_s and round(saved_s * SCALE / 60, 1),
+        "minutes_until_killed": round(killed_s * SCALE / 60, 1),
+        "trained": STEP_TOKENS * steps,
+        "committed_and_pending": sorted({a + b.pending_tokens for a, b in zip(committed, resumed, strict=True)}),
+        "pending": sorted({one.pending_tokens for one in resumed}),
+        "optimizers_resumed": sum(one.optimizer_steps == steps for one in resumed),
+        "warnings": sorted({event["text"][:100] for event in events(leaver, "warning")}),
+    }
 
 
 def swarm_ns_per_value(work: Path, seconds: float) -> float:
@@ -174,13 +267,16 @@ def round_cost(work: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    measures = {"share": gpu_share, "cost": round_cost}
+    measures = {"share": gpu_share, "cost": round_cost, "stop": killed_stop}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", choices=measures)
-    parser.add_argument("--level", choices=LEVELS, default="buffered", help="for share: where the global state is")
+    parser.add_argument(
+        "--level", choices=LEVELS, default="buffered", help="for share and stop: where the global state is"
+    )
     parser.add_argument("--seconds", type=float, help="of training (365 for share, which stand for one checkpoint)")
     parser.add_argument("--validation", action="store_true", help="for share: validate one row")
     parser.add_argument("--no-rounds", action="store_true", help="for share: a control with rounds only at the stop")
+    parser.add_argument("--kill", choices=("early", "saved", "round"), default="saved", help="for stop: when")
     options = parser.parse_args(argv)
     with tempfile.TemporaryDirectory() as folder:
         print(json.dumps(measures[options.what](Path(folder), options)))
