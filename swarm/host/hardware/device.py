@@ -3,22 +3,19 @@
 Only devices that torch can use are considered. Each choice comes with a reason, which matters if a GPU is not used.
 """
 
-import contextlib
 import functools
 import os
 import signal
 import subprocess
 import sys
 import warnings
-from pathlib import Path
 
-import psutil
 import torch
 
 from swarm.errors import ConfigError, one_line
+from swarm.host.hardware.container import available_bytes as available_bytes
 from swarm.host.hardware.sensors import query_gpus
 
-CGROUPS = Path("/sys/fs/cgroup")
 OUT_OF_MEMORY_WORDS = (
     "DefaultCPUAllocator: not enough memory",
     "out of memory",
@@ -138,25 +135,6 @@ def _memory_info(device: torch.device) -> tuple[int, int]:
     # Intel's integrated GPUs use main memory and do not report what is free, so they get half of that
     total = int(torch.xpu.get_device_properties(device).total_memory)
     return min(total, available_bytes() // 2), total
-
-
-def available_bytes() -> int:
-    """The free main memory of the system, or of the container if that has less."""
-    left = int(psutil.virtual_memory().available)
-    with contextlib.suppress(OSError):
-        own = Path(Path("/proc/self/cgroup").read_text().rpartition("::/")[2].strip())
-        return min([left, *(room for group in (own, *own.parents) if (room := _cgroup_room(CGROUPS / group)) >= 0)])
-    return left
-
-
-def _cgroup_room(group: Path) -> int:
-    """Bytes left below the limit of a container or service, counting its file cache as free; -1 without a limit."""
-    try:
-        limit, used = (int((group / name).read_text()) for name in ("memory.max", "memory.current"))
-        counts = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-        return max(0, limit - used + int(counts.get("inactive_file", 0)))
-    except OSError, ValueError:
-        return -1
 
 
 def _accelerator() -> str:
