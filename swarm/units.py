@@ -120,6 +120,14 @@ def format_ranges(noun: str, numbers: Iterable[int]) -> str:
     return f"{noun}{'' if len(unique) == 1 else 's'} {', '.join(spans)}"
 
 
+def format_names(names: Iterable[str], *, most: int = 3) -> str:
+    """["bob", "ada"] -> "ada and bob". Other peers choose their names, so these are made `printable`."""
+    shown = sorted(printable(name) or "a peer" for name in names)
+    if len(shown) > most:
+        shown[most:] = [f"{len(shown) - most:,} more"]
+    return " and ".join(filter(None, [", ".join(shown[:-1]), *shown[-1:]]))
+
+
 def printable(text: str, *, max_chars: int = 500) -> str:
     """`text` on one line, safe to show in a terminal.
 

@@ -126,7 +126,9 @@ class _Play:
         if absence.kind == "turns":
             for other in others:
                 other.stop()
+            person.command.append("--alone")
             self._start([person])
+            person.command.pop()
             self._train_until(min(end, absence.start + 0.35), [person], admits_late_friend=False)
         person.thaw()
         self._away = []

@@ -4,7 +4,8 @@ import random
 from dataclasses import dataclass
 
 ABSENCES = ("ctrl-c", "kill", "suspend", "split", "new-address", "turns")
-"""In `split` and `turns` the person trains apart from the others: at the same time, or after all have left."""
+"""In `split` and `turns` the person trains apart from the others: at the same time, or with `--alone` after all
+have left."""
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from swarm.averaging.state.global_state import GlobalState, Manifest, stored_sta
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.host.spool import MemorySpool, Spool
 from swarm.network.wire.records import Tip
-from swarm.train.storage.spare_disk import DEFAULT_MOST_BYTES
+from swarm.train.storage.spare_disk import MOST_COPIES_BYTES
 
 
 class LimitedSpool(MemorySpool):
@@ -77,7 +77,7 @@ class SimulatedSpares:
     """As train/storage/spare_disk.py with its default size."""
 
     def __init__(self, starts: Sequence[GlobalState], scale: int) -> None:
-        self.room_bytes = DEFAULT_MOST_BYTES // scale
+        self.room_bytes = MOST_COPIES_BYTES // scale
         self._starts = starts
         self._copies: dict[int, tuple[Tip, GlobalState]] = {}
 

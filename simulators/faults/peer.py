@@ -20,6 +20,8 @@ from simulators.faults.network import Link, Network
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.company import CompanyRecord
+from swarm.averaging.spares.last_holders import Holder
 from swarm.averaging.state.contribution import UnfinishedWork
 from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
@@ -41,7 +43,7 @@ AGAIN_S = 1.0
 CHECKPOINT_S, KEPT_CHECKPOINTS = 6.0, 8
 AMENDMENT_S = 1.0
 GOSSIP = 2
-ROUTINE = {"tick_forever", "_beat_forever", "_save_forever", "_keep_amendments_forever", "_live"}
+ROUTINE = {"tick_forever", "_beat_forever", "_save_forever", "_keep_amendments_forever", "_live", "poll_forever"}
 """The tasks of an idle peer"""
 STEP = 0.01
 """an inner step changes each weight by about this much"""
@@ -70,6 +72,8 @@ class Disk:
     """snapshots and finished downloads"""
     spares: SimulatedSpares | None = None
     colleagues: list[str] = field(default_factory=list)
+    company: CompanyRecord = field(default_factory=CompanyRecord)
+    holders: dict[int, Holder] = field(default_factory=dict)
     amendment: Amendment | None = None
     earlier_states: dict[int, GlobalState] = field(default_factory=dict)
     """at the owner: the checkpoint to which its newest rollback returns"""
@@ -220,9 +224,12 @@ class Peer(Endpoint):
         if self.around.run.access is not None:
             await self.averager.amendment_exchange.ask_some()
             self._spawn(self._keep_amendments_forever())
+        self._begin_serving()
+        await self._train_forever()
+
+    def _begin_serving(self) -> None:
         self.averager.start()
         self._spawn(self._save_forever())
-        await self._train_forever()
 
     async def _train_forever(self) -> None:
         rng = random.Random(f"{self.id}/{self.process.name}")
@@ -348,6 +355,8 @@ class Peer(Endpoint):
             tokens_per_s=self._tokens / self._every_s if self.training else 0.0,
             spares=spares.announced() if spares else [],
             spare_room_bytes=spares.room_bytes if spares else 0,
+            vacancies=self.averager.last_holders.vacancies,
+            rebuilds=self.averager.last_holders.rebuilds,
         )
 
     async def _beat_forever(self) -> None:

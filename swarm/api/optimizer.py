@@ -40,7 +40,7 @@ class Optimizer(torch.optim.Optimizer):
         steps_per_round: The fewest steps between two rounds of a new run. Default: 4 to 50, depending on `steps`.
         progress: Print the state of the run on stderr. Warnings are always printed.
         **options: These options of `swarm peer`: `home`, `name`, `run_id`, `listen`, `announce`, `open_port`,
-            `rendezvous`, `relay`, `mdns`, `no_introductions`, `max_upload`, `join_timeout_s` and `no_key`.
+            `rendezvous`, `relay`, `mdns`, `no_introductions`, `max_upload`, `join_timeout_s`, `no_key` and `alone`.
 
     Raises:
         SwarmError: The model is sharded or differs from the run's, or the run cannot be joined.

@@ -31,6 +31,7 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import OpenStart, SpareKeeper
+from swarm.averaging.spares.last_holders import LastHolders
 from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import outer_step
@@ -81,6 +82,8 @@ class Averager:
         """whether training pauses because the loss has exploded (participant/control/recovery.py)"""
         self.awaits_disk = False
         """whether training pauses because checkpoints keep failing, and no other peer could keep the work"""
+        self.is_stuck = False
+        """whether a pass stands still (participant/control/hang_watch.py)"""
         self.take_turn: Callable[[], bool] = lambda: True
         """chooses the text of this peer's next step; False while it must wait for other texts (texts/pacer.py)"""
         self._fragments: dict[int, FragmentAverager] = {}
@@ -94,7 +97,6 @@ class Averager:
         sync = self.synchroniser = Synchroniser(
             context, lambda: [fragment.applier for fragment in self._fragments.values()], keep_left_history
         )
-        self._rebuilder = blocks_at and Rebuilder(context, sync, specs, layouts, own=self.states, blocks_at=blocks_at)
         self.rebuilt: list[int] = []
         """fragments that were lost, and that this peer has recreated"""
         self._latecomers = Latecomers()
@@ -115,6 +117,10 @@ class Averager:
                 context, spare_store, layouts, sync, lambda: list(self._fragments), open_start
             )
             self.spares = self._spare_keeper.copies
+        self.last_holders = LastHolders(context, specs, self.states, self._spare_keeper)
+        self._rebuilder = blocks_at and Rebuilder(
+            context, sync, specs, layouts, self.last_holders, own=self.states, blocks_at=blocks_at
+        )
         self._handlers = RequestHandlers(
             context,
             self._fragments,
@@ -173,6 +179,9 @@ class Averager:
         self._refresh_counts()
         self._tick_task = asyncio.create_task(self._scheduler.tick_forever())
         self._renew_spares()
+        if self._rebuilder is not None:
+            self.last_holders.poll()
+            self.context.spawn(self.last_holders.poll_forever())
 
     def _renew_spares(self) -> None:
         """Thousands of dormant peers that followed commits for their spare copies would fill the lines of the seats."""
@@ -258,12 +267,18 @@ class Averager:
         return max(self._token_counter.swarm_tokens(own), self.standby.tokens)  # waiting neighbours have old states
 
     def may_train(self) -> bool:
-        """False while the run has no seat for this peer, or while it is behind."""
+        """False while the run has no seat for this peer, or while it waits for its `awaited_state`."""
         return self.standby.duty == "training" and not self.awaited_state()
 
     def awaited_state(self) -> str:
-        """What this peer waits for if it is behind, and otherwise an empty string."""
+        """What this peer waits for if its work would be lost or do harm, and otherwise an empty string."""
         backlog = self.synchroniser.backlog
+        if self.is_stuck:
+            return "a pass that stands still"
+        if self.last_holders.must_pause:
+            return self.last_holders.describe()
+        if self.context.awaited_company:
+            return f"{self.context.awaited_company}, who may have a newer model"
         if self._lacks_trust and self.context.directory.alive():
             return UNTRUSTED
         is_behind = any(index in self.held() for index in backlog.behind())
@@ -341,7 +356,7 @@ class Averager:
         """Wait until everything that this peer trained is in commits or discarded. Returns False on timeout."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + deadline_s
-        while any(self.pending()) and clock() < deadline:
+        while any(self.pending()) and clock() < deadline and not self.context.awaited_company:
             await asyncio.sleep(TICK_S / 4)
         return not any(self.pending())
 

@@ -411,6 +411,8 @@ class RoundScheduler:
         """What seats and latecomers require of an opener. The last rounds of a run need no pause, since peers
         wait for them to leave."""
         state = fragment.ledger.state
+        if self._context.awaited_company:  # a round would fork a history that this peer does not know
+            return False
         if self._standby.is_dormant() or fragment.roster_watch.is_overtaken(now):
             return False
         if self._would_outrun_latecomer(fragment, statuses) or self._waits_for_reunion(fragment, statuses):

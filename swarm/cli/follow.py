@@ -42,7 +42,7 @@ lazy from swarm.peer.group.following import (
 )
 
 _SHOWN = ("name", "hours", "data", "device", "max_memory", "max_upload", "use_hub_login", "home")
-_NOT_REMEMBERED = ("home", "name", "ui", "verbose", "relay", "use_hub_login")
+_NOT_REMEMBERED = ("home", "name", "ui", "verbose", "relay", "use_hub_login", "alone")
 
 
 def main(argv: Sequence[str] | None = None) -> int:

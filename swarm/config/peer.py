@@ -135,7 +135,7 @@ class PeerConfig:
     data set to train on"""
     spare_disk: int | None = option(None, MACHINE, Value("SIZE", parse_bytes))
     """disk limit for spare copies of fragments and for shared text (20MB of text are always allowed); 0: no copies
-    (default: a tenth of what is free, 20GB at most)"""
+    (default: up to 64GB of copies if the disk has room; for text a tenth of what is free, 20GB at most)"""
     listen: list[str] = option([], MACHINE, Value("MADDR"))
     """addresses to listen on (default: a free TCP port, kept for the next start)"""
     announce: list[str] = option([], MACHINE, Value("MADDR"))
@@ -153,7 +153,7 @@ class PeerConfig:
     page: str = option("auto", OUTPUT, _PAGE)
     """local web page: on, off, a port, or auto, which is on except with --ui json"""
     join_timeout_s: float = option(60.0, RUN, positive("SECONDS", 86_400))
-    """timeout for joining"""
+    """timeout for joining, and for waiting for the peers that trained on after this one left"""
     verbose: bool = option(False, OUTPUT, alias="-v")
     """show every round, and the traceback of an error"""
     no_validation: bool = option(False, OUTPUT)
@@ -274,6 +274,12 @@ class PeerConfig:
     """let a run that you join read data sets with your Hugging Face login; it is remembered"""
     keep_text: bool = option(False, RUN)
     """go on sharing and training on the run's original text, although you have deleted or changed rows of it"""
+    alone: bool = option(False, RUN)
+    """train at once, even if peers that are offline may have trained on without this one; when they meet, the shorter
+    history is discarded"""
+    rebuild: bool = option(False, RUN)
+    """in your own run, let layers begin again if their only holder is gone and no peer has a recent copy, instead of
+    waiting; their training is lost"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

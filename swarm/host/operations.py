@@ -25,6 +25,10 @@ SCORING = "scoring"
 """The topic of validations and scorecards"""
 CHECKPOINT = "checkpoint"
 """The topic of writing a checkpoint, and of preparing one for a delivery"""
+PASS = "pass"
+"""The topic of a training step, and of a microbatch's pass through a stage"""
+INTERLUDE = "interlude"
+"""The topic of other work that holds up the passes and may take far longer, such as compiling or validating"""
 STALL_S = 600.0
 """Allows for one pass of a large model on a CPU, or for syncing a large file to a slow disk"""
 QUIET_S = 8.0
@@ -97,6 +101,16 @@ def track(what: str = "", total: int = 0, unit: str = "", *, topic: str = _ALL) 
         _current.set(parent)
 
 
+@contextlib.contextmanager
+def computing(topic: str) -> Iterator[None]:
+    """Track work that holds up the training. Its end counts as progress."""
+    with track(topic=topic):
+        try:
+            yield
+        finally:
+            advance()
+
+
 def each[T](what: str, items: Collection[T], unit: str) -> Iterator[T]:
     """Track a `for` loop over the items."""
     with track(what, len(items), unit):
@@ -127,6 +141,10 @@ def skip(amount: int, unit: str) -> None:
 def count(topic: str = _ALL) -> int:
     """A number that changes whenever an operation of this process advances; with a `topic`, one of that topic."""
     return _counts[topic]
+
+
+def is_running(topic: str) -> bool:
+    return any(operation.topic == topic for operation in list(_running))
 
 
 def running_names() -> list[str]:

@@ -43,6 +43,7 @@ from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
+from swarm.train.storage.company_file import missed_end_note
 from swarm.train.storage.result_file import load_result
 from swarm.train.storage.scorecard import Scorecard, read_scorecard
 from swarm.train.storage.spare_disk import with_spares
@@ -353,6 +354,8 @@ def _saved(
     if not isinstance(which, Path) and which != "best":
         advice = ". Start your peer to continue, or to fetch what others have trained"
         _say_if_incomplete(progress, say, ". Your peer is still running" if is_running else advice)
+    if not isinstance(which, Path) and (note := missed_end_note(store, is_running=is_running)):
+        say(note)
     card = read_scorecard(store)
     return GlobalWeights(
         run,

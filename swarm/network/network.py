@@ -50,6 +50,10 @@ from swarm.network.wire.maddr import forwarders_in, host_and_port, is_forwarded,
 from swarm.network.wire.records import Status
 
 WATCH_S = 0.5
+DAEMON_WARNING_S = 20.0
+DAEMON_HUNG_S = 120.0
+"""A daemon that has not answered for these times is reported, and then counts as ended"""
+DAEMON_TOPIC = "daemon"
 STEP_S = 5.0
 """timeout for each component to start or stop"""
 
@@ -71,7 +75,7 @@ class Network:
         emit: Callable[[Warning], None] = lambda warning: None,
     ) -> None:
         """`max_upload`: bytes per second; `memory_bytes`: main memory that this program may use; `emit` gets the
-        warnings about who must update."""
+        warnings about who must update, and about a daemon that hangs."""
         raise_open_file_limit()
         self.membership = Membership(clock=clock)
         """decides which peers this one admits; set what is known about the run here before `start`"""
@@ -93,6 +97,9 @@ class Network:
         self.has_notices = self.has_directory = False
         """links are accepted before the run is known, and so before these two exist"""
         self.maddrs: list[str] = []
+        self.daemon_silent_s = 0.0
+        """How long the daemon has not answered, without the time in which this process was asleep"""
+        self._emit = emit
         self._listen: list[str] = []
         self._parts: list[_Part] = []
         """what has been created so far; they stop in the reverse order"""
@@ -247,7 +254,22 @@ class Network:
     async def _watch(self, daemon: Daemon) -> None:
         while daemon.is_alive():
             await asyncio.sleep(WATCH_S)
+            try:
+                await asyncio.wait_for(daemon.ping(), 2 * WATCH_S)
+            except TimeoutError:
+                self._note_daemon_silence(self.daemon_silent_s + 3 * WATCH_S)
+            else:
+                self._note_daemon_silence(0.0)
         log.error("libp2p's daemon is gone")
+
+    def _note_daemon_silence(self, seconds: float) -> None:
+        was_reported = self.daemon_silent_s >= DAEMON_WARNING_S
+        self.daemon_silent_s = seconds
+        if seconds >= DAEMON_WARNING_S and not was_reported:
+            text = "the libp2p daemon stands still, so this peer reaches no others. It exits unless that ends soon"
+            self._emit(Warning(text, DAEMON_TOPIC))
+        elif was_reported and not seconds:
+            self._emit(Warning("the libp2p daemon answers again", DAEMON_TOPIC, is_over=True))
 
     async def enter(self, run: RunConfig, memory: AccessMemory | None = None) -> None:
         """Apply the run's access rules, once its config is known. `memory`: as in `Membership.enter`."""
@@ -325,7 +347,15 @@ class Network:
         self.run(self.refresh_addresses())
 
     def daemon_alive(self) -> bool:
-        return self._daemon is not None and self._daemon.is_alive()
+        """False also if it hangs."""
+        return self._daemon is not None and self._daemon.is_alive() and self.daemon_silent_s < DAEMON_HUNG_S
+
+    def daemon_error(self) -> NetworkError:
+        """Why the peer cannot go on, once the daemon is not alive."""
+        do = "start again: the same command resumes"
+        if self.daemon_silent_s >= DAEMON_HUNG_S:
+            return NetworkError("the libp2p daemon hangs", why=f"it has not answered for {DAEMON_HUNG_S:.0f} s", do=do)
+        return NetworkError("the libp2p daemon has exited", why="something killed p2pd", do=do)
 
     def stop(self) -> None:
         """End everything that `start` began, even if it failed or has not finished. It may be called twice, and from

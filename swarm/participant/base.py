@@ -26,10 +26,11 @@ from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.roster import is_owner
 from swarm.averaging.state.vectors import SMALL_VALUES
 from swarm.codec.compiled import use_kernels
 from swarm.config import PeerConfig
-from swarm.errors import HomeError, NetworkError, SwarmError
+from swarm.errors import ConfigError, HomeError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host import operations
 from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
@@ -46,11 +47,11 @@ from swarm.participant import leave
 from swarm.participant.contacts.access_file import save_changes
 from swarm.participant.contacts.join_command import JoinCommand
 from swarm.participant.control.amendment_keeper import AmendmentKeeper
+from swarm.participant.control.company_keeper import CompanyKeeper
 from swarm.participant.entry.arrive import enter_swarm
 from swarm.participant.entry.restore import LocalWeights, restore_state
 from swarm.participant.entry.run_folder import RunChoice, noted_folder
 from swarm.participant.phase import PeerPhase
-from swarm.participant.reports.alone import AloneWarning
 from swarm.participant.reports.contributor_book import ContributorBook
 from swarm.participant.reports.late_members import LateMemberWarning
 from swarm.participant.reports.report import ProgressReporter, outdated_model_warning
@@ -94,12 +95,13 @@ class BaseParticipant(ABC):
         self.averager: Averager | None = None
         """None at a rendezvous peer"""
         self.trainer: TrainingMeter | None = None
+        self.company: CompanyKeeper | None = None
+        """None unless it has weights to train"""
         self.alive_statuses: dict[str, Status] = {}
         """Statuses of this peer and all other live peers, at most a second old"""
         self.blocks: list[tuple[int, int]] = []
         """[first, end) of each fragment, if the model is made of blocks"""
         self._amendments: AmendmentKeeper | None = None
-        self._alone = AloneWarning(bus.emit)
         self._reporter = ProgressReporter(config.fragment_span)
         self._late_members = LateMemberWarning()
         self._closing = threading.Lock()
@@ -113,6 +115,10 @@ class BaseParticipant(ABC):
     def is_saved(self) -> bool:
         """Whether it has stopped training, and the end of its process would lose nothing."""
         return self._saver.is_saved
+
+    @property
+    def is_owner(self) -> bool:
+        return is_owner(self.run, self.network.peer_id)
 
     def _advance(self, phase: PeerPhase) -> None:
         """Enter a phase, unless this peer is past it."""
@@ -148,6 +154,7 @@ class BaseParticipant(ABC):
         self.run = self.entry.run
         self._saver = Saver(self.entry.store, self._data_position, Autosave(self.bus.emit))
         try:
+            self._check_right_to_rebuild()
             self._on_run(self.entry.folder)
             self._meet_peers(began)
             self._contributors = ContributorBook(self.entry.store, self.network, self.run.fragments)
@@ -187,6 +194,11 @@ class BaseParticipant(ABC):
         self._advance(PeerPhase.AGREEING)
         return True
 
+    def _check_right_to_rebuild(self) -> None:
+        if self.config.rebuild and self.run.access is not None and not self.is_owner:
+            why = "the whole run would lose the training of those layers"
+            raise ConfigError("only the run's owner can use --rebuild", why=why, do="leave it out, and ask the owner")
+
     def _meet_peers(self, began: float) -> None:
         network, entry, max_upload = self.network, self.entry, self.config.max_upload
         entry.connection.open_port(lambda text: self.bus.emit(Check("router", text, 0.0)))
@@ -204,11 +216,17 @@ class BaseParticipant(ABC):
             use_kernels()
         if max(numels, default=0) > SMALL_VALUES:
             context.at_boundary = self._at_boundary_in_thread
-        restored = restore_state(weights, context, self.network, self.entry.store, spare_disk=spare_disk)
+        restored = restore_state(
+            weights, context, self.network, self.entry.store, spare_disk=spare_disk, rebuilds=self.config.rebuild
+        )
         autosave = Autosave(self.bus.emit, store=restored.averager.context.states, tokens=restored.saved_tokens)
         self._saver = Saver(self.entry.store, self._data_position, autosave, restored.paused)
         self._check("state", restored.summary, began)
         self._install(restored.averager)
+        self.company = CompanyKeeper(
+            restored.averager, self.entry, self.network, self._saver.autosave, lambda: self.phase >= PeerPhase.LEAVING
+        )
+        self.network.run(self.company.start(alone=self.config.alone))
         return restored.stream_position
 
     async def _at_boundary_in_thread[T](self, function: Callable[[], T]) -> T:
@@ -242,8 +260,6 @@ class BaseParticipant(ABC):
         assert self.averager is not None
         if self._saver.paused is not None:
             self._saver.paused.resume_optimizers(trainer.fragment_optimizers())
-        if self.entry.mailbox is None or not self.entry.mailbox.is_working:
-            self._alone.begin(self.averager, self.network.directory.alive().values())
         self._contributors.note_names({self.keypair.peer_id: self.status()})  # a run can end before the next tick
         self.trainer = trainer
         self.boundary.begin_training()
@@ -270,6 +286,11 @@ class BaseParticipant(ABC):
             tokens_per_s=trainer.tokens_per_s if trainer and self._is_training() else 0.0,
             loss=trainer.loss if trainer else None,
             leaving=self.phase >= PeerPhase.LEAVING or isinstance(averager, ResultServer),
+            company=self.company.company.peers if self.company else {},
+            is_returning=averager is not None and bool(averager.context.awaited_company),
+            is_stuck=averager is not None and averager.is_stuck,
+            vacancies=averager.last_holders.vacancies if averager else [],
+            rebuilds=self.config.rebuild,
             stalled=averager is not None and averager.is_stalled,
             upload_rate=averager.context.upload_meter.bytes_per_s if averager else 0,
             abstains=averager.abstains() if averager else [],
@@ -292,9 +313,7 @@ class BaseParticipant(ABC):
     def leave_reason(self) -> str | None:
         """Why it is time to leave, or None. Raises SwarmError if libp2p's daemon has ended or this peer was removed."""
         if not self.network.daemon_alive():
-            raise NetworkError(
-                "the libp2p daemon has exited", why="something killed p2pd", do="start again: the same command resumes"
-            )
+            raise self.network.daemon_error()
         is_alone = not self.network.directory.alive()
         if reason := self.network.membership.reason_to_leave(self.network.peer_id, is_alone=is_alone):
             raise join.not_admitted(reason)
@@ -356,6 +375,8 @@ class BaseParticipant(ABC):
             await asyncio.sleep(PROGRESS_S)
             if self.phase is not PeerPhase.ACTIVE:
                 continue
+            if self.company is not None and self.company.asks_for_checkpoint():
+                await asyncio.to_thread(self.write_checkpoint)
             if self._saver.autosave.is_due(self.averager):
                 await asyncio.to_thread(self.write_checkpoint, is_regular=True)
             if (averager := self.averager) is not None and self.trainer is not None:
@@ -413,7 +434,6 @@ class BaseParticipant(ABC):
     def _emit_progress(self) -> None:
         own, others = self.status(), self.network.directory.alive()
         self.alive_statuses = {self.keypair.peer_id: own, **others}
-        self._alone.update(others.values())
         for event in self._reporter.events(self, own, others):
             self.bus.emit(event)
 
@@ -540,6 +560,8 @@ class BaseParticipant(ABC):
                         save_if_newer(self.entry.store, amendment)
                 if self.phase is PeerPhase.STOPPED and self.trainer is not None:
                     self.write_checkpoint()  # a commit may have arrived since the last one
+                if self.company is not None:
+                    self.company.save()
                 self.averager = None
             self.network.stop()
             self._advance(PeerPhase.CLOSED)

@@ -208,9 +208,12 @@ class Mover:
 
     def _with_loadable_stages(self, me: PlacedPeer) -> PlacedPeer:
         """Without the stages that it could never finish loading, while the others would wait for it."""
-        sources = self._context.averager.synchroniser.sources
+        averager = self._context.averager
         others = set(range(self._context.run.fragments)) - self._fragments.keys()
-        refused = set(filter(sources.has_only_unknown_holders, others))
+        refused = {
+            *filter(averager.synchroniser.sources.has_only_unknown_holders, others),
+            *averager.last_holders.awaited,
+        }
         if not refused:
             return me
         stages = {stage: speed for stage, speed in me.stages.items() if refused.isdisjoint(range(*stage))}

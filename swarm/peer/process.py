@@ -46,11 +46,12 @@ from swarm.peer.options.stored_role import store_role
 from swarm.peer.pause_notice import PauseNotice
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.rendezvous import is_rendezvous_without_run, serve_as_rendezvous
+from swarm.peer.returning import ReturnWait
 from swarm.peer.steering import Steering
 from swarm.peer.supervision import child_peer, every_gpu, restart
 from swarm.peer.supervision.peer_signals import Interrupted, Stop, on_stop_signals
 from swarm.peer.supervision.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
-from swarm.peer.supervision.shutdown_deadline import run_or_exit
+from swarm.peer.supervision.shutdown_deadline import give_up, run_or_exit
 from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
@@ -64,6 +65,7 @@ lazy from swarm.evaluation.online.shared_scorecard import SharedScorecard
 lazy from swarm.evaluation.online.validator import Validator
 lazy from swarm.new_run.preview import preview_run
 lazy from swarm.new_run.start_notes import start_notes
+lazy from swarm.participant.control.hang_watch import Computing, HangWatch
 lazy from swarm.participant.participant import Participant
 lazy from swarm.participant.reports.provenance_exchange import share_provenance
 lazy from swarm.peer.ending.late_texts import LateTexts
@@ -336,12 +338,15 @@ class Peer:
 
     def ask(self, refusal: NeedsConsent) -> bool:
         """Whether a person at the terminal agrees. The views must be closed, or they draw over the question."""
-        if self._config.ui == "json" or not can_ask() or _is_in_background():
+        if not self._may_ask():
             return False
         with contextlib.suppress(Interrupted), self.interruptible():
             print_wrapped(f"{refusal.what}: {refusal.why}.")
             return confirm(refusal.question)
         return False
+
+    def _may_ask(self) -> bool:
+        return self._config.ui != "json" and can_ask() and not _is_in_background()
 
     @property
     def is_asked_to_stop(self) -> bool:
@@ -456,6 +461,8 @@ class Peer:
         with validator:
             on_ready()
             overdue: SwarmError | None = None
+            return_wait = ReturnWait(participant, self._config)
+            hang_watch = HangWatch(participant.averager, self._bus.emit) if participant.averager else None
             while not (reason or pause or overdue or self._stop.asked):
                 participant.set_limits(self._steering.config)
                 time.sleep(POLL_S)
@@ -466,7 +473,9 @@ class Peer:
                     break
                 reason = participant.leave_reason()
                 pause = self._steering.pause_reason() or reason_to_rejoin(participant) or _damage_of(participant)
-                if participant.text_balance is not None:
+                self._exit_if_hung(participant, hang_watch)
+                overdue = return_wait.poll(may_ask=self._may_ask())
+                if overdue is None and participant.text_balance is not None:
                     overdue = participant.text_balance.overdue(text_timeout_s(self._config))
             if self._stop.asked and not participant.is_saved:
                 self._bus.emit(Check("leaving", _leaving_text(participant.unsaved_tokens()), 0.0))
@@ -509,6 +518,16 @@ class Peer:
         with contextlib.suppress(Interrupted), self._stop.at_once():
             validator.finish()
             members.wait_for_final_scores(participant.swarm_tokens() if participant.is_complete() else None)
+
+    def _exit_if_hung(self, participant: Participant, watch: HangWatch | None) -> None:
+        """Leaving in the usual way would wait for the training thread."""
+        if watch is None or participant.trainer is None:
+            return
+        cpu_s = time.process_time() if participant.device.type == "cpu" else 0.0
+        watch.poll(time.monotonic(), Computing.now(has_stepped=participant.trainer.tokens > 0, cpu_s=cpu_s))
+        if watch.error is not None:
+            self._log.write(f"error: {watch.error}")
+            give_up(watch.error, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
 
     def _shut_down(self, participant: Participant, step: Callable[[], None]) -> None:
         run_or_exit(step, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))

@@ -6,7 +6,8 @@ from swarm.peer.participant_views import StateHolder
 def reason_to_rejoin(peer: StateHolder) -> str:
     """Why the peer has to pause and join again; empty if it need not. States are collected only while a peer joins."""
     mailbox, averager = peer.entry.mailbox, peer.averager
-    if mailbox is None or averager is None or any(status.held() for status in peer.network.directory.alive().values()):
+    others = [status for status in peer.network.directory.alive().values() if not status.is_returning]
+    if mailbox is None or averager is None or any(status.held() for status in others):
         return ""
     if states := averager.states():
         rollback, tokens = states[0].control.changes.rollback_number, [state.tokens for state in states]

@@ -16,6 +16,7 @@ from swarm.codec import activations
 from swarm.codec.transfer import read_in_background
 from swarm.data.base.batch import Batch
 from swarm.errors import PeerRefused
+from swarm.host import operations
 from swarm.model.objectives.training_loss import CrossEntropyLoss
 from swarm.network.transport.incoming_requests import Answer
 from swarm.pipeline import downstream, microbatch_codec
@@ -234,4 +235,7 @@ def _begin_encoding(
 async def _encoded(encoding: Future[bytes] | None) -> bytes:
     if encoding is None:
         return b""
-    return encoding.result() if encoding.done() else await asyncio.wrap_future(encoding)
+    if encoding.done():
+        return encoding.result()
+    with operations.computing(operations.PASS):  # on a GPU, this is where the peer waits for the pass
+        return await asyncio.wrap_future(encoding)

@@ -20,6 +20,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from swarm.host import operations
+
 VERDICT, BACKWARD, REPAIR, FORWARD, OWN, INFERENCE = range(6)
 """The priorities. This peer's own new microbatches come after those of others, because other peers wait for theirs"""
 INFERENCE_SHARE = 0.1
@@ -193,7 +195,8 @@ class WorkQueue:
         began = self._clock()
         self.running_urgency = item.urgency
         try:
-            value = item.function()
+            with operations.computing(operations.PASS):
+                value = item.function()
         except BaseException as error:
             item.future.set_exception(error)
         else:

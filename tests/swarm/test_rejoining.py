@@ -44,10 +44,6 @@ def join_options(owner):
     return {"initial_peers": owner.maddrs, "ticket": words[-1] if "--ticket" in words else None, "data": None}
 
 
-def warnings(peer, topic):
-    return [event for event in peer.events if event.kind == "warning" and event.topic == topic]
-
-
 @pytest.mark.parametrize("access", ["invite", "open"])
 def test_the_first_commands_resume_through_any_known_peer(tmp_path, access, capsys):
     with peers_in_process() as make:
@@ -62,13 +58,13 @@ def test_the_first_commands_resume_through_any_known_peer(tmp_path, access, caps
         if access == "open":  # there, a peer that has never contributed to the owner's state is a stranger
             bob_id = bob.participant.network.peer_id
             wait_until(lambda: bob_id in owner.participant.contributors()[0], timeout_s=WAIT_S, what="Bob's round")
-        assert not warnings(ada, "alone")
+        assert ada.participant.averager.may_train()
         stopped(owner)
         stopped(ada)
 
         ada = started(make(tmp_path / "ada", **line))
         assert bob.participant.network.peer_id in ada.participant.network.directory.alive()
-        assert not warnings(ada, "alone")
+        assert ada.participant.averager.may_train()
         stopped(ada)
         bob.participant.trainer.stop()
         tokens = bob.participant.swarm_tokens()
@@ -80,7 +76,7 @@ def test_the_first_commands_resume_through_any_known_peer(tmp_path, access, caps
         bob.close()
 
         ada = started(make(tmp_path / "ada", **line))
-        assert "discarded" in warnings(ada, "alone")[0].text
+        assert not ada.participant.averager.may_train(), "Bob has trained on after she left"
         ada.close()
         assert remove.main(["ada", "--home", str(tmp_path / "owner"), "--join-timeout-s", "1"]) == 0
         assert f"{ada_id} is removed" in capsys.readouterr().out

@@ -7,6 +7,7 @@ import pytest
 
 from simulators.forked import Forked
 from swarm.averaging.spares import rebuild
+from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Tip
 from swarm.peer.local_swarm import LocalPeer, LocalSwarm
 from swarm.train.storage import state_file
@@ -67,7 +68,7 @@ def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_ho
             timeout_s=120,
             what="spare copies of the other fragments",
         )
-        assert not spares(first), "the starter of an open run takes no weights from strangers"
+        swarm.wait_for(lambda: set(spares(first)) == {1, 2}, timeout_s=60, what="the starter's copies")
         children = kill(victim)
         at_death = watch.newest[1]
         newcomer = swarm.start_peer(
@@ -94,7 +95,7 @@ def impatient_peer(arguments: list[str]) -> int:
 
 
 @pytest.mark.slow
-def test_fragment_without_spare_copies_is_reported_as_lost(tmp_path: Path) -> None:
+def test_fragment_without_spare_copies_is_rebuilt_only_at_the_owners_request(tmp_path: Path) -> None:
     watch = Words()
     with Swarm(tmp_path, on_event=watch) as swarm:
         first, victim, last = start(swarm, three_fragments(tmp_path), "--spare-disk", "0")
@@ -105,6 +106,11 @@ def test_fragment_without_spare_copies_is_reported_as_lost(tmp_path: Path) -> No
         newcomer = swarm.start_peer(
             "--initial-peers", *first.last("ready", "maddrs"), "--fragments", STAGES[1], "--spare-disk", "0", number=7
         )
+        swarm.wait_for(lambda: "to bring back" in watch.of(newcomer), timeout_s=90, what="the wait")
+        assert f"{friendly_name(victim.last('ready', 'peer_id'))} to bring back" in watch.of(newcomer)
+        first.process.terminate()
+        assert first.process.wait(60) == 0 and "ready" not in newcomer.newest
+        first = swarm.start_peer("--fragments", STAGES[0], "--spare-disk", "0", "--rebuild", number=0)
         swarm.wait_for(
             lambda: "FRAGMENT 1 WAS LOST AND IS REBUILT" in watch.of(newcomer), timeout_s=120, what="a word of it"
         )

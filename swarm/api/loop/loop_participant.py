@@ -141,6 +141,19 @@ class LoopParticipant(BaseParticipant):
         tensors.write_model()
         self.start_averaging()
 
+    def wait_for_company(self) -> None:
+        """Wait for the peers that may have trained on without this one. Raises NobodyAnswers after the join timeout."""
+        keeper = self.company
+        assert keeper is not None
+        try:
+            while keeper.company.is_returning and self.leave_reason() is None:
+                if error := keeper.overdue(self.config.join_timeout_s):
+                    raise error
+                self.apply_rounds(wait_s=POLL_S)
+        except BaseException:
+            self.stop_and_save()  # or the last stop's uncommitted steps would be lost
+            raise
+
     def continue_from(self, step: int, *, was_loaded: bool) -> bool:
         """Reconcile the run with a script that has restored `step`: the one that is further provides the weights.
         Returns whether that is the script. `was_loaded`: it has overwritten the weights that it got from the run."""

@@ -55,6 +55,7 @@ from swarm.units import DURATIONS
 JOIN_VARIABLE = "SWARM_JOIN"
 PEER_OPTIONS = (
     "home name run_id listen announce open_port rendezvous relay mdns no_introductions max_upload join_timeout_s no_key"
+    " alone"
 ).split()
 """The options of `swarm peer` that apply to a script"""
 VALUES_CHECK_S = 5.0
@@ -157,6 +158,7 @@ class LoopPeer:
             self.participant = self._open(self._config, self._draft)
             self._dashboard.watch(self.participant)
             self.signals.install()
+            self.participant.wait_for_company()
             leads = self._reconcile(was_loaded=False)
             self.seed = None if leads and self.participant.config.new_swarm else self._reseed()
             if self.participant.is_complete():

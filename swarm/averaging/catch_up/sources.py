@@ -138,6 +138,17 @@ class Sources:
             self.attested_by_one = True
         return offers[found.tip.digest], found
 
+    async def choose_for_copy(self, shape: StateShape) -> tuple[Offer, AttestedTip]:
+        """As `choose`, for a fragment that this peer does not hold. In a pipeline, its holders may stay strangers,
+        since they are in no round with this peer. Others trust this peer's copy, so all holders must confirm it."""
+        if not self.has_only_unknown_holders(shape.fragment):
+            return await self.choose(shape, None)
+        tips = self.tips(shape.fragment)
+        offer, attested = await self.choose(shape, min(tips, key=lambda peer_id: tips[peer_id].tokens))
+        if len(attested.peers) < attested.num_holders:
+            raise StateError(f"fragment {shape.fragment}: only unknown peers hold it, and they disagree")
+        return offer, attested
+
     def donors(self, index: int, attested: AttestedTip) -> list[str]:
         """The peers that know the tip, and those that may be about to reach it."""
         tips = self.usual_tips(index)

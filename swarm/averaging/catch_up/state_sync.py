@@ -322,7 +322,7 @@ class Synchroniser:
         Call `discard_download` once it is saved. Raises StateError."""
         patience = Patience()
         while True:
-            offer, attested = await self.sources.choose(shape, None)
+            offer, attested = await self.sources.choose_for_copy(shape)
             if not _outranks(offer.manifest, better_than):
                 return None
             try:

@@ -97,6 +97,8 @@ class Context:
     work_report: WorkReport = field(init=False)
     flops: float = field(init=False, default=0.0)
     """As in this peer's status"""
+    awaited_company: str = field(init=False, default="")
+    """The names of the peers that this one must meet before it trains or opens a round (averaging/company.py)"""
     discards: DiscardReport = field(init=False)
     delays: LineDelays = field(init=False)
     upload_meter: UploadMeter = field(init=False, default_factory=UploadMeter)

@@ -9,6 +9,7 @@ larger than the state, or if the results are gone, the state is downloaded again
 every `RENEW_S` or than the disk's write budget allows, or when there is nothing new.
 
 If no peer holds the fragment, or all of its holders are leaving, the copies are brought to the newest version at once.
+So is the copy of a fragment with one holder, from its first commit on, whenever it lacks half of the training.
 A copy that should be on other peers by now is deleted only after they have it.
 """
 
@@ -38,6 +39,9 @@ from swarm.host.spool import MemorySpool
 from swarm.network.wire.records import Status, Tip
 
 SPARES_CHECK_S = 5.0
+YOUNG_CHECK_S = 0.5
+YOUNG_VERSIONS = 32
+"""Until then, a few seconds can be most of a fragment's training, so the copies are checked more often"""
 RENEW_S = 10.0
 """with 60 s, the copies of young runs were empty, and no traffic was saved"""
 RENEW_SHARE = 0.1
@@ -77,6 +81,8 @@ class SpareKeeper:
         self.copies = SpareCopies(store, held)
         self.keeps_all = False
         """whether to copy every fragment, and not only the assigned ones"""
+        self.kept_from_start: set[int] = set()
+        """The fragments that this peer has copied as soon as it could, ever since their first commit"""
         self._quiet = replace(
             context,
             emit=lambda event: None,
@@ -89,6 +95,8 @@ class SpareKeeper:
         self._quiet.windows = context.windows
         self._num_buffers = outer_step.num_buffers(context.run)
         self._not_before: dict[int, float] = {}
+        self._failed: set[int] = set()
+        """The fragments whose last renewal has brought nothing"""
         self._budget: WriteBudget | None = None
         """from the first look on"""
         self._full_until = float("-inf")
@@ -99,7 +107,7 @@ class SpareKeeper:
 
     async def poll_forever(self) -> None:
         while True:
-            await asyncio.sleep(SPARES_CHECK_S)
+            await asyncio.sleep(YOUNG_CHECK_S if self._is_run_young() else SPARES_CHECK_S)
             try:
                 await self.poll()
             except Exception:  # copies are a precaution, whose failure must not stop the peer
@@ -111,6 +119,7 @@ class SpareKeeper:
         self._budget = self._budget or WriteBudget.for_spares(now)
         self.copies.close_idle()
         wanted = await self._wanted(now)
+        self._note_kept(wanted, now)
         for index in sorted(wanted, key=lambda index: (len(self._copies(index)), index)):
             if self._is_due(index, now) and await self._make_room(index, wanted):
                 await self._renew(index, self._budget, sum(map(self._store.size_bytes, wanted)))
@@ -119,6 +128,19 @@ class SpareKeeper:
             as_new = [tip for tip in self._spares_of(index).values() if tip.tokens >= mine[index].tokens]
             if len(as_new) >= SPARES:
                 await self.copies.drop(index)
+
+    def _is_run_young(self) -> bool:
+        tips = self._context.own_tips()
+        return None in tips and all(tip is None or tip.version < YOUNG_VERSIONS for tip in tips)
+
+    def _note_kept(self, wanted: Collection[int], now: float) -> None:
+        """Once a fragment's holders are gone, what was true before stays."""
+        for index in self._layouts:
+            versions = [tip.version for status in self._alive().values() if (tip := status.tip(index)) is not None]
+            if versions and (index not in wanted or now < self._full_until):
+                self.kept_from_start.discard(index)
+            elif versions and max(versions) <= 1:
+                self.kept_from_start.add(index)
 
     async def _wanted(self, now: float) -> list[int]:
         """Fragments of which this peer should keep a copy."""
@@ -142,8 +164,12 @@ class SpareKeeper:
         newest = max((tip.tokens for tip in self._copies(index).values()), default=-1)
         if now < self._full_until or newest <= (-1 if mine is None else mine.tokens):
             return False
-        staying = any(s.tip(index) is not None and not s.leaving for s in self._alive().values())
-        return not staying or (now >= self._not_before.get(index, now) and not self._synchroniser.backlog.behind())
+        staying = [s for s in self._alive().values() if s.tip(index) is not None and not (s.leaving or s.is_stuck)]
+        if not staying:
+            return True
+        lacks_half = newest >= 2 * (0 if mine is None else mine.tokens)
+        is_urgent = len(staying) == 1 and lacks_half and index not in self._failed
+        return (is_urgent or now >= self._not_before.get(index, now)) and not self._synchroniser.backlog.behind()
 
     async def _make_room(self, index: int, wanted: Collection[int]) -> bool:
         """Delete copies that other peers should keep by now, if they exist more often than the fragment that needs the
@@ -161,9 +187,11 @@ class SpareKeeper:
         that this peer keeps."""
         loop = asyncio.get_running_loop()
         began, write_s = loop.time(), 0.0
+        self._failed.add(index)
         try:
             newer = await self._follow(index) or await self._start(index) or await self._download(index)
             if newer is not None and await self.copies.write(*newer):
+                self._failed.discard(index)
                 write_s = budget.interval_s(self._store.size_bytes(index), began, all_bytes=all_bytes)
             elif newer is not None:
                 self._full_until = loop.time() + DISK_RETRY_S

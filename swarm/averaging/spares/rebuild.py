@@ -1,4 +1,5 @@
-"""Rebuilds a fragment from its neighbours when no peer has its state or a copy of it.
+"""Rebuilds a fragment from its neighbours when no peer has its state or a copy of it, and the swarm does not wait for
+its last holder (last_holders.py).
 
 Each of its blocks is interpolated between the nearest blocks before and after it that some peer has; a single block
 becomes their mean (after CheckFree, 2025, https://arxiv.org/abs/2506.15461). At the ends of the model there is only one
@@ -24,10 +25,11 @@ from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
+from swarm.averaging.spares.last_holders import LastHolders
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.events import Warning
+from swarm.events import Activity, Warning
 from swarm.model.specs import FragmentSpec
 
 LOST_AFTER_S = 20.0
@@ -46,6 +48,7 @@ class Rebuilder:
         synchroniser: Synchroniser,
         fragments: Sequence[FragmentSpec],
         layouts: Mapping[int, FragmentLayout],
+        holders: LastHolders,
         *,
         own: Callable[[], Iterable[GlobalState]],
         blocks_at: Callable[[], str],
@@ -54,27 +57,39 @@ class Rebuilder:
         the call; `blocks_at`: name of the model's list of blocks, such as transformer.h."""
         self._context, self._synchroniser, self._fragments = context, synchroniser, fragments
         self._layouts, self._own, self._blocks_at = layouts, own, blocks_at
+        self._holders = holders
 
     def is_lost(self, applier: Applier) -> bool:
-        """Whether the other fragments have been trained, while neither this peer nor any other has a state of this
-        one."""
+        """Whether the other fragments have been trained, while neither this peer nor any other has a trained state of
+        this one."""
         index = applier.fragment
-        if applier.ledger.state.tokens or self._synchroniser.sources.tips(index):
+        is_held = any(status.tip(index) for status in self._context.directory.alive().values())
+        is_copied = any(tip.tokens for tip in self._synchroniser.sources.tips(index).values())
+        if applier.ledger.state.tokens or is_held or is_copied:
             return False
-        return min((tokens for other, tokens in self._others_tokens().items() if other != index), default=0) > 0
+        others = [tokens for other, tokens in self._others_tokens().items() if other != index]
+        if not others and index in self._holders.known:  # this peer is the only one that is left
+            return any(state.tokens for state in self._own())
+        return min(others, default=0) > 0
 
     async def rebuild(self, applier: Applier) -> bool:
-        """Wait for a peer with the state of a lost fragment to come back, then rebuild it. False: it is not
-        lost. Raises StateError if its neighbours cannot be downloaded."""
+        """Wait for a peer with the state of a lost fragment to come back, and rebuild it if that is allowed. False: it
+        is not lost. Raises StateError if its neighbours cannot be downloaded."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + LOST_AFTER_S
+        await self._wait_for_holder(applier.fragment)
         while self.is_lost(applier) and loop.time() < deadline:
             await asyncio.sleep(LOST_CHECK_S)
+            await self._wait_for_holder(applier.fragment)
         if not self.is_lost(applier):
             return False
-        index, start = applier.fragment, applier.ledger.state
+        index = applier.fragment
         model = self._context.run.model
-        if applier.start_is_valid and (model.source is not None or model.lora is not None):
+        uses_start = applier.start_is_valid and (model.source is not None or model.lora is not None)
+        if not applier.start_is_valid and self._synchroniser.sources.tips(index):  # as for a model from a folder
+            uses_start = await self._synchroniser.sync_fragment(applier)
+        start = applier.ledger.state
+        if uses_start:
             tokens = min(self._tokens().values()) // 2
             state = GlobalState(index, 0, tokens, start.weights, start.buffers)
             how = "STARTS AGAIN FROM THE RUN'S OWN WEIGHTS"
@@ -92,6 +107,19 @@ class Rebuilder:
             )
         )
         return True
+
+    async def _wait_for_holder(self, index: int) -> None:
+        """This wait has no limit. A peer that takes part already shows it in its usual reports."""
+        shown = ""
+        self._holders.poll()
+        while index in self._holders.awaited:
+            if not self._context.own_tips() and shown != self._holders.describe():
+                shown = self._holders.describe()
+                self._context.emit(Activity("waiting", f"for {shown}"))
+            await asyncio.sleep(LOST_CHECK_S)
+            self._holders.poll()
+        if shown:
+            self._context.emit(Activity("starting"))
 
     async def _from_neighbours(self, index: int, start: GlobalState) -> GlobalState:
         tips = self._tokens()

@@ -71,6 +71,9 @@ class SpareCopies:
     def has(self, fragment: int) -> bool:
         return fragment in self._store.tips()
 
+    def tip(self, fragment: int) -> Tip | None:
+        return self._store.tips().get(fragment)
+
     def history(self, fragment: int) -> CommitHistory:
         """The versions that this peer's copy attests, and the commits that it can pass on. Raises PeerRefused if there
         is no copy."""

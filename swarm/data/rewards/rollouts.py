@@ -13,6 +13,7 @@ from swarm.data.examples.post_training import AnswerEncoder
 from swarm.data.rewards.answers import opens_thought, without_thought
 from swarm.data.rewards.reward import Completion, Reward, RewardRaised, RewardSource
 from swarm.data.text.stop_tokens import stop_ids
+from swarm.host import operations
 from swarm.model.objectives.sampling import sample_answers
 
 MAX_ROWS_NAMED = 5
@@ -146,7 +147,8 @@ class RolloutSampler:
         step_tokens = self._train.sequence_length * self._train.batch_sequences
         step, steps = self._swarm_tokens() // step_tokens, max(1, self._train.total_tokens // step_tokens)
         try:
-            rewards = self.reward.score(completions, step=step, steps=steps)
+            with operations.computing(operations.INTERLUDE):  # the reward's process has timeouts of its own
+                rewards = self.reward.score(completions, step=step, steps=steps)
         except RewardRaised as error:
             if len(completions) > size:
                 groups = (completions[first : first + size] for first in range(0, len(completions), size))

@@ -208,6 +208,9 @@ class RunStore:
     no_group = File("no-group", "Empty. Marks that the run is not announced to the group", NOT_READ)
     joined_through = File("joined-through.txt", "The peers of the join command, and those that they trust", IGNORE)
     colleagues = File("colleagues.txt", "The peers that have trained with this one", IGNORE)
+    company = File(
+        "company.json", "The peers that may have trained on without this one, and each fragment's last holder", IGNORE
+    )
     pauses = File("pauses.json", "The newest announced pause of each peer", IGNORE)
     names = File("names.json", "The contributors' names, by peer id", IGNORE)
 

@@ -17,6 +17,7 @@ import torch
 
 from swarm.errors import one_line
 from swarm.events import Check, Event, Warning
+from swarm.host import operations
 from swarm.host.hardware.device import release_cached_memory
 from swarm.host.system import thread_seconds
 from swarm.model.compute import compiled
@@ -109,7 +110,7 @@ class CompileTrials:
             self._emit(Check("compile", "trying torch.compile; it can take a few minutes, and Ctrl+C waits", 0.0))
         began = time.monotonic()
         try:
-            with self.timing():
+            with self.timing(), operations.computing(operations.INTERLUDE):
                 speedup = self._speedup(compute)
         except Exception as error:  # a compiler can fail in any way, and eager mode has worked
             if self._has_old_cache:  # a loss of power may have damaged it, so the next step tries again without it

@@ -23,6 +23,9 @@ class Daemon(Protocol):
 
     def is_alive(self) -> bool: ...
 
+    async def ping(self) -> None:
+        """Returns once the daemon has answered a request."""
+
     def protect_links(self, linked_peers: Callable[[], Iterable[str]]) -> None:
         """Keep the connections of these peers when there are too many."""
 

@@ -25,7 +25,7 @@ from swarm.errors import NetworkError
 from swarm.host.control_socket import can_hold_socket
 from swarm.network.transport import watchdog
 from swarm.network.transport.hivemind_patches import is_client_reading, patch_client
-from swarm.network.transport.p2pd_limits import P2pdGuard, limit_arguments, limit_environment
+from swarm.network.transport.p2pd_limits import CHECK_S, P2pdGuard, limit_arguments, limit_environment
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.sockets import bound_socket, listen_error
 
@@ -128,6 +128,12 @@ class P2pd:
         """Whether p2pd is running and hivemind's client reads its answers. The watchdog ends with p2pd, so its death
         is seen within a moment."""
         return self._process.poll() is None and is_client_reading(self.p2p)
+
+    async def ping(self) -> None:
+        """The guard asks regularly, over a connection that works even while p2pd has no file left for a new one."""
+        before = self._guard.num_answers
+        while self._guard.num_answers == before:
+            await asyncio.sleep(CHECK_S / 2)
 
     def protect_links(self, linked_peers: Callable[[], Iterable[str]]) -> None:
         self._guard.link_sources.append(linked_peers)

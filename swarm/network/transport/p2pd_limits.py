@@ -72,6 +72,7 @@ class P2pdGuard:
     def __init__(self, watchdog_pid: int) -> None:
         self.link_sources: list[Callable[[], Iterable[str]]] = []
         """each returns the ids of peers with links"""
+        self.num_answers = 0
         self._watchdog_pid = watchdog_pid
         self._reader: asyncio.StreamReader
         self._writer: asyncio.StreamWriter
@@ -131,4 +132,5 @@ class P2pdGuard:
     async def _read_response(self) -> p2pd_pb2.Response:
         response = p2pd_pb2.Response()
         await read_pbmsg_safe(self._reader, response)
+        self.num_answers += 1
         return response

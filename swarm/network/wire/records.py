@@ -38,10 +38,14 @@ MAX_TOKENS = 10**15
 MAX_UPLOAD_RATE = 2**40
 MAX_CAUGHT = 8
 """maximum number of misbehaving peers that one status reports"""
+MAX_COMPANY = 8
+"""Any one of a peer's company ends its wait, so a large swarm needs no more"""
+MAX_VACANCIES = 8
 
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 Maddr = Annotated[str, Field(max_length=200, pattern=r"^/[ -~]+$")]
 PeerIdText = Annotated[str, Field(min_length=20, max_length=80, pattern=r"^[1-9A-HJ-NP-Za-km-z]+$")]
+PeerName = Annotated[str, Field(max_length=40)]
 Reach = Annotated[str, Field(pattern=r"^(public|punched|outbound|)$")]
 RunId = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}$")]
 TokenCount = Annotated[int, Field(ge=0, le=MAX_TOKENS)]
@@ -116,6 +120,17 @@ class Spare(Strict):
     tip: Tip
 
 
+class Vacancy(Strict):
+    """Fragments whose last holder is gone (averaging/spares/last_holders.py)."""
+
+    peer_id: Annotated[str, Field(max_length=80)]
+    """Empty if that holder is unknown"""
+    name: PeerName
+    fragments: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)]
+    is_young: bool = False
+    """The run has just begun, and no copy of them could be made yet"""
+
+
 MAX_TEXT_READINGS, MAX_READ_RANGES = 16, 32
 SlotRange = Annotated[list[Annotated[int, Field(ge=0, le=2**53)]], Field(min_length=2, max_length=2)]
 
@@ -188,7 +203,7 @@ class Pause(Strict):
 
     number: Annotated[int, Field(ge=0, le=MAX_PAUSE_NUMBER)]
     """a peer's announcement with the highest number applies"""
-    name: Annotated[str, Field(max_length=40)]
+    name: PeerName
     text: _TextKey
     """the key of its own text; empty if it has none"""
     until: Annotated[float, Field(ge=0, le=MAX_PAUSE_END)] | None
@@ -264,7 +279,7 @@ class Status(Strict):
     """The state that a peer reports about itself."""
 
     run_id: RunId
-    name: Annotated[str, Field(max_length=40)]
+    name: PeerName
     role: Annotated[str, Field(pattern=r"^(trainer|rendezvous|observer)$")]
     collects: bool = False
     """it exchanges amendments and results like a trainer, but trains nothing (participant/collector.py)"""
@@ -295,6 +310,15 @@ class Status(Strict):
     health: Health | None = None
     """None if the run has no rollbacks"""
     leaving: bool = False
+    company: Annotated[dict[PeerIdText, PeerName], Field(max_length=MAX_COMPANY)] = {}
+    """the peers that it waits for, or would wait for at its next start (averaging/company.py)"""
+    is_returning: bool = False
+    """it waits for them now"""
+    is_stuck: bool = False
+    """one of its passes stands still (participant/control/hang_watch.py)"""
+    vacancies: Annotated[list[Vacancy], Field(max_length=MAX_VACANCIES)] = []
+    rebuilds: bool = False
+    """its user has agreed that lost layers begin again"""
     stalled: bool = False
     """its uncommitted work has reached its limit (averaging/lead.py)"""
     upload_rate: Annotated[int, Field(ge=0, le=MAX_UPLOAD_RATE)] = 0

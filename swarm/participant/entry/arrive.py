@@ -1,8 +1,8 @@
 """Entering a swarm: start networking, link to known peers, find the run, and meet the run's other peers.
 
 A newcomer needs an answer from its initial peers. A peer that has the run, with whatever command it was started, also
-asks every peer that it has ever met. If it has a checkpoint, it continues alone if none answers, so that a swarm that
-was switched off comes back in any order of its peers (I5).
+asks every peer that it has ever met. If it has a checkpoint, it enters even if none answers, so that a swarm that
+was switched off comes back in any order of its peers (I5). Whether it then trains is decided in averaging/company.py.
 """
 
 import asyncio

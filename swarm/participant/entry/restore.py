@@ -2,7 +2,7 @@
 start."""
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -12,6 +12,7 @@ import torch
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.spares.keeper import OpenStart
+from swarm.averaging.spares.last_holders import UNKNOWN_HOLDER, Holder
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
@@ -27,10 +28,11 @@ from swarm.participant.reports.stage_map import format_stage
 from swarm.train.storage import checkpoint
 from swarm.train.storage.autosave import position_after
 from swarm.train.storage.colleague_file import load_colleagues, save_colleagues_forever
+from swarm.train.storage.company_file import load_holders
 from swarm.train.storage.left_histories import keep_left_history
 from swarm.train.storage.paused import PausedState
 from swarm.train.storage.saved_files import SavedFiles
-from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
+from swarm.train.storage.spare_disk import SpareDisk, copies_budget_bytes
 from swarm.train.storage.state_file import file_bytes
 from swarm.units import format_count
 
@@ -74,8 +76,15 @@ def _is_source_of_initial_states(run: RunConfig, peer_id: str) -> bool:
     return is_owner and bool(run.extras_digest) and run.model.source is None and run.model.lora is None
 
 
+def _last_holders(store: RunStore, fragments: Collection[int], *, resumed: Collection[int]) -> dict[int, Holder]:
+    """If a stage resumes, other peers must have held the fragments that its checkpoints lack."""
+    stored = load_holders(store)
+    others = [index for index in fragments if index not in resumed and (resumed or index in stored)]
+    return {index: stored.get(index, UNKNOWN_HOLDER) for index in others}
+
+
 def restore_state(
-    held: LocalWeights, context: Context, network: Network, store: RunStore, *, spare_disk: int | None
+    held: LocalWeights, context: Context, network: Network, store: RunStore, *, spare_disk: int | None, rebuilds: bool
 ) -> RestoredState:
     """Bring the held fragments to the swarm's newest state. Raises SwarmError where a newer state exists and no peer
     can give it. `spare_disk`: bytes for spare copies, as in `PeerConfig`."""
@@ -92,7 +101,7 @@ def restore_state(
         spool.remove(*spool.sizes(prefix))
     checkpoint.remove_unfinished(store.checkpoints)
     context = replace(context, spool=spool, saved=SavedFiles(store, spool))
-    room_bytes = spare_budget_bytes(spare_disk, store.folder)
+    room_bytes = copies_budget_bytes(spare_disk, store, checkpoint_bytes=checkpoint_bytes)
     if _is_source_of_initial_states(run, network.peer_id):
         unheld = (file_bytes(numels[index], num_buffers) for index in numels if index not in held.states)
         room_bytes = max(room_bytes, sum(unheld))
@@ -134,6 +143,7 @@ def restore_state(
 
     paused = PausedState(store, warn=warn) if run.averaging.method.has_inner_steps else None
     position = saved.stream if saved is not None else {}
+    last_holders = _last_holders(store, layouts.keys(), resumed=states.keys())
 
     async def join() -> tuple[Averager, int]:
         nonlocal position
@@ -150,6 +160,8 @@ def restore_state(
             blocks_at=held.blocks_at,
             open_start=held.open_start,
         )
+        averager.last_holders.known = last_holders
+        averager.last_holders.rebuilds = rebuilds
         context.colleagues.add(load_colleagues(store))
         context.spawn(save_colleagues_forever(store, context.colleagues))
         if paused is not None:  # before the download, which finds out what became of open contributions

@@ -9,6 +9,7 @@ import psutil
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.methods import method_of
+from swarm.averaging.spares.last_holders import UNKNOWN_HOLDER
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.traffic import DailyTraffic, daily_round_bytes
 from swarm.config import RunConfig
@@ -19,10 +20,12 @@ from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
 from swarm.participant.reports.stage_map import Blocks, describe_stages, format_stage, held_stages
 from swarm.train.loop.meter import TrainingMeter
+from swarm.units import format_names
 
 MAX_NAMES, MAX_PROGRESS_NAMES = 1000, 8
 GRADIENT_VALUE_BYTES = 2
 NO_WORK_TOPIC = "no work"
+STUCK_TOPIC = "stuck peers"
 DOWNLOAD_METHODS = ("state", "chunk", "base", "extras", "tokenizer", "text_manifest", "text_held", "text_chunk")
 """RPC methods that other peers call to join or catch up"""
 
@@ -50,6 +53,8 @@ class ProgressReporter:
         """Contributors that were already reported"""
         self._missing: list[int] = []
         """Fragments that had no holder at the last check"""
+        self._stuck = ""
+        """The names of the other peers whose passes stand still"""
         self._data_parallel: DataParallelTraffic | None = None
         self._traffic = DailyTraffic()
 
@@ -85,6 +90,10 @@ class ProgressReporter:
             return  # a peer that leaves does not warn: the others may have left before it
         if missing and trainer is not None and not trainer.tokens:
             trainer.restart_clock()
+        if (stuck := format_names(status.name for status in others.values() if status.is_stuck)) != self._stuck:
+            self._stuck = stuck
+            text = f"the training of {stuck} hangs, so that peer has given up its layers" if stuck else "no peer hangs"
+            yield Warning(text, STUCK_TOPIC, is_over=not stuck)
         loading = loading_activity(statuses.values(), missing, peer.blocks)
         if averager is not None and averager.is_serving and missing != self._missing and not loading:
             self._missing = missing
@@ -95,15 +104,13 @@ class ProgressReporter:
             if (idle is not None) != self.was_idle:
                 self.was_idle = idle is not None
                 yield idle or Warning("this peer receives work now", NO_WORK_TOPIC, is_over=True)
-            standing_by = standby_activity(averager) if averager is not None else None
-            activity = standing_by or loading or self._activity_of(peer, missing, own, is_idle=idle is not None)
+            waiting = waiting_activity(averager, own, others, peer.blocks) if averager is not None else None
+            activity = waiting or self._activity_of(peer, own, is_idle=idle is not None)
             if activity != self._activity:
                 self._activity = activity
                 yield activity
 
-    def _activity_of(self, peer: ReportedPeer, missing: list[int], own: Status, *, is_idle: bool) -> Activity:
-        if missing:
-            return Activity("waiting", f"for a peer with {format_stage(missing, peer.blocks)}")
+    def _activity_of(self, peer: ReportedPeer, own: Status, *, is_idle: bool) -> Activity:
         if (trainer := peer.trainer) is None:
             awaited = "the result, while other peers train" if peer.averager else "peers that join through this one"
             return Activity("waiting", f"for {awaited}")
@@ -280,6 +287,27 @@ def missing_fragments_warning(
         text += f". The run has {len(blocks)} fragments. If nobody else is coming, restart {wider}"
         text += "all peers with --fragments auto"
     return Warning(text, "fragments")
+
+
+def waiting_activity(averager: Averager, own: Status, others: Mapping[str, Status], blocks: Blocks) -> Activity | None:
+    """The activity of a peer that may not train, or whose swarm lacks layers. It names the people who are the cause."""
+    holders = averager.last_holders
+    if holders.awaited:
+        return Activity("waiting", f"for {holders.describe()}")
+    if activity := standby_activity(averager):
+        return activity
+    working = {peer_id: status for peer_id, status in others.items() if not status.is_stuck}
+    missing = missing_fragments(averager.context.run.fragments, averager.held(), working)
+    if not missing:
+        return None
+    if activity := loading_activity([own, *working.values()], missing, blocks):
+        return activity
+    awaited = f"for a peer with {format_stage(missing, blocks)}"
+    last = {holders.known[index] for index in missing if index in holders.known} - {UNKNOWN_HOLDER}
+    stuck = {status.name for status in others.values() if not status.held().keys().isdisjoint(missing)}
+    if stuck:
+        return Activity("waiting", f"{awaited}, since the training of {format_names(stuck)} hangs")
+    return Activity("waiting", f"{awaited}, such as {format_names(one.name for one in last)}" if last else awaited)
 
 
 def loading_activity(

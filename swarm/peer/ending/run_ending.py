@@ -28,6 +28,7 @@ lazy from swarm.participant.result.agreement import Agreement
 lazy from swarm.participant.result.whole_base import fetch_whole_base, missing_base_fragments
 lazy from swarm.peer.ending.late_texts import LateTexts
 lazy from swarm.peer.management.run_survey import absent_members
+lazy from swarm.train.storage.company_file import missed_end_note
 lazy from swarm.train.storage.scorecard import Scorecard
 
 QUIET_WAIT_S = 2.0
@@ -251,6 +252,8 @@ class RunEnding(PeerEffects):
         if self._is_deposited:
             return [f"The finished model is in the mailbox, where {self._name(agreement.owner)} gets it."]
         lacks = f"The finished model has not reached {self._name(agreement.owner)} yet."
+        if missed := missed_end_note(self._peer.entry.store, is_running=True):
+            return [f"{missed[0].upper()}{missed[1:]}."]
         if waits or self._config.stay:
             return [lacks, "This peer serves it until then; Ctrl+C quits."]
         return [lacks, f"To hand it over, run `{self._command()}` while their peer is running."]

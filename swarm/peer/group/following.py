@@ -30,6 +30,7 @@ _PER_RUN_OPTIONS = (
     "until_tokens",
     "stay",
     "role",
+    "rebuild",
 )
 
 

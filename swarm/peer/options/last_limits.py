@@ -22,8 +22,10 @@ KEPT_LIMITS = tuple(dict.fromkeys([*SIZE_LIMITS, "max_fragments", *LIMITS_HELP])
 
 
 def with_last_limits(config: PeerConfig, arguments: Sequence[str]) -> PeerConfig:
-    """The config of a command with these `arguments`. It is unchanged if they name more than the home folder."""
-    if not re.fullmatch(r"(--home[=\0][^\0]*)?", "\0".join(arguments)) or not (kept := _dropped_limits(config)):
+    """The config of a command with these `arguments`. It is unchanged if they name more than the home folder, and the
+    options that a waiting peer advises."""
+    others = [word for word in arguments if word not in ("--alone", "--rebuild")]
+    if not re.fullmatch(r"(--home[=\0][^\0]*)?", "\0".join(others)) or not (kept := _dropped_limits(config)):
         return config
     lifting = f"{start_words('peer')} {shlex.join(arguments)}".strip()
     print_stderr(f"note: keeping {_describe(kept)} from the last start. To resume without limits: {lifting}")

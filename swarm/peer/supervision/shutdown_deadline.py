@@ -5,6 +5,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable
+from typing import NoReturn
 
 from swarm.errors import SwarmError
 from swarm.host import operations
@@ -24,7 +25,7 @@ def run_or_exit(
 
     def watch() -> None:
         if _stalls(is_done, SHUTDOWN_DEADLINE_S):
-            _give_up(save, report)
+            give_up(_stuck_error(), save=save, report=report)
 
     threading.Thread(target=watch, name="shutdown deadline", daemon=True).start()
     try:
@@ -43,13 +44,17 @@ def _stalls(is_done: threading.Event, limit_s: float) -> bool:
     return False
 
 
-def _give_up(save: Callable[[], object], report: Callable[[SwarmError], object]) -> None:
+def _stuck_error() -> SwarmError:
     stuck = " and ".join(operations.running_names())
-    error = SwarmError(
+    return SwarmError(
         f"this peer did not shut down within {SHUTDOWN_DEADLINE_S:.0f} s of its last progress",
         why=f"it is stuck in {stuck}" if stuck else "one of its threads is stuck",
         do="report the stacks above; the same command resumes from the last checkpoint",
     )
+
+
+def give_up(error: SwarmError, *, save: Callable[[], object], report: Callable[[SwarmError], object]) -> NoReturn:
+    """Try to `save` the weights, `report` the error with the stacks of all threads, and exit."""
 
     def explain() -> None:
         faulthandler.dump_traceback(file=2)

@@ -96,7 +96,8 @@ class Boundary:
             if not future.set_running_or_notify_cancel():
                 continue
             try:
-                future.set_result(function())
+                with operations.computing(operations.INTERLUDE):
+                    value = function()
+                future.set_result(value)
             except BaseException as error:  # raised where the result is awaited
                 future.set_exception(error)
-            operations.advance()  # the writes of a large model's rounds can keep a stopping trainer busy for long

@@ -14,6 +14,7 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
+from swarm.host import operations
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.training_step import StepResult, TrainingStep
 
@@ -65,6 +66,7 @@ class Updates:
         self._weight_decay = run.train.weight_decay
         self._discards: dict[int, int] = {}
 
+    @operations.computing(operations.PASS)
     def train(self, step: TrainingStep, batch: Batch, *, scale: float = 1.0) -> StepResult:
         """Train the whole model on a batch of this peer's own text."""
         if self._run.averaging.method.has_inner_steps:

@@ -16,6 +16,7 @@ from swarm.data.examples.answer_rows import Continuation, weighted_batch
 from swarm.data.rewards.reward import RewardError
 from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
 from swarm.errors import ConfigError
+from swarm.host import operations
 from swarm.model.fragments import FragmentSpec
 from swarm.model.stage import Stage
 from swarm.pipeline.oom_splitter import OomSplitter
@@ -97,6 +98,7 @@ class GrpoStep(TrainingStep):
         self._sampler.close()
 
     def _check_open(self) -> None:
+        operations.advance()  # sampling takes many times as long as a pass
         if self._is_closed.is_set():
             raise TextClosed
 

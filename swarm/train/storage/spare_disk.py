@@ -16,6 +16,7 @@ from pathlib import Path
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
 from swarm.errors import HomeError, StateError
+from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.store.run_store import RunStore, newer_spares
 from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
@@ -26,14 +27,28 @@ FEWEST_TEXT_BYTES = 20_000_000
 DEFAULT_SHARE = 0.1
 """Share of the free disk space"""
 DEFAULT_MOST_BYTES = 20 * 10**9
+MOST_COPIES_BYTES = 64 * 10**9
+"""The default for spare copies. A model of 6B parameters takes 24 GB, and twice that with its outer momentum"""
+OWN_CHECKPOINTS = 5
+"""A peer's own files take up to this many times its checkpoint: two of them, the drift and the optimizer"""
 _NAME = re.compile(r"fragment-([0-9]{3})\.safetensors")
 
 log = logging.getLogger(__name__)
 
 
 def spare_budget_bytes(asked: int | None, folder: Path) -> int:
-    """Bytes of disk for spare copies: as many as were `asked` for, or else a modest share of what is free."""
+    """Bytes of disk for text and results: as many as were `asked` for, or else a modest share of what is free."""
     return asked if asked is not None else min(DEFAULT_MOST_BYTES, int(DEFAULT_SHARE * state_file.free_bytes(folder)))
+
+
+def copies_budget_bytes(asked: int | None, store: RunStore, *, checkpoint_bytes: int) -> int:
+    """Bytes of disk for spare copies. Trained layers depend on them, so by default they may take most of the space that
+    this peer's own files leave."""
+    if asked is not None:
+        return asked
+    usable = state_file.free_bytes(store.folder) + folder_bytes([store.spares, store.checkpoints, store.paused])
+    left = int((1 - DEFAULT_SHARE) * usable) - OWN_CHECKPOINTS * checkpoint_bytes
+    return min(MOST_COPIES_BYTES, max(left, spare_budget_bytes(None, store.folder)))
 
 
 def text_budget_bytes(asked: int | None, folder: Path) -> int:

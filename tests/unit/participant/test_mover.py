@@ -24,20 +24,25 @@ def averager(*, roster: Any = None, stands_by: bool = False, is_complete: bool =
     )
 
 
-def deciding_context(events: list[Any], *, held_by_strangers: Collection[int] = ()) -> Any:
+def deciding_context(
+    events: list[Any], *, held_by_strangers: Collection[int] = (), awaited: Collection[int] = ()
+) -> Any:
     sources = SimpleNamespace(has_only_unknown_holders=lambda index: index in held_by_strangers)
     return SimpleNamespace(
         emit=events.append,
         run=SimpleNamespace(fragments=3),
         planner=SimpleNamespace(fragments=lambda: THREE),
         directory=SimpleNamespace(alive=dict),
-        averager=SimpleNamespace(synchroniser=SimpleNamespace(sources=sources)),
+        averager=SimpleNamespace(
+            synchroniser=SimpleNamespace(sources=sources), last_holders=SimpleNamespace(awaited=awaited)
+        ),
     )
 
 
-@pytest.mark.parametrize(("held_by_strangers", "claimed"), [((), (1, 3)), ((1,), (2, 3)), ((1, 2), None)])
-def test_a_peer_claims_no_stage_that_it_would_take_from_nobody(held_by_strangers, claimed) -> None:
-    context = deciding_context([], held_by_strangers=held_by_strangers)
+@pytest.mark.parametrize("cause", ["held_by_strangers", "awaited"])
+@pytest.mark.parametrize(("fragments", "claimed"), [((), (1, 3)), ((1,), (2, 3)), ((1, 2), None)])
+def test_a_peer_claims_no_stage_that_it_would_take_from_nobody(cause, fragments, claimed) -> None:
+    context = deciding_context([], **{cause: fragments})
     mover = Mover("me", context, [], serving=(0, 1), target=(0, 1), may_move=True)
     me = PlacedPeer("me", (0, 1), (0, 1), stages_within(2, (1,) * 3), 1.0)
 

@@ -173,7 +173,7 @@ def test_a_long_step_is_not_reported_as_waiting(is_computing, state):
     trainer.tokens_per_s = 0.0
     trainer.is_computing = is_computing
     peer = SimpleNamespace(trainer=trainer, averager=None)
-    assert report.ProgressReporter()._activity_of(peer, [], holding(0), is_idle=False).state == state
+    assert report.ProgressReporter()._activity_of(peer, holding(0), is_idle=False).state == state
 
 
 @pytest.mark.parametrize(

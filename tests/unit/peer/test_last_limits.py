@@ -28,6 +28,10 @@ def test_a_bare_command_keeps_them_and_says_how_to_lift_them(started, tmp_path, 
     assert "--max-upload 1MB" in said and "without limits" in said
 
 
+def test_the_options_that_end_a_wait_keep_them(started, tmp_path):
+    assert started("--alone") == started("--home", str(tmp_path), "--rebuild") == LIMITS
+
+
 def test_a_variable_comes_before_a_kept_limit(started, monkeypatch):
     monkeypatch.setenv("SWARM_MAX_UPLOAD", "2MB")
     assert started() == LIMITS | {"max_upload": 2 * 10**6}

@@ -82,6 +82,10 @@ class ThreadDaemon:
     def is_alive(self) -> bool:
         return self._thread.is_alive()
 
+    async def ping(self) -> None:
+        with contextlib.suppress(ConnectionError):  # its end is reported elsewhere
+            await self._thread.run_in_trio(trio.lowlevel.checkpoint)
+
     def protect_links(self, linked_peers: Callable[[], Iterable[str]]) -> None:
         """Nothing to do: the host knows which of its connections carry links."""
 

@@ -436,3 +436,36 @@ def test_large_copies_are_renewed_within_the_write_budget(
     monkeypatch.setattr(WriteBudget, "for_spares", lambda now: WriteBudget(now, 4e9, early_bytes=0))
     play(scenario())
     assert sorted(Counter(written).values()) == [3, 4], "one copy thrice, and two copies twice"
+
+
+def test_copy_of_a_fragment_with_one_holder_never_lacks_most_of_its_training(make_run, keys, tmp_path, monkeypatch):
+    """As with a large model, the write budget alone would leave it at its first version for hours."""
+    monkeypatch.setattr(WriteBudget, "interval_s", lambda *arguments, **options: 23_400.0)
+
+    async def scenario():
+        world, (_, holder) = make_spared(make_run, keys, tmp_path, ((0, 2), (1,)), seed=20)
+        for version in (1, 4, 16):
+            await until(lambda version=version: holder.tip_of(1)[0] >= version, limit_s=300)
+            await asyncio.sleep(4)
+            [copy] = spared(world, 1).values()
+            assert copy.version >= version / 2
+
+    play(scenario())
+
+
+@pytest.mark.parametrize("has_impostor", [False, True])
+def test_starter_of_an_open_run_copies_from_strangers_what_all_holders_confirm(make_run, keys, tmp_path, has_impostor):
+    async def scenario():
+        world = make_world(make_run, keys, (), seed=21)
+        holders = [Peer(world, key, (1,)) for key in keys[1 : 2 + has_impostor]]
+        world.parted = {frozenset(peer.id for peer in holders)}
+        for number, peer in enumerate(holders, start=1):
+            peer.start(tokens=100 * number)
+        await asyncio.sleep(30)
+        starter = make_peer(world, keys[0], (0, 2), tmp_path)
+        starter.averager.context.trusted = {starter.id}
+        starter.start()
+        await asyncio.sleep(40)
+        assert [spare.tip.tokens > 0 for spare in copies(starter).announced()] == ([] if has_impostor else [True])
+
+    play(scenario())

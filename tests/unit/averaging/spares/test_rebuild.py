@@ -1,9 +1,10 @@
-"""A fragment of which no copy is left is made anew from its neighbours, once nobody has come back with it, and all who
-hold it then agree.
+"""The swarm waits for the holder of a trained fragment of which no copy is left. At the start of a run, or if it is
+asked for, the fragment is made anew from its neighbours instead, and all who hold it then agree.
 """
 
 import asyncio
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,15 +14,17 @@ from hypothesis import strategies as st
 
 from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.spares import rebuild
+from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.averaging.spares.rebuild import interpolate_blocks, of_block
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
-from swarm.config import LoraConfig, RunConfig
+from swarm.config import AccessConfig, LoraConfig, RunConfig
 from swarm.errors import StateError
 from swarm.events import Warning
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from tests.seeds import slow
+from tests.unit.averaging.partial import until
 from tests.unit.averaging.spares.test_keeper import make_disk
 
 MakeRun = Callable[..., RunConfig]
@@ -113,9 +116,15 @@ def make_peer(world: World, key: Keypair, holds: Collection[int], **options: obj
 
 
 def make_swarm(
-    make_run: MakeRun, keys: list[Keypair], stages: Collection[Collection[int]], **more: float
+    make_run: MakeRun,
+    keys: list[Keypair],
+    stages: Collection[Collection[int]],
+    *,
+    has_owner: bool = False,
+    **more: float,
 ) -> tuple[World, list[Peer]]:
     run = make_run({"total_tokens": 10**9}, bits=8, tokens_per_round=2000, max_round_s=20.0)
+    run = replace(run, access=AccessConfig(keys[0].peer_id, "invite") if has_owner else None)
     world = World(run, *LAYOUTS, **more)  # type: ignore[arg-type]
     peers = [make_peer(world, key, holds) for key, holds in zip(keys, stages, strict=False)]
     for peer in peers:
@@ -123,8 +132,9 @@ def make_swarm(
     return world, peers
 
 
-def joining(world: World, key: Keypair, holds: Collection[int], **options: object) -> Peer:
+def joining(world: World, key: Keypair, holds: Collection[int], *, rebuilds: bool = True, **options: object) -> Peer:
     peer = make_peer(world, key, holds, **options)
+    peer.averager.last_holders.rebuilds = rebuilds
     for other in list(world.peers.values()):
         if other is not peer and not other.dead:
             peer.hear(other.id, other.status())
@@ -330,5 +340,119 @@ def test_weights_that_the_run_began_with_are_nearer_than_any_neighbour(
         assert "STARTS AGAIN FROM THE RUN'S OWN WEIGHTS" in words(newcomer)
         assert all(torch.equal(values, start[name]) for name, values in weights(newcomer, 1).items())
         assert newcomer.tip_of(1)[2] > 0
+
+    play(scenario())
+
+
+# -- whether to wait ------------------------------------------------------------------------------------------------
+
+AWAITED = "p1 to bring back the trained layer 2"
+
+
+async def lose_the_middle(make_run, keys, *, after_s=30.0, **options):
+    world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=10, **options)
+    await asyncio.sleep(after_s)
+    await peers[1].kill()
+    await settled(peers)
+    return world, peers
+
+
+def test_swarm_waits_for_the_holder_until_the_owner_asks_to_rebuild(make_run, keys):
+    async def scenario():
+        world, (owner, _, friend) = await lose_the_middle(make_run, keys, has_owner=True)
+        newcomer = joining(world, keys[4], (1,), rebuilds=False)
+        friend.averager.last_holders.rebuilds = True
+        task = asyncio.create_task(newcomer.averager.sync_all())
+        await asyncio.sleep(5 * rebuild.LOST_AFTER_S)
+        assert not task.done() and AWAITED in words(newcomer) and AWAITED in words(owner)
+        owner.averager.last_holders.rebuilds = True
+        await task
+        assert newcomer.averager.rebuilt == [1]
+        newcomer.start()
+        await asyncio.sleep(5)
+        owner.averager.last_holders.rebuilds = False
+        await asyncio.sleep(5)
+        assert owner.averager.may_train() and not owner.averager.last_holders.awaited
+
+    play(scenario())
+
+
+def test_waiting_newcomer_does_not_take_the_run_for_a_new_one_when_all_others_are_gone(make_run, keys):
+    async def scenario():
+        world, peers = await lose_the_middle(make_run, keys)
+        task = asyncio.create_task(joining(world, keys[4], (1,), rebuilds=False).averager.sync_all())
+        await asyncio.sleep(5)
+        for peer in peers:
+            await peer.kill()
+        await asyncio.sleep(3 * rebuild.LOST_AFTER_S)
+        assert not task.done()
+        task.cancel()
+
+    play(scenario())
+
+
+def test_others_do_not_train_against_a_holder_that_has_begun_with_the_initial_weights(make_run, keys):
+    """As one does that joins while all others are still loading."""
+
+    async def scenario():
+        world, peers = await lose_the_middle(make_run, keys)
+        newcomer = make_peer(world, keys[4], (1,))
+        newcomer.start()
+        await newcomer.stop_training()
+        await asyncio.sleep(10)
+        assert peers[0].averager.awaited_state() == AWAITED and not peers[2].averager.may_train()
+
+    play(scenario())
+
+
+@pytest.mark.parametrize("copy", ["initial", "first round"])
+def test_copy_that_lacks_nearly_all_training_does_not_end_the_wait(make_run, keys, tmp_path, copy):
+    async def scenario():
+        world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=11)
+        await until(lambda: copy == "initial" or peers[1].tip_of(1)[0])
+        disk = make_disk(tmp_path)
+        disk._numels = {index: layout.numel for index, layout in enumerate(LAYOUTS)}
+        assert disk.write(peers[1].averager.states()[0])
+        await asyncio.sleep(60)
+        await peers[1].kill()
+        await settled(peers)
+        newcomer = joining(world, keys[4], (1,), rebuilds=False, spare_store=disk)
+        task = asyncio.create_task(newcomer.averager.sync_all())
+        await asyncio.sleep(3 * rebuild.LOST_AFTER_S)
+        assert not task.done() and AWAITED in words(newcomer)
+        task.cancel()
+
+    play(scenario())
+
+
+def test_layers_that_are_lost_in_the_first_round_are_rebuilt_unasked(make_run, keys):
+    async def scenario():
+        world, peers = await lose_the_middle(make_run, keys, after_s=2.0, has_owner=True)
+        assert peers[0].tip_of(0)[0] == 1
+        newcomer = joining(world, keys[4], (1,), rebuilds=False)
+        await newcomer.averager.sync_all()
+        assert newcomer.averager.rebuilt == [1]
+
+    play(scenario())
+
+
+def test_layers_are_rebuilt_unasked_while_their_first_copy_is_still_under_way(make_run, keys, tmp_path, monkeypatch):
+    async def download_for_hours(*arguments):
+        await asyncio.sleep(10_000)
+
+    async def scenario():
+        monkeypatch.setattr(SpareKeeper, "_download", download_for_hours)
+        world, peers = make_swarm(make_run, keys, (), seed=12)
+        disk = make_disk(tmp_path)
+        peers = [make_peer(world, keys[0], (0, 2), spare_store=disk), make_peer(world, keys[1], (1,))]
+        for peer in reversed(peers):
+            peer.start()
+            await asyncio.sleep(2)
+        await until(lambda: peers[0].tip_of(0)[0] >= 4)
+        await peers[1].kill()
+        await settled(peers)
+        newcomer = joining(world, keys[4], (1,), rebuilds=False)
+        await newcomer.averager.sync_all()
+        assert newcomer.averager.rebuilt == [1]
 
     play(scenario())

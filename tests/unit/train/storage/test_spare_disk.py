@@ -9,9 +9,10 @@ import torch
 
 from simulators.forked import Forked
 from swarm.averaging.state.global_state import GlobalState
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage import spare_disk, state_file
 from swarm.train.storage.checkpoint import Checkpoint, newest_states, write_checkpoint
-from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
+from swarm.train.storage.spare_disk import SpareDisk, copies_budget_bytes, spare_budget_bytes
 from tests.unit.train.storage.test_state_file import tip_of
 
 NUMELS = {0: 512, 1: 256, 2: 512}
@@ -156,12 +157,27 @@ def test_unwritable_folder_is_a_warning(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("free", "share"), [(50 * 10**9, 5 * 10**9), (10**13, 20 * 10**9), (0, 0)])
-def test_by_itself_a_peer_takes_a_tenth_of_what_is_free_and_20_gb_at_most(
+def test_text_and_results_get_a_tenth_of_what_is_free_and_20_gb_at_most(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free: int, share: int
 ) -> None:
     monkeypatch.setattr(spare_disk.state_file, "free_bytes", lambda folder: free)
     assert spare_budget_bytes(None, tmp_path) == share
     assert spare_budget_bytes(0, tmp_path) == 0 and spare_budget_bytes(10**14, tmp_path) == 10**14
+
+
+@pytest.mark.parametrize(("free_gb", "room_gb"), [(1000, 64), (70, 48), (50, 30), (10, 1)])
+def test_copies_get_the_room_for_a_6b_model_that_the_peers_own_files_leave(monkeypatch, tmp_path, free_gb, room_gb):
+    monkeypatch.setattr(spare_disk.state_file, "free_bytes", lambda folder: free_gb * 10**9)
+    assert copies_budget_bytes(None, RunStore(tmp_path), checkpoint_bytes=3 * 10**9) == room_gb * 10**9
+    assert copies_budget_bytes(0, RunStore(tmp_path), checkpoint_bytes=0) == 0
+
+
+def test_copies_from_an_earlier_start_do_not_shrink_their_own_room(monkeypatch, tmp_path):
+    store = RunStore(tmp_path)
+    store.spares.mkdir()
+    (store.spares / "copy").write_bytes(bytes(600))
+    monkeypatch.setattr(spare_disk.state_file, "free_bytes", lambda folder: 400)
+    assert copies_budget_bytes(None, store, checkpoint_bytes=10) == 850
 
 
 def test_checkpoints_of_fragments_that_were_held_before_are_found(tmp_path: Path) -> None:

@@ -1,0 +1,236 @@
+"""Decides whether a peer that starts may train, or has to wait for those that trained on without it.
+
+A running peer keeps its *company* on disk: the peers that could go on if it vanished now. It adds a peer as soon as it
+hears of it, and removes one only if that one will wait for it in turn. So of peers that could reach each other, at most
+one leaves with an empty company, however they were stopped, and only that one trains alone at its next start.
+
+Any other is *returning* until it has met a peer that trains. Two returning peers may both lack what a third has trained
+since, so they go on only once all peers in their companies, and in the companies of those, are online. This follows
+"Determining the last process to fail" (Skeen, 1985).
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.commits.voters import ASLEEP_S
+from swarm.averaging.decisions import staleness
+from swarm.averaging.decisions.staleness import Position
+from swarm.averaging.state.contributor_history import recent_contributors
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.roster import is_owner
+from swarm.network.discovery.peer_table import ALIVE_S
+from swarm.network.wire.records import MAX_COMPANY, Status, Tip
+from swarm.units import format_names
+
+GONE_S = 0.5
+"""A peer counts as gone after this long. If this peer's own daemon has ended, that is known by then"""
+AWAKE_S = 2 * ALIVE_S
+"""For this long after a sleep, statuses may be old ones that have waited in a buffer"""
+THE_OWNER = "the run's owner"
+
+Names = dict[str, str]
+"""Peer id -> name"""
+
+
+@dataclass(frozen=True)
+class CompanyRecord:
+    peers: Names | None = None
+    """The peers that may have trained on without this one. None if it is unknown who left last"""
+    missed: Names = field(default_factory=dict)
+    """Those that this peer has gone on without, because it was asleep or cut off, or was told to train alone"""
+
+
+class Company:
+    """For one peer, on the network's event loop."""
+
+    def __init__(self, averager: Averager, record: CompanyRecord, is_removed: Callable[[str], bool]) -> None:
+        """Create it once the averager has its states, and before it starts."""
+        self._averager = averager
+        self._context = averager.context
+        self._me = self._context.keypair.peer_id
+        self._is_removed = is_removed
+        self.peers = self._presumed_peers() if record.peers is None else record.peers
+        self.missed = record.missed
+        """Both are replaced and never changed, so any thread may read them"""
+        self.absent: Names = {}
+        """The peers that a returning one waits for, if no live peer can end its wait"""
+        self._last_to_leave: dict[str, Status] = {}
+        """They have newer weights on disk than this peer, until its next checkpoint"""
+        self._finishing: set[str] = set()
+        """The peers that are leaving, and have work for a last round"""
+        self._gone_at: dict[str, float] = {}
+        self._polled_at: float | None = None
+        self._woke_at = float("-inf")
+        self._wait_for(self.peers.values())
+
+    @property
+    def is_returning(self) -> bool:
+        return bool(self._context.awaited_company)
+
+    def record(self, saved_versions: Mapping[int, int]) -> CompanyRecord:
+        """What the next start must know, if it begins from these versions of the fragments."""
+        if self._averager.swarm_tokens() >= self._averager.total_tokens():
+            return CompanyRecord(None, self.missed)  # only the owner can make the run go on
+        peers = self.peers | self.further_peers(saved_versions)
+        return CompanyRecord(dict(list(peers.items())[:MAX_COMPANY]), self.missed)
+
+    def further_peers(self, saved_versions: Mapping[int, int]) -> Names:
+        """Those that have left with later versions than these, or may make one in their last round."""
+        further: Names = {}
+        for peer_id, status in self._last_to_leave.items():
+            last_rounds = 1 if peer_id in self._finishing else 0
+            for index in status.held().keys() & self._averager.held():
+                if status.held()[index].version + last_rounds > saved_versions.get(index, 0):
+                    further[peer_id] = status.name
+        return further
+
+    def release(self) -> None:
+        """End the wait, since no other peer has trained further."""
+        self._keep({})
+        self.missed = {}
+        self.absent = {}
+        self._wait_for(())
+
+    def go_alone(self) -> None:
+        """End the wait, although the `absent` peers may have trained further."""
+        missed = self.missed | self.absent
+        self.release()
+        self.missed = missed
+
+    def poll(
+        self, now: float, *, is_leaving: bool = False, is_cut_off: bool = False, has_mailbox: bool = False
+    ) -> None:
+        """Call it several times a second, with a clock that goes on during sleep.
+
+        `is_leaving` is as in this peer's status. `is_cut_off`: it cannot hear others, by a fault of its own.
+        `has_mailbox`: the next start will learn from a mailbox who has trained last."""
+        statuses = self._context.directory.alive()
+        has_slept = self._polled_at is not None and now - self._polled_at > ASLEEP_S
+        self._polled_at = now
+        if self.is_returning:
+            self._poll_return(statuses)
+        if self.is_returning:
+            return
+        if has_slept or (is_cut_off and self.peers.keys() - statuses.keys()):
+            self.missed = self.missed | self.peers
+            self._woke_at = now
+        elif now - self._woke_at > AWAKE_S and any(map(_trains, statuses.values())):
+            self.missed = {}
+        self._gone_at = {
+            peer_id: self._gone_at.get(peer_id, now)
+            for peer_id in self.peers.keys() - statuses.keys()
+            if peer_id in self._gone_at or not is_leaving  # otherwise that peer may have seen this one leave
+        }
+        last = self._context.directory.silent() | statuses
+        kept = {
+            peer_id: name
+            for peer_id, name in self.peers.items()
+            if not self._has_outlasted(peer_id, last.get(peer_id), now, yields=is_leaving and not has_mailbox)
+        }
+        known = [*self._last_to_leave, *self.peers]
+        self._keep(kept)
+        last = self._last_to_leave | last
+        left = [p for p in known if p in last and p not in self.peers and not self._is_removed(p)]
+        self._finishing = {peer_id for peer_id, status in statuses.items() if status.leaving and any(status.pending)}
+        self._last_to_leave = {peer_id: last[peer_id] for peer_id in left[-MAX_COMPANY:]}
+
+    def _keep(self, kept: Names) -> None:
+        """Make the company these peers and the live trainers, also those that are still joining."""
+        statuses = self._context.directory.alive()
+        present = [peer_id for peer_id, status in statuses.items() if _is_trainer(status) and not status.leaving]
+        present.sort(key=lambda peer_id: (not _trains(statuses[peer_id]), peer_id not in kept))
+        names = {peer_id: statuses[peer_id].name for peer_id in present[:MAX_COMPANY]}
+        others = [(peer_id, name) for peer_id, name in kept.items() if peer_id not in names]
+        self.peers = names | dict(others[: MAX_COMPANY - len(names)])
+
+    def _has_outlasted(self, peer_id: str, last: Status | None, now: float, *, yields: bool) -> bool:
+        """Whether that peer cannot have trained on without this one. `yields`: of two peers that leave together, only
+        the owner or the lower id may conclude that."""
+        if self._is_removed(peer_id):
+            return True
+        if last is not None and last.leaving:
+            return self._is_awaited_by(last) and not (yields and self._rank(peer_id) < self._rank(self._me))
+        return peer_id not in self.missed and now - self._gone_at.get(peer_id, now) >= GONE_S
+
+    def _is_awaited_by(self, status: Status) -> bool:
+        """A full company has no room for this peer, but does not train alone either."""
+        return self._me in status.company or len(status.company) == MAX_COMPANY
+
+    def _rank(self, peer_id: str) -> tuple[bool, str]:
+        return not is_owner(self._context.run, peer_id), peer_id
+
+    def _is_level_with(self, status: Status) -> bool:
+        """Whether work that this peer began now would count in that one's history. False while that peer is joining."""
+        tips = status.held()
+        states = [state for state in self._averager.states() if state.fragment in tips]
+        return bool(tips) and not any(self._is_behind(state, tips[state.fragment]) for state in states)
+
+    def _is_behind(self, state: GlobalState, tip: Tip) -> bool:
+        """A peer that still has a vote must lack nothing, or its next round could undo the commits that it lacks."""
+        if self._me in recent_contributors(state.contributor_history, state.version):
+            return tip.tokens > state.tokens
+        return staleness.is_stale(self._context.run, Position.of(state), Position(tip.version, tip.tokens))
+
+    def _presumed_peers(self) -> Names:
+        """For a newcomer, and wherever it is unknown who left last: the owner goes on, or else who began the run."""
+        access = self._context.run.access
+        first = access.owner if access is not None else next(iter(self._context.trusted), None)
+        if first is None or first == self._me:
+            return {}
+        holders = {peer_id: one.name for peer_id, one in self._context.directory.alive().items() if one.held()}
+        names = {first: THE_OWNER if access is not None else "the peer that began the run"} | holders
+        return dict(list(names.items())[:MAX_COMPANY])
+
+    def _poll_return(self, statuses: Mapping[str, Status]) -> None:
+        needed = self._needed_peers(statuses)
+        absent = {peer_id: name for peer_id, name in needed.items() if peer_id not in statuses}
+        trainers = {peer_id: status for peer_id, status in statuses.items() if _is_trainer(status)}
+        unready = [
+            status.name
+            for peer_id, status in trainers.items()
+            if peer_id in needed and not (status.is_returning and self._is_level_with(status))
+        ]
+        if not (absent or unready) or self._has_met_trainer(statuses) or self._rolls_back():
+            self.release()
+            return
+        coming = [status.name for status in trainers.values() if not status.is_returning]
+        self.absent = {} if coming else absent
+        self._wait_for(coming or absent.values() or unready)
+
+    def _needed_peers(self, statuses: Mapping[str, Status]) -> Names:
+        """This peer's company, and the companies of the returning peers in it."""
+        needed: Names = {}
+        queue = list(self.peers.items())
+        for peer_id, name in queue:
+            if peer_id not in needed and peer_id != self._me and not self._is_removed(peer_id):
+                needed[peer_id] = name
+                if peer_id in statuses and statuses[peer_id].is_returning:
+                    queue += statuses[peer_id].company.items()
+        return needed
+
+    def _has_met_trainer(self, statuses: Mapping[str, Status]) -> bool:
+        """Whether this peer has caught up with one that need not wait. If that one has left, it must know of this one,
+        or it would also train alone at its next start."""
+        for peer_id, status in {**self._context.directory.silent(), **statuses}.items():
+            stays = peer_id in statuses and not status.leaving
+            if not status.is_returning and self._is_level_with(status) and (stays or self._is_awaited_by(status)):
+                return True
+        return False
+
+    def _rolls_back(self) -> bool:
+        """Whether this is the owner, and about to make a history that replaces all others."""
+        newest = self._context.amendments.newest
+        is_pending = any(state.control.is_rolled_back_by(newest) for state in self._averager.states())
+        return is_pending and is_owner(self._context.run, self._me)
+
+    def _wait_for(self, names: Iterable[str]) -> None:
+        self._context.awaited_company = format_names(names)
+
+
+def _is_trainer(status: Status) -> bool:
+    return status.role == "trainer" and not status.collects
+
+
+def _trains(status: Status) -> bool:
+    return bool(status.held()) and not (status.is_returning or status.leaving or status.is_dormant)

@@ -1,0 +1,319 @@
+"""Of peers that stop in any order, only the last trains alone at its next start. The others wait, and say for whom."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from swarm.averaging.company import AWAKE_S, Company, CompanyRecord
+from swarm.averaging.state.control import NO_CONTROL
+from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import MAX_COMPANY, Status, Tip
+
+NAMES = ["owner", "ada", "bob", "cy", *(f"volunteer{number}" for number in range(12))]
+IDS = {name: Keypair(bytes([number]) * 32).peer_id for number, name in enumerate(NAMES, start=1)}
+ROUND_TOKENS = 10_000
+TOTAL_TOKENS = 100 * ROUND_TOKENS
+TICK_S = 0.25
+
+
+class Room:
+    """Peers that hear each other's statuses once a tick. The rounds are left out: `train` sets their versions."""
+
+    def __init__(self, *, has_owner=True):
+        self.run = RunConfig(
+            name="test",
+            fragments=1,
+            model=ModelConfig(config={"model_type": "gptj"}),
+            data=DataConfig(stdlib=True),
+            train=TrainConfig(total_tokens=TOTAL_TOKENS),
+            averaging=AveragingConfig(tokens_per_round=ROUND_TOKENS),
+            access=AccessConfig(IDS["owner"]) if has_owner else None,
+        )
+        self.now = 0.0
+        self.removed = set()
+        self.people = {name: Person(self, name) for name in NAMES}
+
+    def start(self, *names):
+        for name in names:
+            self.people[name].start()
+        self.wait(1)
+
+    def wait(self, seconds):
+        for _ in range(round(seconds / TICK_S)):
+            self.now += TICK_S
+            awake = [one for one in self.people.values() if one.company is not None and not one.is_asleep]
+            statuses = {one.id: one.status() for one in awake if not one.is_cut_off}
+            for one in awake:
+                one.poll({} if one.is_cut_off else {p: status for p, status in statuses.items() if p != one.id})
+
+    def train(self, rounds):
+        trainers = [one for one in self.people.values() if one.trains and not one.is_asleep]
+        for one in trainers:
+            one.version = one.saved_version = max(other.version for other in trainers) + rounds * (one is trainers[0])
+        self.wait(1)
+
+    def stop(self, *names):
+        for name in names:
+            self.people[name].is_leaving = True
+        self.wait(1)
+        self.kill(*names)
+
+    def kill(self, *names):
+        for name in names:
+            self.people[name].company = None
+        self.wait(1)
+
+    def training(self):
+        return {name for name, one in self.people.items() if one.trains}
+
+    def training_alone(self, *names):
+        """Those of them that would train if each were started by itself."""
+        found = set()
+        for name in names:
+            self.start(name)
+            found |= self.training()
+            self.kill(name)
+        return found
+
+    def awaited_by(self, name):
+        return self.people[name].context.awaited_company
+
+
+class Person:
+    def __init__(self, room, name):
+        self.room, self.name, self.id = room, name, IDS[name]
+        self.record = CompanyRecord()
+        self.version = self.saved_version = self.pending = 0
+        self.company = None
+        self.is_asleep = self.is_cut_off = self.has_mailbox = False
+
+    @property
+    def trains(self):
+        return self.company is not None and not self.company.is_returning
+
+    def start(self):
+        self.is_leaving, self.version = False, self.saved_version
+        self._alive, self._heard = {}, {}
+        directory = SimpleNamespace(
+            alive=lambda: self._alive, silent=lambda: {p: s for p, s in self._heard.items() if p not in self._alive}
+        )
+        self.context = SimpleNamespace(
+            run=self.room.run,
+            keypair=SimpleNamespace(peer_id=self.id),
+            directory=directory,
+            trusted=[IDS["owner"]],
+            amendments=SimpleNamespace(newest=None),
+        )
+        averager = SimpleNamespace(
+            context=self.context,
+            states=lambda: [self._state()],
+            held=lambda: [0],
+            swarm_tokens=lambda: self._state().tokens,
+            total_tokens=lambda: TOTAL_TOKENS,
+        )
+        self.company = Company(averager, self.record, self.room.removed.__contains__)
+
+    def poll(self, statuses):
+        self._alive = statuses
+        self._heard |= statuses
+        situation = {"is_leaving": self.is_leaving, "is_cut_off": self.is_cut_off, "has_mailbox": self.has_mailbox}
+        self.company.poll(self.room.now, **situation)
+        if not self.company.is_returning:
+            self.record = self.company.record({0: self.saved_version})
+
+    def status(self):
+        return Status(
+            run_id=self.room.run.run_id,
+            name=self.name,
+            role="trainer",
+            tips=[Tip(version=self.version, digest="0" * 64, tokens=self._state().tokens)],
+            pending=[self.pending],
+            leaving=self.is_leaving,
+            company=self.company.peers,
+            is_returning=self.company.is_returning,
+        )
+
+    def _state(self):
+        tokens = self.version * ROUND_TOKENS
+        return SimpleNamespace(
+            fragment=0, version=self.version, tokens=tokens, contributor_history=(), control=NO_CONTROL
+        )
+
+
+def evening(*names, **options):
+    room = Room(**options)
+    room.start(*names)
+    room.train(2)
+    assert room.training() == set(names)
+    return room
+
+
+@pytest.mark.parametrize("end", [Room.stop, Room.kill])
+@pytest.mark.parametrize(("first", "last"), [("ada", "owner"), ("owner", "ada")])
+def test_only_the_last_one_to_leave_trains_alone(end, first, last):
+    room = evening("owner", "ada")
+    end(room, first)
+    room.train(10)
+    assert room.training() == {last}, "a running peer goes on"
+    end(room, last)
+    assert room.training_alone(first, last) == {last}
+    assert room.awaited_by(first) == last
+
+
+def test_returning_peer_trains_once_it_has_caught_up_and_then_takes_the_turn_over():
+    room = evening("owner", "ada")
+    room.stop("ada")
+    room.train(10)
+    room.start("ada")
+    assert room.training() == {"owner"} and not room.people["ada"].company.absent
+    room.people["ada"].version = room.people["ada"].saved_version = 12
+    room.wait(1)
+    room.stop("owner")
+    room.stop("ada")
+    assert room.training_alone("owner", "ada") == {"ada"}
+
+
+def test_peer_that_has_not_caught_up_when_its_friend_leaves_keeps_waiting():
+    room = evening("owner", "ada")
+    room.stop("ada")
+    room.train(10)
+    room.start("ada")
+    room.stop("owner")
+    assert not room.training() and room.awaited_by("ada") == "owner"
+
+
+def test_two_earlier_leavers_wait_for_the_last_one_even_if_only_one_of_them_has_met_it():
+    room = evening("owner", "ada")
+    room.stop("owner")
+    room.start("bob")
+    room.stop("ada")
+    room.stop("bob")
+    room.start("owner", "ada")
+    assert not room.training() and room.awaited_by("owner") == room.awaited_by("ada") == "bob"
+    room.start("bob")
+    assert room.training() == {"owner", "ada", "bob"}
+
+
+def test_peers_that_lose_their_power_together_go_on_once_all_are_back():
+    room = evening("owner", "ada", "bob")
+    room.kill("owner", "ada", "bob")
+    room.start("owner", "ada")
+    assert not room.training() and room.awaited_by("ada") == "bob"
+    room.start("bob")
+    assert len(room.training()) == 3
+
+
+@pytest.mark.parametrize("names", [("owner", "ada"), ("owner", "ada", "bob"), ("ada", "bob", "cy")])
+def test_exactly_one_of_the_peers_that_stop_together_trains_alone(names):
+    room = evening("owner", *set(names) - {"owner"})
+    if "owner" not in names:
+        room.stop("owner")
+    room.stop(*names)
+    assert room.training_alone(*names) == {"owner" if "owner" in names else min(names, key=IDS.get)}
+
+
+def test_owner_whose_stop_takes_longer_does_not_take_the_turn_from_a_friend_who_has_trained_on():
+    room = evening("owner", "ada")
+    room.people["owner"].is_leaving = True
+    room.wait(1)
+    room.stop("ada")
+    room.kill("owner")
+    assert room.training_alone("owner", "ada") == {"ada"}
+
+
+def test_with_a_mailbox_none_of_the_peers_that_stop_together_waits_for_another():
+    room = evening("owner", "ada")
+    room.people["owner"].has_mailbox = room.people["ada"].has_mailbox = True
+    room.stop("owner", "ada")
+    assert room.people["ada"].record.peers == room.people["owner"].record.peers == {}
+
+
+@pytest.mark.parametrize(("has_owner", "name"), [(True, "the run's owner"), (False, "the peer that began the run")])
+def test_owner_goes_on_if_it_is_unknown_who_left_last(has_owner, name):
+    room = Room(has_owner=has_owner)
+    assert room.training_alone("ada", "owner") == {"owner"}
+    assert room.awaited_by("ada") == name
+
+
+def test_only_the_owner_trains_alone_after_the_end_of_a_run():
+    room = evening("owner", "ada")
+    room.stop("owner")
+    room.train(100)
+    assert room.people["ada"].record.peers is None
+
+
+def test_last_peer_waits_if_a_crash_has_put_it_behind_the_one_before():
+    room = evening("owner", "ada")
+    room.people["ada"].saved_version = 1
+    room.stop("owner")
+    assert room.people["ada"].company.further_peers({0: 1}) and not room.people["ada"].company.further_peers({0: 2})
+    room.kill("ada")
+    assert not room.training_alone("ada") and room.awaited_by("ada") == "owner"
+
+
+def test_peers_that_crash_together_wait_for_one_that_left_after_their_checkpoints():
+    room = evening("owner", "ada", "bob")
+    room.people["ada"].saved_version = room.people["bob"].saved_version = 1
+    room.stop("owner")
+    room.kill("ada", "bob")
+    room.start("ada", "bob")
+    assert not room.training() and room.awaited_by("ada") == "owner"
+
+
+def test_peer_that_crashes_during_the_last_round_of_another_waits_for_it():
+    room = evening("owner", "ada")
+    room.people["owner"].is_leaving, room.people["owner"].pending = True, 100
+    room.wait(1)
+    room.kill("ada")
+    room.kill("owner")
+    assert not room.training_alone("ada") and room.awaited_by("ada") == "owner"
+
+
+@pytest.mark.parametrize("cause", ["is_asleep", "is_cut_off"])
+def test_peer_that_could_not_hear_the_others_leave_goes_on_but_is_not_the_last(cause):
+    room = evening("owner", "ada")
+    ada = room.people["ada"]
+    setattr(ada, cause, True)
+    room.wait(60)
+    room.stop("owner")
+    setattr(ada, cause, False)
+    room.wait(60)
+    assert room.training() == {"ada"} and list(ada.record.missed.values()) == ["owner"]
+    room.stop("ada")
+    assert room.training_alone("owner", "ada") == {"owner"}
+
+
+def test_sleep_is_forgotten_once_the_peer_has_met_the_others_again():
+    room = evening("owner", "ada")
+    room.people["ada"].is_asleep = True
+    room.wait(60)
+    room.people["ada"].is_asleep = False
+    room.wait(AWAKE_S + 1)
+    room.kill("owner")
+    assert room.people["ada"].record == CompanyRecord({}, {})
+
+
+def test_peer_that_is_told_to_train_alone_remembers_whom_it_has_missed():
+    room = evening("owner", "ada")
+    room.kill("owner", "ada")
+    room.start("ada")
+    room.people["ada"].company.go_alone()
+    room.wait(1)
+    assert room.people["ada"].record == CompanyRecord({}, {IDS["owner"]: "owner"})
+
+
+def test_nobody_waits_for_a_removed_peer():
+    room = evening("owner", "ada")
+    room.stop("owner")
+    room.stop("ada")
+    room.removed.add(IDS["ada"])
+    assert room.training_alone("owner") == {"owner"}
+
+
+def test_company_of_a_large_swarm_is_bounded_and_still_ends_with_one_last_peer():
+    room = evening(*NAMES)
+    assert len(room.people["ada"].record.peers) == MAX_COMPANY
+    for name in NAMES:
+        room.stop(name)
+    assert room.training_alone(*NAMES) == {NAMES[-1]}
