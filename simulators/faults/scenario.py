@@ -11,6 +11,7 @@ import asyncio
 import logging
 import math
 import random
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -78,6 +79,8 @@ class Outcome:
     going_on_s: float = 0.0
     """until the last process had a new commit, after the last fault"""
     settling_s: float = 0.0
+    counts: Counter[str] = field(default_factory=Counter)
+    """How often something has happened that a kind of scenario is about"""
     warnings: list[str] = field(default_factory=list)
     """that honest peers have shown to their users"""
     log: list[str] = field(default_factory=list)
@@ -95,6 +98,8 @@ class Notes(logging.Handler):
 
 
 class Scenario:
+    peer_class = Peer
+
     def __init__(self, loop: StepLoop, schedule: Schedule, outcome: Outcome) -> None:
         self.loop, self.schedule, self.outcome = loop, schedule, outcome
         self.rng = random.Random(f"story {schedule.seed}")
@@ -204,7 +209,7 @@ class Scenario:
     def begin(self, number: int) -> None:
         """A new process of a peer."""
         schedule = self.schedule
-        self.peers[number] = Peer(
+        self.peers[number] = self.peer_class(
             self.around,
             KEYS[number],
             self.disks[number],
@@ -266,7 +271,7 @@ class Scenario:
             self.checker.say(None, f"{fault}")
             before, self.network.loss = self.network.loss, max(fault.loss, self.network.loss)
             self.loop.call_later(fault.for_s, setattr, self.network, "loss", before)
-        else:
+        elif isinstance(fault, Crash | Freeze):
             peer = self.peers.get(fault.peer)
             if peer is None or peer.process.dead:
                 return
@@ -485,7 +490,7 @@ class Scenario:
         )
 
 
-def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
+def outcome_of(schedule: Schedule, *, notes: bool = False, kind: type[Scenario] = Scenario) -> Outcome:
     """Play a schedule. A broken invariant is reported in the outcome; only bugs of the simulation raise an exception.
     `notes`: include the product's log messages."""
     outcome = Outcome(schedule)
@@ -493,7 +498,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     scenarios: list[Scenario] = []
 
     async def told(loop: StepLoop) -> None:
-        scenario = Scenario(loop, schedule, outcome)
+        scenario = kind(loop, schedule, outcome)
         scenarios.append(scenario)
         handler, log = Notes(scenario.checker), logging.getLogger("swarm")
         level, handlers = log.level, log.handlers

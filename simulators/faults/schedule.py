@@ -95,7 +95,33 @@ class Amend:
     """set (which also continues a stopped run), rollback or stop"""
 
 
-Fault = Crash | Freeze | Cut | Storm | BusyLine | Join | Infiltrate | Amend
+@dataclass(frozen=True)
+class Stop:
+    """A peer's user presses Ctrl+C. This and the next two are played by returns.py."""
+
+    at_s: float
+    peer: int
+
+
+@dataclass(frozen=True)
+class Resume:
+    """A peer's user repeats the command, unless the peer is running."""
+
+    at_s: float
+    peer: int
+    alone: bool = False
+
+
+@dataclass(frozen=True)
+class Hang:
+    """A peer's next pass takes this much longer, while its network goes on. If `for_s` is None, it never ends."""
+
+    at_s: float
+    peer: int
+    for_s: float | None
+
+
+Fault = Crash | Freeze | Cut | Storm | BusyLine | Join | Infiltrate | Amend | Stop | Resume | Hang
 
 
 @dataclass(frozen=True)
@@ -144,6 +170,7 @@ class Schedule:
     """the whole swarm would train all tokens of the run in this time; None: it never does"""
     in_files: bool = False
     """Whether two of three peers keep their states in files"""
+    has_spares: bool = False
     homes: bool = False
     """Whether the rules for large fragments apply, and the seed draws the size of each disk and downlink"""
 
@@ -208,7 +235,7 @@ class Schedule:
 def _lasts_s(fault: Fault) -> float:
     if isinstance(fault, Crash):
         return fault.back_s or 0.0
-    return 0.0 if isinstance(fault, (Join, Infiltrate, Amend)) else fault.for_s or 0.0
+    return 0.0 if isinstance(fault, (Join, Infiltrate, Amend, Stop, Resume)) else fault.for_s or 0.0
 
 
 def _touches(fault: Fault, peer: int) -> bool:

@@ -1,0 +1,30 @@
+"""Under drawn stops, kills, returns and hung passes, every wait names a person and no resumed work is discarded."""
+
+import pytest
+
+from simulators.faults.returns import ReturnScenario, draw_returns
+from simulators.faults.scenario import outcome_of
+from swarm.averaging.company import Company
+from swarm.averaging.spares.last_holders import LastHolders
+from swarm.participant.control.hang_watch import HangWatch
+
+pytestmark = pytest.mark.slow
+
+
+def problem_of(seed):
+    return outcome_of(draw_returns(seed), kind=ReturnScenario).problem
+
+
+@pytest.mark.parametrize(
+    ("seed", "safeguard", "harm"),
+    [
+        (17, (Company, "_poll_return", lambda company, statuses: company.release()), "are discarded"),
+        (14, (LastHolders, "_may_be_lost", lambda *arguments: True), "training stands still"),
+        (174, (HangWatch, "poll", lambda *arguments: None), "training stands still"),
+    ],
+    ids=["lone return", "lost layers", "hung pass"],
+)
+def test_schedule_does_harm_only_without_its_safeguard(monkeypatch, seed, safeguard, harm):
+    assert not problem_of(seed), f"see it with: scripts/faults.py --returns --seed {seed}"
+    monkeypatch.setattr(*safeguard)
+    assert harm in problem_of(seed)
