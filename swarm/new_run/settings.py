@@ -10,7 +10,6 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import psutil
 import torch
 from huggingface_hub import hf_hub_download
 
@@ -39,6 +38,7 @@ from swarm.errors import ConfigError
 from swarm.forecast.friends import LEAST_GAIN, times_sooner
 from swarm.forecast.hardware import similar_gpu
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
+from swarm.host.hardware.container import total_bytes
 from swarm.host.hardware.device import choose_device, total_gpu_bytes
 from swarm.host.hardware.workload import FP32_BYTES
 from swarm.model.architecture import architecture, hub_error, is_folder, max_positions, read_config
@@ -268,7 +268,7 @@ def choose_base(parameters: int, *, is_bf16: bool, memory_bytes: int) -> str:
 
 
 def _memory_bytes() -> int:
-    return total_gpu_bytes() or int(psutil.virtual_memory().total)
+    return total_gpu_bytes() or total_bytes()
 
 
 def choose_fragments(layers: int, parameters: int) -> int:
@@ -459,7 +459,7 @@ def _fits(run: RunConfig, length: int, memory_bytes: int) -> bool:
         return False
     run = replace(run, train=replace(run.train, sequence_length=length, batch_sequences=1))
     on_gpu = total_gpu_bytes() > 0
-    main_bytes = 2**60 if run.model.lora is None else psutil.virtual_memory().total  # a frozen base may be streamed
+    main_bytes = 2**60 if run.model.lora is None else total_bytes()  # a frozen base may be streamed
     machine = MachineMemory("", main_bytes, memory_bytes) if on_gpu else MachineMemory("", memory_bytes)
     planner = planner_of(run, on_gpu=on_gpu, main_bytes=machine.main_bytes, gpu_bytes=machine.gpu_bytes)
     needed = fewest_machines(planner, machine)

@@ -308,7 +308,7 @@ class Participant(BaseParticipant):
             self.network.submit(self.network.directory.exchange_all_statuses())
             if training.mover is not None:
                 self._training_tasks.append(self.network.submit(training.mover.run_forever()))
-        self._check("training", f'you are "{self.name}"; stop with Ctrl+C (it finishes the round first)', began)
+        self._check("training", f'you are "{self.name}"; stop with Ctrl+C (it saves its work first)', began)
 
     def _balance_texts(self, averager: Averager, inputs: Inputs) -> None:
         if inputs.text.pacer is None:
