@@ -104,6 +104,7 @@ class BaseParticipant(ABC):
         self._amendments: AmendmentKeeper | None = None
         self._reporter = ProgressReporter(config.fragment_span)
         self._late_members = LateMemberWarning()
+        self._has_saved_last_round = False
         self._closing = threading.Lock()
 
     @property
@@ -448,8 +449,8 @@ class BaseParticipant(ABC):
             problem = self._saver.write_checkpoint(averager, is_regular=is_regular)
         elif not self._will_resume():
             problem = self._saver.write_last_checkpoint(averager)
-        elif self.is_saved and self._is_cut_off():
-            return None
+        elif self.is_saved and (self._is_cut_off() or (self._has_saved_last_round and self.others_train())):
+            return None  # it would be of a fork, or be outdated by others' rounds while it is written
         else:
             with self.boundary.postponed():
                 problem = self._saver.write_everything(averager, self.trainer.fragment_optimizers())
@@ -498,7 +499,7 @@ class BaseParticipant(ABC):
                 self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))
             if warning := outdated_model_warning(self.averager):
                 self.bus.emit(warning)
-            self.write_checkpoint()
+            self._has_saved_last_round = self.write_checkpoint() is None
         with contextlib.suppress(Exception):
             self._emit_progress()
 
@@ -514,6 +515,9 @@ class BaseParticipant(ABC):
                 operations.advance()  # the waits of a hand-over have limits of their own
                 await asyncio.wait([task], timeout=PROGRESS_S)
         return task.result()
+
+    def others_train(self) -> bool:
+        return any(status.held() and not status.leaving for status in self.network.directory.alive().values())
 
     def _is_cut_off(self) -> bool:
         """Whether the daemon has ended, as after a signal to a whole job, and there were other peers. A round without

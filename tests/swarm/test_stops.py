@@ -84,6 +84,22 @@ def test_a_kill_at_any_point_of_the_last_round_leaves_each_token_counted_once(tm
             second.close()
 
 
+def test_a_peer_that_has_left_does_not_keep_saving_the_rounds_of_others(tmp_path):
+    with peers_in_process() as make:
+        friend = make(tmp_path / "friend", new_swarm=True, run=str(write_run(tmp_path, averaging=QUICK)))
+        friend.join()
+        friend.participant.start()
+        leaver = make(tmp_path / "home", initial_peers=friend.maddrs)
+        leaver.join()
+        peer = leaver.participant
+        peer.start()
+        peer.leave()
+        saved, tips = checkpoint.all_checkpoints(peer.entry.store.checkpoints), leaver.tips()
+        wait_until(lambda: leaver.tips() != tips, timeout_s=60, what="another round")
+        leaver.close()
+        assert checkpoint.all_checkpoints(peer.entry.store.checkpoints) == saved
+
+
 def test_stages_whose_whole_job_is_signaled_save_and_exit_with_0(tmp_path):
     with Swarm(tmp_path) as swarm:
         first = swarm.start_peer("--new-swarm", "--run", str(write_run(tmp_path, averaging=QUICK)), "--fragments=0:1")

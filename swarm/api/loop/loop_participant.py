@@ -276,9 +276,6 @@ class LoopParticipant(BaseParticipant):
         me = {self.network.peer_id}
         return not self.others_train() and all(state.credit.keys() <= me for state in self.rounds.states())
 
-    def others_train(self) -> bool:
-        return any(status.held() and not status.leaving for status in self.network.directory.alive().values())
-
 
 @contextlib.contextmanager
 def _holding(locks: Iterable[contextlib.AbstractContextManager[object]]) -> Iterator[None]:
