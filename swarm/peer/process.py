@@ -424,7 +424,7 @@ class Peer:
 
     def _begin_records(self, folder: Path) -> None:
         store = RunStore(folder)
-        self._dashboard.enter(store.run_id)
+        self._dashboard.enter(store)
         store_role(store, self._config.role)
         if not store.events.exists():
             record_first_command(folder)

@@ -120,20 +120,23 @@ class Dashboard:
     def recall(self, home: Home, run_id: str) -> None:
         """Show a stored run until the peer has joined it."""
         store = home.run_store(run_id, make=False)
-        recalled = RecalledRun.read(store)
+        self._show_recalled(store, RecalledRun.read(store))
+        self._home = home
+
+    def enter(self, store: RunStore) -> None:
+        """Show the run that the peer is joining, in place of any other. Commands take an id in the status as a sign
+        that they can act on the run, so that waits for `Ready`."""
+        if self._recalled.run_id != store.run_id:
+            self._home = None
+            self._show_recalled(store, dataclasses.replace(RecalledRun.read(store), run_id=""))
+
+    def _show_recalled(self, store: RunStore, recalled: RecalledRun) -> None:
         self.recall_validations(store.folder)
         with self._lock:
-            self._home, self._recalled = home, recalled
-            self._status = dataclasses.replace(self._status, members=recalled.view.members)
+            self._recalled = recalled
+            self._status = dataclasses.replace(self._status, progress=None, version=0, members=recalled.view.members)
             if recalled.progress is not None:
                 self._status = apply_event(self._status, recalled.progress)
-
-    def enter(self, run_id: str) -> None:
-        """Forget the recalled run if the peer has turned out to be in another one."""
-        with self._lock:
-            if self._recalled.run_id not in ("", run_id):
-                self._home, self._recalled = None, RecalledRun()
-                self._status = dataclasses.replace(self._status, progress=None, version=0, validations=(), members=())
 
     def save_view(self) -> None:
         """Store what the next `recall` cannot derive from the run's other files."""

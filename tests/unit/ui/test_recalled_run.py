@@ -62,10 +62,16 @@ def test_a_pause_keeps_the_warnings_the_layers_and_the_right_to_invite(home):
 def test_nothing_of_a_recalled_run_stays_in_another_one(home):
     home.run_store(FIRST.run_id).result.write('{"amendment": 0}')
     dashboard = recalled(home)
-    dashboard.enter(FIRST.run_id)
+    dashboard.enter(home.run_store(FIRST.run_id))
     assert all(dashboard.document()[key] for key in ("progress", "validations", "stored_ending"))
-    dashboard.enter("second-0123456789ab")
+    dashboard.enter(home.run_store("second-0123456789ab"))
     assert dashboard.document() == Dashboard().document() and dashboard.lines() == Dashboard().lines()
+
+
+def test_a_run_is_shown_while_it_is_joined_but_commands_do_not_act_on_it_yet(home):
+    dashboard = Dashboard()
+    dashboard.enter(home.run_store(FIRST.run_id))
+    assert (dashboard.document()["outlook"], dashboard.document()["run_id"]) == (["40 % done"], "")
 
 
 def test_a_stored_result_is_shown_until_the_run_turns_out_to_go_on(home):
