@@ -34,7 +34,7 @@ from swarm.averaging.spares.keeper import OpenStart, SpareKeeper
 from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import outer_step
-from swarm.averaging.state.control import Changes
+from swarm.averaging.state.control import RATE_CUT, Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
@@ -75,6 +75,8 @@ class Averager:
         self.leaving = False
         self.is_serving = False
         """True once this peer has the swarm's state and takes part in rounds"""
+        self.own_rate_cuts = 0
+        """Like `Changes.rate_cuts`, but decided by this peer while the owner was away"""
         self.rate_factor = 1.0
         """factor on this peer's learning rate while it recovers from a divergence"""
         self.is_diverged = False
@@ -316,7 +318,9 @@ class Averager:
         run, history = (first.run, first.ledger.state.contributor_history) if first else (self.context.run, ())
         if self.total_tokens() < run.train.total_tokens:  # a short decay could be over before a commit has it
             run = self.changes().applied_to(self.context.run)
-        return self.rate_factor * outer_step.inner_rate(run, self.estimated_tokens(), history)
+        changes = self.changes()
+        cuts = max(0, self.own_rate_cuts - changes.rate_cuts) if changes.has_default_rate(self.context.run) else 0
+        return self.rate_factor * RATE_CUT**cuts * outer_step.inner_rate(run, self.estimated_tokens(), history)
 
     def changes(self) -> Changes:
         """The owner's newest changes that this peer knows of, even if no commit has them yet."""

@@ -61,7 +61,7 @@ def differing_settings(runs: Sequence[RunConfig]) -> list[dict[str, Any]]:
 
 
 def _is_chosen(key: str) -> bool:
-    return key not in ("nonce", "access.owner") and key.rpartition(".")[2] not in STORED_DATA_KEYS
+    return key not in ("nonce", "access.owner", "train.default_rate") and key.rpartition(".")[2] not in STORED_DATA_KEYS
 
 
 def is_same_config(given: dict[str, Any], stored: dict[str, Any]) -> bool:

@@ -115,6 +115,9 @@ class TrainConfig:
     """Momentum of Muon. A lower one leaves more room for outer momentum"""
     vector_rate: float = 1.0
     """Learning rate of norms and of biases outside the LM head, as a multiple of `learning_rate`"""
+    default_rate: float | None = None
+    """The `learning_rate` that swarm has chosen, if the user has not. While the two are equal, the run
+    [lowers a rate that harms the model](tuning.md#a-default-rate-that-does-harm)"""
 
     @property
     def step_tokens(self) -> int:
@@ -261,6 +264,14 @@ class RunConfig:
         """This run with `sources` in place of its text. They may be derived from `named_sources`."""
         plain = {name: SourceConfig(**dataclasses.asdict(source)) for name, source in sources.items()}
         return dataclasses.replace(self, data=None, sources=plain, **changes)
+
+    def with_default_rate(self) -> RunConfig:
+        """This run with its learning rate marked as a default, if a rise of its held-out loss would be a sign of harm.
+        That of a long run rises until the rate decays, and validation measures only what the last phase teaches."""
+        method = self.averaging.method
+        if self.model.from_scratch or method.is_long or method.is_exact or len(self.phases) > 1:
+            return self
+        return dataclasses.replace(self, train=dataclasses.replace(self.train, default_rate=self.train.learning_rate))
 
     def all_phases(self) -> list[PhaseConfig]:
         """At least one phase, each with the share of every source in it; the shares of a phase add up to 1."""

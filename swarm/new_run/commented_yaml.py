@@ -49,6 +49,7 @@ COMMENTS = {
     "train.sequence_length": "tokens that the model sees at once; more needs more memory",
     "train.batch_sequences": "sequences in one step of one peer",
     "train.learning_rate": "if the loss jumps, a third of it; if it hardly falls, three times",
+    "train.default_rate": "while learning_rate equals it, a harmful rate is lowered",
     "train.final_learning_rate": "at the end, as a fraction of learning_rate",
     "train.muon_momentum": "momentum of the inner steps of matrices",
     "train.vector_rate": "factor on the learning rate of norms and biases",

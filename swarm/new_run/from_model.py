@@ -184,6 +184,8 @@ def _for_peers(run: RunConfig, config: PeerConfig) -> RunConfig:
     # A command that names fragments was written for their usual number.
     if not ("fragments" in given_settings(config) or config.fragment_span or config.max_fragments):
         run = with_small_fragments(run)
+    if "train.learning_rate" not in given_settings(config):
+        run = run.with_default_rate()
     access = AccessConfig(join="invite" if config.private else "open")  # an open run needs an owner, too
     return dataclasses.replace(run, access=access, share_text=config.share_text)
 

@@ -82,6 +82,9 @@ USUAL_STEPS, FEWEST_STEPS, LARGEST_STEP_TOKENS = 800, 20, 8192
 """The batch size grows only once a run has the usual number of steps, since many small steps parallelise better than a
 few large ones"""
 WARMUP_SHARE, INNER_RAMP_STEPS = 0.03, 5
+FULL_WARMUP_STEPS, LONGEST_WARMUP_SHARE = 20, 0.25
+"""A short run on all pretrained weights warms up for longer. At too high a rate, three steps damage a model, before any
+validation can show it"""
 FP32_BASE_PARAMETERS = 200_000_000
 """A smaller base that is not stored in bfloat16 is kept in fp32"""
 BASE_MEMORY_SHARE = 0.5
@@ -221,6 +224,9 @@ def choose_settings(
     has_own_texts = text.hub is None and not run.averaging.method.is_exact
     if has_own_texts and not has_own_length and not given.keys() & {"phases", "phases.tokens"}:
         train = replace(train, epochs=epochs or min(DEFAULT_EPOCHS, round(train.total_tokens / max(1, size.tokens), 1)))
+    if not lora and not from_scratch:
+        gentle = rounded(min(FULL_WARMUP_STEPS * train.step_tokens, LONGEST_WARMUP_SHARE * train.total_tokens))
+        train = replace(train, warmup_tokens=max(train.warmup_tokens, gentle))
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
     rate = float(f"{rate * run.objective.rate_factor:.2g}")
     run = replace(run, train=replace(train, learning_rate=learning_rate or rate))

@@ -209,8 +209,11 @@ class Participant(BaseParticipant):
             self._provide(holding, builder)
             if self.phase is PeerPhase.JOINING:
                 self._restore_state(holding, held, builder)
-        if config.new_swarm:
-            self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
+        is_stage = joining.plan is not None and joining.plan.fragment_span != (0, self.run.fragments)
+        may_return_here = is_stage and self.run.train.default_rate is not None and not self.swarm_tokens()
+        # Initial weights that came from a folder are on no other disk yet, and a harmful rate leads back to them.
+        if config.new_swarm or may_return_here:
+            self.write_checkpoint()
 
     def _provide(self, role: Providing, builder: PartBuilder) -> None:
         self.role = role

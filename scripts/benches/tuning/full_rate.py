@@ -1,23 +1,25 @@
-"""What a pretrained model learns and forgets at multiples of the default learning rate of `swarm start --full`.
+"""What a pretrained model learns and forgets with the defaults of `swarm start --full`.
 
-    python -m benches.tuning.full_rate MODEL TRAIN TEST
+    python -m benches.tuning.full_rate MODEL TRAIN TEST [OPTIONS OF SWARM START]
 
-One simulated peer trains on TRAIN. Its weights are scored on TEST, and on the scorecard's passage of general text.
+One real peer trains on TRAIN. Its final weights are scored on TEST, and on the scorecard's passage of general text.
 """
 
 import argparse
-import gc
+import json
+import subprocess
+import sys
 from pathlib import Path
 
 import torch
-from transformers import AutoConfig, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benches import options as common
-from benches.simulation import PeerPlan, Simulation
-from benches.turns.lean import LINE, STEP_S, prepare_run
 from benches.worth.corpus import Corpus
-from swarm.averaging.methods.fine_tune import choose_rate
 from swarm.evaluation.forgetting import GENERAL_TEXT
+from swarm.inference.global_weights import from_home
+
+ALONE = ["--mdns=off", "--relay=off", "--listen=/ip4/127.0.0.1/tcp/0", "--page=off", "--threads=1", "--ui=json"]
 
 
 def main() -> None:
@@ -25,36 +27,30 @@ def main() -> None:
     parser.add_argument("model")
     parser.add_argument("train", type=Path)
     parser.add_argument("test", type=Path)
-    parser.add_argument("--multiples", type=float, nargs="+", default=[1, 0.3])
     parser.add_argument("--tokens", type=int, default=14_000)
     parser.add_argument("--test-rows", type=int, default=32)
-    options = parser.parse_args()
+    options, others = parser.parse_known_args()
     torch.set_num_threads(1)
     corpus = Corpus(options.train, options.test, options.model, is_pretrained=True, test_rows=options.test_rows)
     general = torch.tensor([AutoTokenizer.from_pretrained(options.model).encode(GENERAL_TEXT)])
-    sizes = AutoConfig.from_pretrained(options.model)
-    default = choose_rate(layers=sizes.num_hidden_layers, width=sizes.hidden_size, lora=False)
 
     @torch.no_grad()
     def report(name: str, model: torch.nn.Module) -> None:
-        model.eval()
-        print(
-            f"{name}: test {corpus.loss_of(model):.3f}, general {model(general, labels=general).loss:.3f}", flush=True
-        )
-        model.train()
+        print(f"{name}: test {corpus.loss_of(model):.3f}, general {model(general, labels=general).loss:.3f}")
 
-    for multiple in options.multiples:
-        rate = multiple * default
-        with common.workspace() as folder:
-            settings = [f"total_tokens={options.tokens}", f"learning_rate={rate:.9f}"]
-            held, rows = prepare_run(options.model, corpus, folder, settings)
-            if multiple == options.multiples[0]:
-                report("before", held.model)
-            with Simulation(held, rows, [PeerPlan(STEP_S)], LINE) as swarm:
-                swarm.run_until(1.0)
-                report(f"{rows.run.train.steps:.0f} steps at {rate:.2g}", swarm.model())
-        del held, swarm
-        gc.collect()  # a simulation takes about 70 bytes per parameter
+    report("before", AutoModelForCausalLM.from_pretrained(options.model).float())
+    with common.workspace() as folder:
+        words = [options.model, str(corpus.write_dataset(folder)), "--full", "--no-share-text", *ALONE, *others]
+        words += [f"--home={folder}/home", f"--set=total_tokens={options.tokens}"]
+        peer = subprocess.run([sys.executable, "-m", "swarm", "start", *words], stdout=subprocess.PIPE, check=True)
+        for event in map(json.loads, peer.stdout.splitlines()):
+            if event["event"] == "validation":
+                print(f"{event['swarm_tokens']:,} tokens: held out {event['loss']:.3f}")
+            elif event["event"] == "warning":
+                print(f"warning: {event['text']}")
+            elif event["event"] == "complete":
+                print(f"verdict: {event['result']['verdict']}")
+        report("after", from_home(folder / "home", say=print).load().model)
 
 
 if __name__ == "__main__":

@@ -35,6 +35,8 @@ MAX_TEXTS = 32
 """an amendment lists them all, and must fit into a round's proposal"""
 MAX_EARLIER_VERSIONS = 4
 MAX_RESCALED_DECAY = 0.1
+RATE_CUT = 1 / 3
+"""The factor by which a harmful default rate is lowered (evaluation/online/rate_watch.py)"""
 
 _Count = Annotated[int, Field(ge=0, le=2**40)]
 
@@ -99,6 +101,14 @@ class Changes(Strict):
     added_text: AddedText | None = None
     withholds_text: bool = False
     """no peer sends the shared text, because the owner has deleted rows of it"""
+    rate_cuts: Annotated[int, Field(ge=0, le=100)] = 0
+    """how often a default rate was lowered to reach `learning_rate`; 0 if that has another origin"""
+
+    def has_default_rate(self, run: RunConfig) -> bool:
+        """Whether swarm has chosen the present learning rate, and so may lower it."""
+        if self.learning_rate is not None:
+            return self.rate_cuts > 0
+        return run.train.learning_rate == run.train.default_rate
 
     def applied_to(self, run: RunConfig) -> RunConfig:
         """The run with this schedule. It has another `run_id`, which must not be used. Raises ConfigError."""

@@ -20,6 +20,7 @@ from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, overfitting_warning
 from swarm.evaluation.online.measured_peer import ScoringPeer
+from swarm.evaluation.online.rate_watch import RateWatch
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.time_budget import SHORTEST_LOSS_S, TimeBudget, skipped_validation
 from swarm.evaluation.validation_set import ValidationSet
@@ -39,11 +40,14 @@ log = logging.getLogger(__name__)
 class StageValidator:
     """Runs on a thread of its own until `close`. One peer with the first fragment measures, and the others ask it."""
 
-    def __init__(self, peer: ScoringPeer, trainer: Trainer, budget: TimeBudget) -> None:
+    def __init__(
+        self, peer: ScoringPeer, trainer: Trainer, budget: TimeBudget, rate_watch: RateWatch | None = None
+    ) -> None:
         self._peer = peer
         self._trainer = trainer
         self._closed = threading.Event()
         self._budget = budget
+        self._rate_watch = rate_watch
         self._shared = SharedValidation(peer.run, peer.network, peer.entry.store)
         self._own_files = own_validation_files(peer.run, peer.entry.files)
         self._record: ValidationRecord | None = None
@@ -85,10 +89,13 @@ class StageValidator:
 
     def _measurer(self) -> str | None:
         """This peer if it reads its own text, or the owner, or else the peer with the lowest id. None while a stage
-        is missing, since waiting would use up the time budget."""
+        is missing, since waiting would use up the time budget, and while the stages return to earlier weights."""
         peer, access = self._peer, self._peer.run.access
         spans = {peer_id: range(*one.serving) for peer_id, one in peer.alive_statuses.items() if one.serving}
         if not all(any(index in span for span in spans.values()) for index in range(peer.run.fragments)):
+            return None
+        rollback = peer.averager.changes().rollback_number if peer.averager is not None else 0
+        if any(one.serving and one.health and one.health.rollback < rollback for one in peer.alive_statuses.values()):
             return None
         first = [peer_id for peer_id, span in spans.items() if 0 in span]
         if self._own_files is not None and peer.network.peer_id in first:
@@ -160,6 +167,8 @@ class StageValidator:
         self._shared.newest = SharedResult(result=totals, digests=[])
         self._peer.bus.emit(result)
         self._forgetting.check(self._shared.first, result)
+        if self._rate_watch is not None:
+            self._peer.network.run(self._rate_watch.check(self._shared.first, result))
 
     def _watch_for_overfitting(self, result: Validation) -> None:
         record = self._record or ValidationRecord(result.held_out, result, result, result)

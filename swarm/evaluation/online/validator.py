@@ -31,6 +31,7 @@ from swarm.evaluation.online.best_checkpoint import (
 )
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.measured_peer import ScoringPeer
+from swarm.evaluation.online.rate_watch import RateWatch
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.online.time_budget import skipped_validation
@@ -120,6 +121,7 @@ class Validator:
         self._has_skipped_answers = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
         self._in_stages: StageValidator | None = None
+        self._rate_watch: RateWatch | None = None
 
     def __enter__(self) -> Validator:
         self.start()
@@ -133,9 +135,11 @@ class Validator:
         plan = peer.plan
         if peer.config.no_validation or plan is None:
             return
+        if peer.averager is not None and peer.run.train.default_rate is not None:
+            self._rate_watch = RateWatch(peer.averager, peer.entry.store)
         if plan.fragment_span != (0, peer.run.fragments):
             if isinstance(peer.trainer, Trainer) and not peer.trainer.is_whole_model:
-                self._in_stages = StageValidator(peer, peer.trainer, self._budget)
+                self._in_stages = StageValidator(peer, peer.trainer, self._budget, self._rate_watch)
                 self._in_stages.start()
             return
         if not plan.planner.validates:
@@ -185,6 +189,11 @@ class Validator:
         assert self._peer.averager is not None
         return _Snapshot(self._peer.averager.states(), round(time.time(), 1))
 
+    def _is_rolled_back(self, snapshot: _Snapshot) -> bool:
+        assert self._peer.averager is not None
+        newest = self._peer.averager.changes().rollback_number
+        return any(state.control.changes.rollback_number < newest for state in snapshot.states)
+
     def _milestone_of(self, snapshot: _Snapshot) -> int:
         return MILESTONES * snapshot.tokens // self._budget.total_tokens
 
@@ -226,6 +235,7 @@ class Validator:
         measured = [] if snapshot.tokens else snapshot.digests
         while True:
             is_due = snapshot.digests != measured and not snapshot.is_in_first_rounds
+            is_due &= is_last or not self._is_rolled_back(snapshot)
             if is_due and self._validate(snapshot, is_extra=is_extra, is_last=is_last):
                 measured = snapshot.digests
             del snapshot
@@ -283,6 +293,8 @@ class Validator:
         if found is None:
             return False
         self._forgetting.check(self._shared.first, found.result)
+        if self._rate_watch is not None:
+            self._peer.network.run(self._rate_watch.check(self._shared.first, found.result))
         if is_loss_only(found.result, self._shared.first):
             self._show_loss(found)
             return False

@@ -83,7 +83,7 @@ class _Offer(Strict):
 
 
 class RollbackChoice:
-    """Finds the weights to which a collapsed run returns, in the checkpoints of the owner and of invited peers.
+    """Finds the weights to which a run returns, in the checkpoints of the owner and of invited peers.
 
     The owner's own checkpoints do not suffice: they lack the other stages, and all that was trained while it was
     away."""
@@ -92,6 +92,9 @@ class RollbackChoice:
         self._averager = averager
         self._context = averager.context
         self._store = store
+
+    def serve(self) -> None:
+        """Tell the owner which checkpoints this peer has, whenever it asks."""
         self._context.endpoint.register_handler("good_checkpoint", self._on_request, rate=OFFER_CALLS)
 
     async def choose(self, tokens: int) -> list[Tip] | None:
@@ -149,6 +152,7 @@ class Recovery:
         self._own_text = own_text
         store = RunStore(folder)
         self._choice = RollbackChoice(averager, store)
+        self._choice.serve()
         self._file = store.best_loss
         self._saved = self._file.read(LossRecord.model_validate_json) or LossRecord()
         self._save_at = -math.inf

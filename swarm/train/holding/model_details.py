@@ -24,7 +24,7 @@ from swarm.model.support.extras import extras_digest, pack_extras
 from swarm.model.support.trial import check_structure, check_wrapper, unused_targets
 from swarm.train.holding.run_warnings import export_limits, prompt_format_warnings, schedule_warnings
 from swarm.train.holding.trained_tokens import with_trained_tokens
-from swarm.train.optim.long_run_defaults import describe_filled, with_file_defaults
+from swarm.train.optim.long_run_defaults import describe_filled, lacks_rate, with_file_defaults
 
 REFUSED_BY_PEFT = dict.fromkeys(("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"), "out_proj")
 """family -> a layer whose adapter PEFT would not load, since fused kernels bypass it"""
@@ -45,6 +45,8 @@ def run_to_start(
     run = as_written if file is None else with_file_defaults(as_written, file)
     if run != as_written:
         notes.extend(describe_filled(as_written, run))
+    if file is not None and lacks_rate(file):
+        run = run.with_default_rate()
     for note in notes:
         emit(Check("model", note, 0.0))
     if len(run.phases) > 1:  # a later phase should not fail after days

@@ -8,7 +8,7 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.methods.base import NewRun
 from swarm.config import RunConfig, TrainConfig, load_run
 from swarm.config.migration import FORMAT
-from swarm.config.reader import need
+from swarm.config.reader import load_yaml, need
 from swarm.config.run import FEWEST_LONG_RUN_TOKENS, keys_beside_defaults
 from swarm.model.architecture import architecture
 from swarm.model.skeleton import skeleton_from_config
@@ -39,6 +39,11 @@ def with_file_defaults(run: RunConfig, file: Path) -> RunConfig:
     if given is None:
         return _checked(run)
     return with_long_run_defaults(run, given, is_pretrained=load_run(file).model.source is not None)
+
+
+def lacks_rate(file: Path) -> bool:
+    """Whether a run file names a pretrained model, and leaves its learning rate to the default."""
+    return load_run(file).model.source is not None and "learning_rate" not in (load_yaml(file).get("train") or ())
 
 
 def describe_filled(as_written: RunConfig, filled: RunConfig) -> Iterator[str]:

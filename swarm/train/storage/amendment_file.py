@@ -104,6 +104,7 @@ def next_amendment(
     before: Amendment | None,
     *,
     learning_rate: float | None = None,
+    rate_cuts: int = 0,
     total_tokens: int | None = None,
     is_stopped: bool | None = None,
     rollback: KeptVersion | list[Tip] | None = None,
@@ -119,6 +120,7 @@ def next_amendment(
     changes = Changes(
         number=number,
         learning_rate=learning_rate or old.learning_rate,
+        rate_cuts=rate_cuts if learning_rate else old.rate_cuts,
         total_tokens=total_tokens or old.total_tokens,
         is_stopped=old.is_stopped if is_stopped is None else is_stopped,
         rollback_number=old.rollback_number if rollback is None else number,

@@ -19,7 +19,7 @@ OWNER = KEYS[0]
 class LiveSwarm:
     """By default one fragment. The first peer is the owner, and the others join through it."""
 
-    def __init__(self, loop, *, total_tokens=10**9, join="open", fragments=1, **averaging):
+    def __init__(self, loop, *, total_tokens=10**9, join="open", fragments=1, default_rate=None, **averaging):
         rng = random.Random(1)
         self.run = RunConfig(
             name="live",
@@ -28,7 +28,11 @@ class LiveSwarm:
             data=DataConfig(stdlib=True),
             access=AccessConfig(OWNER.peer_id, join) if join else None,
             train=TrainConfig(
-                total_tokens=total_tokens, batch_sequences=1, sequence_length=STEP_TOKENS, learning_rate=STEP
+                total_tokens=total_tokens,
+                batch_sequences=1,
+                sequence_length=STEP_TOKENS,
+                learning_rate=STEP,
+                default_rate=default_rate,
             ),
             averaging=AveragingConfig(
                 **{

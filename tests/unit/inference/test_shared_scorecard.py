@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarm.averaging.state.control import Changes
 from swarm.config import AccessConfig, PeerConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import PeerRefused
@@ -60,7 +61,9 @@ def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True
         config=PeerConfig(device="cpu", threads=1),
         reward=None,
         trainer=None,
-        averager=SimpleNamespace(states=lambda: weights.states, total_tokens=lambda: weights.run.train.total_tokens),
+        averager=SimpleNamespace(
+            states=lambda: weights.states, total_tokens=lambda: weights.run.train.total_tokens, changes=Changes
+        ),
         home=SimpleNamespace(path=folder),
         plan=plan if has_model else None,
         collects=False,
@@ -196,7 +199,9 @@ def test_a_run_in_stages_is_measured_at_its_milestones_and_warned_of_overfitting
         now.step += isinstance(event, Validation) and now.step < len(losses) - 1
 
     peer.bus.listen(on_event)
-    peer.alive_statuses = {"Ada": SimpleNamespace(serving=(0, 1)), "Bo": SimpleNamespace(serving=(0, 2))}
+    peer.alive_statuses = {
+        name: SimpleNamespace(serving=(0, end), health=None) for name, end in [("Ada", 1), ("Bo", 2)]
+    }
     peer.network.submit, peer.swarm_tokens = submit, lambda: 10_000 * max(1, now.step)
     trainer = SimpleNamespace(tokens=0, measure_loss=lambda row: None)
     with contextlib.closing(stage_validator.StageValidator(peer, trainer, TimeBudget(peer))) as validator:

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from swarm.averaging.state.control import NO_CHANGES, Changes
 from swarm.cli import chat, evaluate, export
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.tokenizer import load_tokenizer
@@ -185,7 +186,10 @@ class Peer:
         self.reward = None
         self.plan = planner_of(self.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, 2), "")
         self.tensors, self.alive_statuses = tensors_of(weights.held), dict.fromkeys(range(others + 1))
-        self.averager = SimpleNamespace(states=lambda: self._states, total_tokens=lambda: self.run.train.total_tokens)
+        self.changes = NO_CHANGES
+        self.averager = SimpleNamespace(
+            states=lambda: self._states, total_tokens=lambda: self.run.train.total_tokens, changes=lambda: self.changes
+        )
         self.network = SimpleNamespace(
             peer_id="me",
             endpoint=SimpleNamespace(register_handler=lambda *_, **__: None),
@@ -230,6 +234,12 @@ def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_t
     assert list(read_validations(RunStore(tmp_path)).curve) == results and all(one.weights_time for one in results)
     [warning] = [event for event in peer.events if isinstance(event, Warning)]
     assert warning.topic == "overfitting" and "at 40k tokens" in warning.text and "--best" in warning.text
+
+
+def test_weights_that_a_rollback_discards_are_measured_only_at_the_end(tmp_path, no_samples):
+    peer = Peer(tmp_path, make_weights(tmp_path))
+    peer.changes = Changes(number=1, rollback_number=1)
+    assert [one.swarm_tokens for one in peer.train((10_000,), (20_000,), (100_000,))] == [0, 100_000]
 
 
 def test_the_model_is_measured_if_and_only_if_the_plan_has_room_for_it(tmp_path, no_samples):
