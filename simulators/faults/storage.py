@@ -6,6 +6,7 @@ weights, unless those are damaged.
 """
 
 import asyncio
+import contextlib
 import json
 import random
 import shutil
@@ -28,7 +29,7 @@ from swarm.averaging.state import outer_step, vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.errors import PeerGone, PeerRefused, SwarmError
+from swarm.errors import PeerGone, PeerRefused, StateError, SwarmError
 from swarm.events import Round
 from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.host.spool import DiskSpool
@@ -139,7 +140,8 @@ class Story:
 
     async def _save(self) -> None:
         if self._member.averager.is_serving:
-            self._saving.write(self._store.checkpoints, self._member.averager, dict, num_fragments=RUN.fragments)
+            with contextlib.suppress(StateError):  # a flipped bit, which the peer repairs
+                self._saving.write(self._store.checkpoints, self._member.averager, dict, num_fragments=RUN.fragments)
 
     async def _kill(self) -> None:
         self._counts["kills"] += 1

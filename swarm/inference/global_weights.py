@@ -16,12 +16,13 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig, run_from_json
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import ConfigError, JoinError, NetworkError, StateError, SwarmError
-from swarm.host.control_socket import ask_peer, status_in_run
+from swarm.host.control_socket import NotRunning, ask_peer, status_in_run
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run, with_local_paths
 from swarm.host.store.checkpoints import MANIFEST
 from swarm.host.store.run_store import RunStore, StoredProgress
 from swarm.host.store.states import Schedule
+from swarm.host.system import shell_word
 from swarm.inference.model_target import enclosing_run_folder, home_with_run
 from swarm.inference.swarm_download import fetch_model, fetch_weights
 from swarm.model.base.received_base import is_received
@@ -307,7 +308,7 @@ def _saved(
     def newest_in(folder: Path) -> Checkpoint | None:
         return checkpoint.load_newest(folder, num_fragments=run.fragments, warn=say, **options)
 
-    is_running = which in ("newest", "auto") and _ask_for_checkpoint(store.folder.parent.parent, run, say)
+    is_running = which in ("newest", "auto") and _ask_for_checkpoint(store, run)
     folder = store.best if which == "best" else store.checkpoints
     saved: Checkpoint | None
     if isinstance(which, Path):
@@ -385,15 +386,21 @@ def _outdated_warning(states: Sequence[GlobalState]) -> str:
     )
 
 
-def _ask_for_checkpoint(home: Path, run: RunConfig, say: Say) -> bool:
+def _ask_for_checkpoint(store: RunStore, run: RunConfig) -> bool:
     """Let a running peer save its newest state, since a short run advances far between two checkpoints. Returns
-    whether there is such a peer."""
+    whether there is such a peer. Raises StateError if it cannot, since the stored model is then not the newest."""
+    home = store.folder.parent.parent
     if not status_in_run(home, run.run_id):
         return False
     try:
         ask_peer(home, "checkpoint")
+    except NotRunning:  # it has just ended, and has written one
+        return False
     except SwarmError as error:
-        say(f"using the last checkpoint, since your peer has not written a new one: {error.summary}")
+        do = error.do
+        for older in checkpoint.all_checkpoints(store.checkpoints)[-1:]:
+            do += f". For the older model in its last checkpoint: --home {shell_word(older)}"
+        raise StateError("your peer cannot save its newest weights", why=error.summary, do=do) from None
     return True
 
 

@@ -28,7 +28,7 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.vectors import SMALL_VALUES
 from swarm.codec.compiled import use_kernels
 from swarm.config import PeerConfig
-from swarm.errors import HomeError, NetworkError, SwarmError
+from swarm.errors import HomeError, NetworkError, StateError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host import operations
 from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
@@ -352,7 +352,7 @@ class BaseParticipant(ABC):
             if self.phase is not PeerPhase.ACTIVE:
                 continue
             if self._saving.is_due(self.averager):
-                await asyncio.to_thread(self.write_checkpoint, is_regular=True)
+                await asyncio.to_thread(self.try_checkpoint, is_regular=True)
             if self.averager is not None and self.trainer is not None:
                 noted = await asyncio.to_thread(self._save_position, self.averager, noted)
 
@@ -403,19 +403,23 @@ class BaseParticipant(ABC):
         for event in self._reporter.events(self, own, others):
             self.bus.emit(event)
 
-    def write_checkpoint(self, *, is_regular: bool = False) -> str | None:
-        """Save the global state as it is now. Returns the reason if that fails, as on a full disk."""
+    def write_checkpoint(self, *, is_regular: bool = False) -> None:
+        """Save the global state as it is now. Raises HomeError, as on a full disk, and StateError if it is damaged."""
         self._contributors.save(self.averager, self.alive_statuses)
         if self.averager is None or self.phase >= PeerPhase.AGREEING or not self._writes_checkpoints():
-            return None
+            return
         folder = self.entry.store.checkpoints
         averager = self.averager
-        problem = self._saving.write(
+        self._saving.write(
             folder, averager, self._data_position, num_fragments=self.run.fragments, is_regular=is_regular
         )
         if averager.synchroniser.unsaved:
             self.network.submit(averager.synchroniser.on_checkpoint(self._saving.versions))
-        return problem
+
+    def try_checkpoint(self, *, is_regular: bool = False) -> None:
+        """`write_checkpoint` for a caller that goes on in any case. A peer that trains has warned of a failure."""
+        with contextlib.suppress(HomeError, StateError):
+            self.write_checkpoint(is_regular=is_regular)
 
     def _writes_checkpoints(self) -> bool:
         return True
@@ -444,7 +448,7 @@ class BaseParticipant(ABC):
                 self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))
             if warning := outdated_model_warning(self.averager):
                 self.bus.emit(warning)
-            self.write_checkpoint()
+            self.try_checkpoint()
         with contextlib.suppress(Exception):
             self._emit_progress()
 
@@ -457,7 +461,7 @@ class BaseParticipant(ABC):
                 operations.advance()  # the waits of a hand-over have limits of their own
                 if time.monotonic() >= save_at:  # a person or a service manager may soon lose patience
                     save_at = math.inf
-                    await asyncio.to_thread(self.write_checkpoint)
+                    await asyncio.to_thread(self.try_checkpoint)
                 await asyncio.wait([task], timeout=PROGRESS_S)
         return task.result()
 
@@ -491,7 +495,7 @@ class BaseParticipant(ABC):
         with self._closing:
             self._stop_training()
             if self.trainer is not None:
-                self.write_checkpoint()  # after an error this is what resumes; after `leave` there is nothing new
+                self.try_checkpoint()  # after an error this is what resumes; after `leave` there is nothing new
             if (averager := self.averager) is not None:
                 with contextlib.suppress(Exception):
                     self.network.run(averager.stop(), timeout_s=10)
@@ -499,7 +503,7 @@ class BaseParticipant(ABC):
                     with contextlib.suppress(HomeError, OSError):
                         save_if_newer(self.entry.store, amendment)
                 if self._will_resume() and self._paused and self.trainer:  # no contribution can be sent any more
-                    self.write_checkpoint()  # a commit may have arrived since the last one
+                    self.try_checkpoint()  # a commit may have arrived since the last one
                     self._paused.save(averager.ledgers(), self.trainer.fragment_optimizers(), self._data_position())
                 self.averager = None
             self.network.stop()

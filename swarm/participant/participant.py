@@ -213,7 +213,7 @@ class Participant(BaseParticipant):
         may_return_here = is_stage and self.run.train.default_rate is not None and not self.swarm_tokens()
         # Initial weights that came from a folder are on no other disk yet, and a harmful rate leads back to them.
         if config.new_swarm or may_return_here:
-            self.write_checkpoint()
+            self.try_checkpoint()
 
     def _provide(self, role: Providing, builder: PartBuilder) -> None:
         self.role = role

@@ -450,7 +450,7 @@ class Peer:
             members.wait_for_final_scores(participant.swarm_tokens() if participant.is_complete() else None)
 
     def _shut_down(self, participant: Participant, step: Callable[[], None]) -> None:
-        run_or_exit(step, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
+        run_or_exit(step, save=participant.try_checkpoint, report=lambda error: _report(error, self._config))
 
     def _wait_for_viewers(self) -> None:
         if self._page is not None:

@@ -138,7 +138,7 @@ def test_contributors_of_a_run_without_a_key_meet_while_its_owner_is_away(join, 
         averager = friend.participant.averager
         states = [dataclasses.replace(state, credit=credit) for state in averager.states()]
         averager.states = lambda states=states: states
-        assert friend.participant.write_checkpoint() is None
+        friend.participant.write_checkpoint()
     for peer in (*friends, owner):
         peer.close()
         peer.home.run_store(run.run_id).address_keys.delete()

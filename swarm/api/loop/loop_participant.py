@@ -135,7 +135,7 @@ class LoopParticipant(BaseParticipant):
         self.restore(weights, spare_disk=0, retention=FULL_RETENTION)
         assert self.averager is not None
         self.rounds = self.averager
-        self.write_checkpoint()  # the initial weights may be on no other disk
+        self.try_checkpoint()  # the initial weights may be on no other disk
         self._begin_training(self.meter)
         self.rounds.context.watch_writes(self._before_write)
         tensors.write_model()
@@ -236,9 +236,9 @@ class LoopParticipant(BaseParticipant):
                     do="unless training has diverged, start a private run with another run_name",
                 )
 
-    def write_checkpoint(self, *, is_regular: bool = False) -> str | None:
+    def write_checkpoint(self, *, is_regular: bool = False) -> None:
         self.boundary.submit(self.local.save)
-        return super().write_checkpoint(is_regular=is_regular)
+        super().write_checkpoint(is_regular=is_regular)
 
     def _before_write(self, fragment: int) -> None:
         self._copies = self._copies or WeightCopies(self._optimizer)

@@ -64,6 +64,16 @@ _COMPLETED: set[str] = set()
 """The runs that this process has seen complete. If it trains one again, it means another experiment"""
 
 
+def _save_last_checkpoint(peer: ResultHolder, messages: Messages) -> bool:
+    """Returns whether it was written. A failure is only a warning, since the script has the weights in memory."""
+    try:
+        peer.write_checkpoint()
+    except SwarmError as error:
+        messages.not_saved(error.why)
+        return False
+    return True
+
+
 class LoopEnding(PeerEffects):
     """The end of a complete run in a training script, which agrees with the live peers but waits for no absent one."""
 
@@ -80,9 +90,7 @@ class LoopEnding(PeerEffects):
     def perform(self, action: Action, view: EndingView) -> None:
         match action:
             case Action.SAVE:
-                problem = self._peer.write_checkpoint()
-                self._is_saved = problem is None
-                self._messages.saved(problem)
+                self._is_saved = _save_last_checkpoint(self._peer, self._messages)
             case Action.PROPOSE if not self._is_saved:
                 pass  # results are served from disk, and the script gets its weights from memory
             case Action.SUMMARIZE:
@@ -303,7 +311,7 @@ class LoopPeer:
             participant.check_accepted()
             if not participant.is_complete():
                 deposit_work(participant)
-                self._messages.saved(participant.write_checkpoint())
+                _save_last_checkpoint(participant, self._messages)
             if participant.is_complete() and EndingDriver(LoopEnding(participant, self._messages)).run() is Action.EXIT:
                 participant.take_result()
             self._bus.emit(Left("the run is complete" if participant.is_complete() else TOLD_TO_STOP))

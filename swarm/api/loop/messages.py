@@ -44,9 +44,8 @@ class Messages:
     def step_after_end(self) -> None:
         self._warn("this peer has left its run, so step() changes nothing. End the loop when is_finished is true")
 
-    def saved(self, problem: str | None) -> None:
-        if problem is not None:
-            self._warn(f"the last checkpoint was not written: {problem}")
+    def not_saved(self, problem: str) -> None:
+        self._warn(f"the last checkpoint was not written: {problem}")
 
     def left(self, averager: Averager) -> None:
         steps = f"{averager.swarm_tokens():,} of {averager.total_tokens():,} steps"

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from swarm.config import PeerConfig
 from swarm.config.peer import TEXT_TIMEOUT_S
-from swarm.errors import HomeError
+from swarm.errors import HomeError, StateError
 from swarm.events import Activity, Bus, Check, Complete, Warning
 from swarm.host.home import Home
 from swarm.host.program import start_words
@@ -56,7 +56,14 @@ def save_last_checkpoint(peer: StateHolder, config: PeerConfig, bus: Bus, stop: 
     """Wait for disk space rather than give up weights that may exist only in memory. Raises HomeError."""
     give_up_at = math.inf
     shown = ""
-    while (problem := peer.write_checkpoint()) is not None:
+    while True:
+        try:
+            peer.write_checkpoint()
+            return
+        except StateError:  # the peer starts again from an intact checkpoint
+            return
+        except HomeError as error:
+            problem = error.why
         if not peer.is_complete() and _others_have_same_states(peer):
             return
         if problem != shown:

@@ -51,7 +51,7 @@ def announcing(peer: StateHolder, home: Home, config: PeerConfig, emit: Callable
     network = peer.network
     marker = peer.entry.store.no_group
     if run.access is None or run.access.owner != network.peer_id:
-        DeliveryServer(home, peer.write_checkpoint).serve(network.endpoint)
+        DeliveryServer(home, peer.try_checkpoint).serve(network.endpoint)
         yield
         return
     if config.no_group:

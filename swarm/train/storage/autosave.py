@@ -22,7 +22,7 @@ from swarm.averaging.commits.context import DAMAGE_ADVICE
 from swarm.averaging.decisions.common_versions import MOST_INTERVALS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
-from swarm.errors import DiskFull, HomeError
+from swarm.errors import DiskFull, HomeError, StateError
 from swarm.events import Event, Warning
 from swarm.host.files import remove_folder
 from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS
@@ -43,6 +43,7 @@ DISK_SHARE = 0.1
 """Share of the disk space that is free or taken by checkpoints"""
 NEWEST_KEPT = 2
 """The second one stands in if the newest is damaged"""
+NOT_WRITTEN = "a checkpoint was not written"
 
 
 class Autosave:
@@ -97,10 +98,12 @@ class Autosave:
         *,
         num_fragments: int,
         is_regular: bool = False,
-    ) -> str | None:
+    ) -> None:
         """Save the global state as it is now, unless the newest checkpoint has it. `position()`: where this peer is in
-        its text; `num_fragments`: of the run. Returns the reason if that fails, and warns while the peer trains.
-        A regular checkpoint has the common versions instead, if they are due."""
+        its text; `num_fragments`: of the run. A regular checkpoint has the common versions instead, if they are due.
+
+        Raises HomeError if it cannot be written, and StateError if the state is damaged, so that no later attempt can
+        succeed. While the peer trains, it also warns."""
         with self._lock:
             began = self._clock()
             common = averager.common_versions
@@ -108,9 +111,12 @@ class Autosave:
             common.on_saved(0.0)
             newest, problem = [state.digest for state in states], None
             self._next_at, self._tokens = began + AUTOSAVE_S, min((state.tokens for state in states), default=0)
-            if not states or newest == self._written or any(state.has_damaged_files for state in states):
+            if not states or newest == self._written:
                 self._latest_at = self._next_at
-                return None
+                return
+            if any(state.has_damaged_files for state in states):
+                self._latest_at = self._next_at
+                raise StateError(NOT_WRITTEN, why="the weights have changed on disk", do=DAMAGE_ADVICE)
             num_bytes = sum(state.num_bytes for state in states)
             reserved_bytes = self._store.reserved_disk_bytes(states)
             try:
@@ -129,17 +135,18 @@ class Autosave:
                 problem = error.summary
             except OSError as error:  # an older checkpoint cannot be read
                 problem = str(error)
-            if any(state.has_damaged_files for state in states):  # no amount of waiting would make it succeed
-                self._emit(Warning(f"a checkpoint was not written: {problem}. {DAMAGE_ADVICE}"))
-                return None
+            if any(state.has_damaged_files for state in states):
+                self._emit(Warning(f"{NOT_WRITTEN}: {problem}. {DAMAGE_ADVICE}"))
+                raise StateError(NOT_WRITTEN, why=problem or "", do=DAMAGE_ADVICE)
             self._has_failed = problem is not None
             if problem is not None and not averager.leaving:
-                self._emit(Warning(f"a checkpoint was not written; training continues: {problem}"))
+                self._emit(Warning(f"{NOT_WRITTEN}; training continues: {problem}"))
             interval_s = max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))
             self._next_at = began + interval_s
             self._latest_at = began + MOST_INTERVALS * interval_s
             common.on_saved(interval_s)
-            return None if self._written == newest else problem
+            if self._written != newest:
+                raise HomeError(NOT_WRITTEN, why=problem or "", do="free some disk space, and leave the peer running")
 
 
 def save_position(store: RunStore, states: Sequence[GlobalState], position: dict[str, Any]) -> None:

@@ -16,6 +16,7 @@ from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.state import state_store, vectors
 from swarm.averaging.state.global_state import initial_state, initial_state_from_parts
 from swarm.averaging.state.state_store import StateStore
+from swarm.errors import HomeError, StateError
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION, MINIMAL_RETENTION
 from swarm.host.store.states import StoredState
 from swarm.train.storage import autosave, checkpoint, state_file
@@ -52,9 +53,7 @@ async def reach(peer, version):
 
 
 def save(peer, folder):
-    return Autosave(peer.events.append, store=StateStore(FILE_RETENTION)).write(
-        folder, peer.averager, dict, num_fragments=1
-    )
+    Autosave(peer.events.append, store=StateStore(FILE_RETENTION)).write(folder, peer.averager, dict, num_fragments=1)
 
 
 def load(folder):
@@ -141,7 +140,8 @@ def test_a_checkpoint_replaces_the_results_and_is_written_once(tmp_path, no_auto
         weights = state.weights[:]
         results = peer.disk.spool.sizes("result-")
         assert state.source.num_steps == state.version == 3 and saving.is_due(peer.averager)
-        assert save(peer, tmp_path) is None and save(peer, tmp_path) is None
+        save(peer, tmp_path)
+        save(peer, tmp_path)
         assert state.source.num_steps == 0 and not saving.is_due(peer.averager)
         first, second = tmp_path.glob("*/*.safetensors")
         assert first.samefile(second) and load(tmp_path).digest == state.digest
@@ -174,7 +174,8 @@ def test_a_full_disk_loses_neither_a_version_nor_the_drift(tmp_path, no_autosave
         for target, replacement in ((f"{state_file.__name__}.free_bytes", lambda folder: 0), ("os.fsync", fail)):
             with monkeypatch.context() as patch:
                 patch.setattr(target, replacement)
-                assert "disk" in save(peer, tmp_path)
+                with pytest.raises(HomeError, match="was not written"):
+                    save(peer, tmp_path)
         assert state_of(peer).version == 2 and load(tmp_path).digest == stored
         assert sum("No space left" in text and "rounds" in text for text in warnings_of(peer)) == 1
         await reach(peer, 3)
@@ -201,7 +202,8 @@ def test_a_damaged_file_is_noticed_and_the_state_downloaded(tmp_path, no_autosav
         else:
             for name, size in peer.disk.spool.sizes("result-").items():
                 peer.disk.spool.write(name, b"\1\2", size - 8)
-        save(peer, tmp_path)
+        with pytest.raises(StateError):
+            save(peer, tmp_path)
         assert any("was not written" in text and "damaged" in text for text in warnings_of(peer))
         assert len(checkpoint.all_checkpoints(tmp_path)) == 1
         await asyncio.sleep(30)
@@ -222,7 +224,8 @@ def test_rounds_of_two_peers_go_on_if_damage_is_found_outside_a_commit(tmp_path,
         with next(tmp_path.glob("*/*.safetensors")).open("r+b") as file:
             file.seek(-1024, 2)
             file.write(b"\1\2")
-        save(peer, tmp_path)
+        with pytest.raises(StateError):
+            save(peer, tmp_path)
         assert state_of(peer).has_damaged_files
         await asyncio.sleep(1)
         assert peer.averager.abstains() == [0], "or the other peer would have no majority, and no newer state to give"
@@ -250,7 +253,8 @@ def test_damage_at_a_lone_peer_gets_no_valid_hash(tmp_path, no_autosave, rounds_
         await asyncio.sleep(30)
         assert state_of(peer).version == 2 + rounds_before
         assert [text for text in warnings_of(peer) if f"{path} is damaged" in text and "intact checkpoint" in text]
-        save(peer, tmp_path)
+        with pytest.raises(StateError):
+            save(peer, tmp_path)
         assert len(checkpoint.all_checkpoints(tmp_path)) == 2 and load(tmp_path).digest == intact
 
     play_live(scenario, **PLAIN)
@@ -277,7 +281,7 @@ def test_older_checkpoints_give_way_to_the_results_of_the_next_rounds(tmp_path, 
         monkeypatch.setattr(state_file, "free_bytes", free_bytes)
         for version in (1, 2, 3):
             await reach(peer, version)
-            assert save(peer, tmp_path) is None
+            save(peer, tmp_path)
         assert free_bytes(tmp_path) > state_of(peer).num_bytes and load(tmp_path).version == 3
 
     play_live(scenario, **PLAIN)

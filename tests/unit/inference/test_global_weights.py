@@ -73,6 +73,22 @@ def test_a_running_peer_is_asked_for_its_newest_state(found, tmp_path):
     assert "Your peer is still running" in notes[0]
 
 
+@pytest.mark.parametrize("which", ["auto", "newest"])
+def test_an_older_checkpoint_is_not_passed_off_as_the_newest(found, tmp_path, which):
+    older = make_home(tmp_path, found) / "checkpoints" / "000001"
+
+    def answer(request):
+        if request["command"] == "checkpoint":
+            raise HomeError("a checkpoint was not written", why="no space left", do="free some disk space")
+        return {"run_id": found.run.run_id}
+
+    with contextlib.closing(ControlSocket(tmp_path, answer)):
+        with pytest.raises(StateError, match="cannot save its newest weights") as refusal:
+            from_folder(tmp_path, say=print, which=which)
+        assert "no space left" in refusal.value.why and refusal.value.do.endswith(f"--home {older}")
+        assert digests(from_folder(older, say=print, which=which)) == digests(found)
+
+
 def test_loading_sets_the_model_to_the_states(found: GlobalWeights, home: Path) -> None:
     again = from_folder(home, say=print)
     parameters = dict(again.load().model.named_parameters())

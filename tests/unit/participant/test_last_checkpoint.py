@@ -20,7 +20,7 @@ def no_waiting(monkeypatch):
 def save(*, failures, asked_to_stop=False):
     """Returns the peer and its events."""
     peer, bus, stop, events = mock.Mock(), Bus(), Stop(), []
-    peer.write_checkpoint.side_effect = ["the disk is full"] * failures + [None]
+    peer.write_checkpoint.side_effect = [HomeError("not written", why="the disk is full")] * failures + [None]
     bus.listen(events.append)
     stop.asked = asked_to_stop
     run_ending.save_last_checkpoint(peer, PeerConfig(ui="json"), bus, stop)

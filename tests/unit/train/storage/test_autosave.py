@@ -14,7 +14,7 @@ import torch
 
 from swarm.averaging.decisions.common_versions import CommonVersions
 from swarm.averaging.state.global_state import GlobalState
-from swarm.errors import DiskFull
+from swarm.errors import DiskFull, HomeError
 from swarm.events import Event
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.train.storage import autosave, checkpoint
@@ -182,7 +182,8 @@ def test_a_full_disk_is_a_warning_and_tried_again(tmp_path: Path, monkeypatch: p
     peer = Peer(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(checkpoint, "atomic_write", lambda *_: (_ for _ in ()).throw(DiskFull("full", why="no space")))
-        peer.write()
+        with pytest.raises(HomeError, match="was not written"):
+            peer.write()
     assert len(peer.events) == 1 and "full (no space)" in str(peer.events[0]) and peer.newest() is None
     peer.write()
     assert peer.newest() is not None
