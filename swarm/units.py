@@ -18,6 +18,7 @@ _BYTE_UNITS = {
 _COUNT_UNITS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
 RATE_UNITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 TIME_UNITS = {"s": 1.0, "ms": 1e-3, "us": 1e-6}
+FEWEST_PERCENT_ROWS = 20
 DURATIONS = {"min": 60.0, "h": 3600.0, "d": 86400.0}
 """for `parse_quantity`"""
 _PEER_ID = r"[1-9A-HJ-NP-Za-km-z]{32,64}"  # base58, as libp2p writes it
@@ -84,6 +85,11 @@ def format_count(count: float) -> str:
 def format_ratio(ratio: float) -> str:
     """2.96 -> "3", 0.254 -> "0.25", 1432.1 -> "1,432"."""
     return f"{ratio:,.0f}" if ratio >= 10 else f"{float(f'{ratio:.2g}'):f}".rstrip("0").rstrip(".")
+
+
+def format_share(share: float, rows: int) -> str:
+    """The share of `rows` answers that are right. A percentage of a few would claim a precision that it lacks."""
+    return f"{100 * share:.1f} %" if rows >= FEWEST_PERCENT_ROWS else f"{round(share * rows)} of {rows}"
 
 
 def format_seconds(seconds: float) -> str:

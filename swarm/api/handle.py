@@ -26,6 +26,7 @@ from swarm.units import DURATIONS, printable
 lazy from swarm.inference.current_model import load_current_model
 lazy from swarm.inference.global_weights import Which, from_home
 lazy from swarm.inference.run_export import export_adapter, export_run
+lazy from swarm.inference.swarm_download import keeping_downloads
 lazy from swarm.participant.contacts.invitation import invite_line, with_name
 
 _RESTART_S = 60.0
@@ -170,11 +171,16 @@ class PeerHandle:
         """Write the model as a Hugging Face folder, or only its PEFT adapter, like `swarm export`.
 
         `checkpoint` is "newest", "best" (on held-out text), or "auto": the best one if the run is complete and has
-        overfitted. `license` and `language`, such as "mit" and "en,de", are for the model card."""
+        overfitted. `license` and `language`, such as "mit" and "en,de", are for the model card.
+
+        With "auto", it raises `SwarmError` and writes nothing if the original model is clearly better."""
         self._write_checkpoint()
-        weights = from_home(self.home, run_id=self.run_id, with_base=not adapter, say=self._say, which=checkpoint)
-        weights = replace(weights, provenance=weights.provenance.with_choices(license, language))
-        (export_adapter if adapter else export_run)(weights, Path(folder), say=print_stderr)
+        with keeping_downloads():
+            weights = from_home(self.home, run_id=self.run_id, with_base=not adapter, say=self._say, which=checkpoint)
+            if checkpoint == "auto":
+                weights.check_wanted('checkpoint="{}"')
+            weights = replace(weights, provenance=weights.provenance.with_choices(license, language))
+            (export_adapter if adapter else export_run)(weights, Path(folder), say=print_stderr)
         return Path(folder).expanduser().resolve()
 
     def model(self, *, adapter: bool = False, checkpoint: Which = "auto", device: str = "cpu") -> Any:

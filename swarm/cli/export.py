@@ -6,7 +6,8 @@
     swarm export my-model --initial-peers /ip4/203...   from any swarm
 
 From a home folder it takes the newest checkpoint, or the best one if the run is complete and has overfitted; the peer
-may run or not. From a live swarm it downloads and checks the model as a newcomer does.
+may run or not. From a live swarm it downloads and checks the model as a newcomer does. If the original model is clearly
+better, it writes nothing and exits with 1, unless you give --newest or --best.
 
 AutoModelForCausalLM.from_pretrained("my-model") then loads it without swarm installed. Its model card (README.md) says
 what it was trained on and how to use it.
@@ -45,6 +46,7 @@ lazy from swarm.inference.global_weights import GlobalWeights
 lazy from swarm.inference.local_model import LocalModel
 lazy from swarm.inference.model_placement import in_fp32_if_possible
 lazy from swarm.inference.opened_model import load_export, open_model, usual_format
+lazy from swarm.inference.swarm_download import keeping_downloads
 lazy from swarm.model.export.hf_folder import check_replaceable
 lazy from swarm.model.export.provenance import Provenance
 lazy from swarm.model.fragments import embedding_rows
@@ -89,7 +91,7 @@ def run(options: argparse.Namespace) -> int:
     if not options.initial_peers and enclosing_run_folder(options.home) is None:
         home_with_run(options.home, options.run_id)
     import_quickly(["swarm.inference.run_export"])
-    with prefer_cache():
+    with prefer_cache(), keeping_downloads():
         return _export(options, targets)
 
 
@@ -97,6 +99,7 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
     Provenance().with_choices(options.license, options.language)  # a mistake is reported before any download
     if options.out is not None:
         check_replaceable(options.out.expanduser().resolve())
+    which = chosen_checkpoint(options)
     if options.initial_peers:
         found = global_weights.from_swarm(
             options.initial_peers,
@@ -105,6 +108,7 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
             say=say,
             join_timeout_s=options.join_timeout_s,
             with_base=not options.adapter,
+            which=which,
         )
     else:
         found = global_weights.from_folder(
@@ -113,8 +117,10 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
             base=options.base,
             with_base=not options.adapter,
             say=say,
-            which=chosen_checkpoint(options),
+            which=which,
         )
+    if which == "auto":
+        found.check_wanted()
     found = replace(found, provenance=found.provenance.with_choices(options.license, options.language))
     if targets is not None:
         targets.prepare(found, _torch_dtype(options.dtype))
@@ -127,8 +133,7 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
         card_samples=options.card_samples,
     )
     if not options.json:
-        which = " (the best checkpoint)" if found.is_best else ""
-        what = f"{result['tokens']:,} tokens{which}"
+        what = f"{result['tokens']:,} tokens" + " (the best checkpoint)" * found.is_best
         print(f"{result['run_id']}: {what}" + (f", written to {result['folder']}" if result["folder"] else ""))
     if targets is not None:
         result |= targets.write()
@@ -139,7 +144,7 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
             print("\n".join(quoted(options.prompt + result["sample"])))
     if options.json:
         print(json.dumps(result))
-    return 0
+    return 1 if targets is not None and targets.is_wrong else 0
 
 
 def write(

@@ -73,6 +73,8 @@ class GgufTargets:
             raise ConfigError("--gguf and --ollama are for a whole model", do="leave out --adapter")
         self._options, self._bits = options, options.quantize
         self._ollama = None if options.ollama is None else OllamaModel(options.ollama)
+        self.is_wrong = False
+        """Whether `write` has found that another program does not run the model correctly"""
 
     def prepare(self, found: GlobalWeights, dtype: torch.dtype | None) -> None:
         options, self._found, self._file = self._options, found, None
@@ -138,6 +140,7 @@ class GgufTargets:
             compared["Ollama"] = compare_answers(prompts, ours, self._ollama.ask)
             self._ollama.unload()
             self._show("\n".join(comparison_lines("Ollama", compared["Ollama"], self._bits)))
+        self.is_wrong = not self._bits and any(map(_mostly_differ, compared.values()))
         return {program: [vars(answer) for answer in answers] for program, answers in compared.items()}
 
     def _show(self, text: str) -> None:
@@ -155,13 +158,17 @@ def comparison_lines(program: str, answers: Sequence[ComparedAnswer], bits: int 
     if different and bits:
         closer = "with --quantize 8" if bits < 8 else "without --quantize"
         lines.append(f"Quantization changes answers, above all those of small models. They stay closer {closer}.")
-    elif 2 * len(different) > len(answers):
+    elif _mostly_differ(answers):
         lines.append(
-            runnable(f"warning: {program} may not run this model correctly. Try --dtype fp32, or use swarm serve")
+            runnable(f"{program} does not seem to run this model correctly. Try --dtype fp32, or use swarm serve")
         )
     elif different:
         lines.append("Rounding can decide between two tokens that are about equally likely.")
     return lines
+
+
+def _mostly_differ(answers: Sequence[ComparedAnswer]) -> bool:
+    return 2 * sum(not answer.is_same for answer in answers) > len(answers)
 
 
 def _release_memory() -> None:

@@ -69,7 +69,7 @@ def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_mutually_exclusive_group()
     group.add_argument("--best", action="store_true", help="the checkpoint with the best held-out score")
     group.add_argument(
-        "--newest", action="store_true", help="the newest checkpoint, even if a complete run has a clearly better one"
+        "--newest", action="store_true", help="the newest checkpoint, even if another model is clearly better"
     )
 
 

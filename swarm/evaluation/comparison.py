@@ -53,7 +53,9 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
         )
     warnings = _degeneration(before, after, common.answers)
     samples = _samples(before, after, used.answers, has_degenerated=bool(warnings))
+    verdict = verdict_of(old, new) if any(common) else ""
     if not math.isfinite(sum(filter(None, new["loss"]))):
+        verdict = "worse"
         warnings.append("the loss is not finite, so the model has diverged")
     warnings += _left_out(after, subset, used)
     return Scorecard(
@@ -61,7 +63,7 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
         bits_per_byte=next(iter(in_bits), None),
         samples=samples,
         warnings=warnings,
-        verdict=verdict_of(old, new) if any(common) else "",
+        verdict=verdict,
     )
 
 

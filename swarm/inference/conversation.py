@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.messages import Message
+from swarm.errors import ConfigError
 from swarm.inference.generation import TokenSampler, generate_tokens, ids_to_text, text_to_ids
 from swarm.inference.opened_model import OpenedModel
 from swarm.inference.reply_parser import ReplyParser
@@ -92,22 +93,23 @@ class Conversation:
         return content.lstrip()  # some templates write a space before an answer
 
     def _prompt(self, asked: str) -> list[int]:
-        """Token ids of the history and the new line. Old turns make room for the answer, but the line itself is cut
-        only if it fills the whole context."""
+        """Token ids of the history and the new line. Old turns make room for the answer. A plain text that fills the
+        whole context loses its beginning. Raises ConfigError for such a message, which is not answered in part."""
         room = self._room - min(self._max_tokens, self._room // 2)
-        num_turns = len(self._turns)
+        turns = list(self._turns)
         while len(ids := self._written(asked)) > room and self._turns:
             del self._turns[0]
-        if dropped := num_turns - len(self._turns):
+        if len(ids) >= self._room and self._template is not None:
+            self._turns = turns
+            raise ConfigError(self._full_context(f"a prompt of {len(ids):,} tokens is too long", "Send it in parts"))
+        if dropped := len(turns) - len(self._turns):
             what = "the oldest turn was" if dropped == 1 else f"the {dropped} oldest turns were"
             self._warn(self._full_context(f"{what} forgotten", "A lower --max-tokens leaves more room"))
         if len(ids) < self._room:
             return ids
-        # the system prompt and most instructions are at the beginning of a chat
-        head = 0 if self._template is None else room // 2
-        what = f"{len(ids) - room:,} tokens were cut from the {'middle' if head else 'beginning'} of the prompt"
+        what = f"{len(ids) - room:,} tokens were cut from the beginning of the prompt"
         self._warn(self._full_context(what, "Send it in parts"))
-        return ids[:head] + ids[head - room :]
+        return ids[-room:]
 
     def _full_context(self, what: str, advice: str) -> str:
         if self._context < self._target.longest_context:

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import torch
 
+from swarm.averaging.decisions.finality import total_tokens
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
@@ -37,7 +38,7 @@ from swarm.observer import Observer
 from swarm.participant.entry.run_folder import allow_local_copy, check_has_base, noted_files, resolve_base_folder
 from swarm.participant.reports import report
 from swarm.participant.reports.contributor_book import read_names
-from swarm.participant.reports.provenance_exchange import ask_provenance
+from swarm.participant.reports.provenance_exchange import CALL_S, MAX_ASKED, ask_provenance
 from swarm.participant.result.own_result import is_best_the_result
 from swarm.train.holding import held_model
 from swarm.train.holding.base_cache import BaseCache
@@ -45,9 +46,10 @@ from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import load_result
-from swarm.train.storage.scorecard import Scorecard, read_scorecard
+from swarm.train.storage.scorecard import MAX_SCORECARD_BYTES, Scorecard, read_scorecard
 from swarm.train.storage.spare_disk import with_spares
-from swarm.train.storage.validation_record import read_validations
+from swarm.train.storage.validation_record import MILESTONES, change_of, read_validations
+from swarm.ui.scorecard_text import verdict_line
 from swarm.ui.status import validation_line
 
 Say = Callable[[str], None]
@@ -56,6 +58,8 @@ Which = Literal["newest", "best", "auto"]
 OUTDATED_SHARE = 0.02
 OUTDATED_ROUNDS = 2
 """Fragments have separate rounds, so one is outdated only if it lacks both this share and this many rounds"""
+RECENT_MILESTONES = 1.5
+"""A validation that is older says nothing about the present weights"""
 
 
 class _PartialModel(StateError):
@@ -95,6 +99,22 @@ class GlobalWeights:
     """of the model that the run started from"""
     store: RunStore | None = None
     """the run's folder, unless the weights are from a live swarm"""
+    harm: str = ""
+    """The score by which the original model is clearly better than these weights; empty if there is none"""
+    is_rolled_back: bool = False
+    """whether the owner has discarded these weights"""
+
+    def check_wanted(self, option: str = "--{}") -> None:
+        """Raises StateError for weights that are exported only if they are asked for by name. `option` formats such a
+        name as the user would give it."""
+        has_best = self.store is not None and bool(checkpoint.all_checkpoints(self.store.best))
+        anyway = "To export it anyway, add " + " or ".join(map(option.format, ["newest", *["best"] * has_best]))
+        if self.harm:
+            do = f"keep the original, or train again with a lower --lr or more text. {anyway}"
+            raise StateError("the original model is better, so nothing is exported", why=self.harm, do=do)
+        if self.is_rolled_back:
+            why = "the owner has returned the run to earlier weights"
+            raise StateError("this model was discarded", why=why, do=f"start your peer, and try again. {anyway}")
 
     @property
     def tokens(self) -> int:
@@ -170,7 +190,7 @@ def from_home(
     others = [Home.open(other, exclusive=False).run_folder(run.run_id) for other in other_homes]
     folder = home.run_folder(run.run_id)
     load_stored = partial(_saved, run, RunStore(folder), which, base=base, with_base=with_base, say=say, others=others)
-    fetch = partial(_from_own_swarm, home, run, base=base, with_base=with_base, say=say)
+    fetch = partial(_from_own_swarm, home, run, base=base, with_base=with_base, say=say, which=which)
     if other_homes or not home.join_maddrs:
         return load_stored()
     try:
@@ -190,16 +210,20 @@ def from_home(
     return load_stored()
 
 
-def _from_own_swarm(home: Home, run: RunConfig, *, base: str | None, with_base: bool, say: Say) -> GlobalWeights:
+def _from_own_swarm(
+    home: Home, run: RunConfig, *, base: str | None, with_base: bool, say: Say, which: Which
+) -> GlobalWeights:
     store = home.run_store(run.run_id)
     base = base or resolve_base_folder(run, store, None)
     if base is not None and is_received(base):  # the running peer writes to that folder
         base = None
     peers = [*home.join_maddrs, *home.address_book]
-    found = from_swarm(peers, run_id=run.run_id, base=base, with_base=with_base, say=say, home=home.path)
+    found = from_swarm(peers, run_id=run.run_id, base=base, with_base=with_base, say=say, home=home.path, which=which)
     names = {**read_names(store), **found.chosen_names}
     provenance = stored_provenance(store) or found.provenance
-    return replace(found, chosen_names=names, provenance=provenance, files=noted_files(run, store) or LocalFiles())
+    harm = found.harm or _stored_harm(store, run, found.states)
+    files = noted_files(run, store) or LocalFiles()
+    return replace(found, chosen_names=names, provenance=provenance, files=files, harm=harm)
 
 
 def from_swarm(
@@ -211,23 +235,26 @@ def from_swarm(
     say: Say,
     join_timeout_s: float = 20.0,
     home: Path | None = None,
+    which: Which = "newest",
 ) -> GlobalWeights:
     """Each fragment at its newest version that several peers attest, downloaded from them. `home` has the ticket
     of a private run. Raises SwarmError."""
     with Observer(initial_peers, run_id=run_id, join_timeout_s=join_timeout_s, home=home) as observer:
         observer.ask_everybody()
         base = fetch_model(observer, base, with_base=with_base, say=say, home=home)
+        served = {index for status in observer.network.directory.alive().values() for index in status.held()}
         held = _unloaded(observer.run, base, with_base=with_base)
         states = fetch_weights(observer, {index: one.numel for index, one in held.layouts.items()}, home, say)
         for note in observer.notes:
             say(note)
-        if warning := _outdated_warning(states):
-            say(warning)
+        if len(served) < observer.run.fragments:  # the others are spare copies
+            _check_ages(states, which, say)
         chosen_names = {seen.peer_id: seen.status.name for seen in observer.seen()}
         network = observer.network
         provenance = network.run(ask_provenance(observer.run, network, map(peer_id_of, initial_peers)))
         progress = _progress_of(observer.run, None, states)
         _say_if_incomplete(progress, say)
+        card = network.run(_ask_scorecard(observer)) if progress.is_complete else None
         return GlobalWeights(
             observer.run,
             held,
@@ -238,7 +265,20 @@ def from_swarm(
             missing_tokens=progress.missing_tokens,
             is_complete=progress.is_complete,
             provenance=provenance or Provenance(),
+            harm=_harm_in(card),
         )
+
+
+async def _ask_scorecard(observer: Observer) -> Scorecard | None:
+    """That of the result of a complete run, from a peer that the run trusts."""
+    network = observer.network
+    for peer_id in [one for one in network.directory.alive() if observer.run.trusts(one)][:MAX_ASKED]:
+        with contextlib.suppress(NetworkError, ValueError):  # it has none
+            _, body = await network.endpoint.call(
+                peer_id, "scorecard", deadline_s=CALL_S, max_answer=MAX_SCORECARD_BYTES
+            )
+            return Scorecard.model_validate_json(body)
+    return None
 
 
 def given_names(observer: Observer) -> list[str]:
@@ -341,10 +381,10 @@ def _saved(
             do="try again while those peers are online, or give the address of one with --initial-peers",
         )
     has_copies = any(state.digest not in own_digests for state in saved.states)
-    if has_copies and (warning := _outdated_warning(saved.states)):
+    if has_copies and _outdated_layers(saved.states):
         if not accepts_outdated:
             raise _OutdatedSpares
-        say(warning)
+        _check_ages(saved.states, which, say)
     is_best = which == "best"
     newest = saved
     progress = _progress_of(run, store, newest.states)
@@ -370,20 +410,52 @@ def _saved(
         progress.is_complete,
         stored_provenance(store) or Provenance(),
         store,
+        _stored_harm(store, run, saved.states),
+        progress.awaits_rollback,
     )
 
 
-def _outdated_warning(states: Sequence[GlobalState]) -> str:
+def _harm_in(card: Scorecard | None) -> str:
+    if card is None or card.verdict != "worse":
+        return ""
+    return f"on held-out rows: {verdict_line(card)}" if card.scores else "the loss is not finite"
+
+
+def _stored_harm(store: RunStore, run: RunConfig, states: Sequence[GlobalState]) -> str:
+    """`GlobalWeights.harm` by the scorecard of these weights, or else by a validation from shortly before them."""
+    card = read_scorecard(store)
+    if card is not None and card.verdict and card.digests == [state.digest for state in states]:
+        return _harm_in(card)
+    record = read_validations(store)
+    if record is None or record.first.swarm_tokens:
+        return ""
+    tokens, control = min(state.tokens for state in states), states[0].control
+    result = record.best if record.best.swarm_tokens == tokens else record.newest
+    earliest = tokens - RECENT_MILESTONES * total_tokens(run, control.changes) / MILESTONES
+    if result.swarm_tokens <= max(earliest, control.rollback_tokens) or change_of(record.first, result) != "worse":
+        return ""
+    scores = f"{validation_line(result)}, and the original {validation_line(record.first)}"
+    return f"on held-out rows, the model after {result.swarm_tokens:,} tokens has {scores}"
+
+
+def _check_ages(states: Sequence[GlobalState], which: Which | Path, say: Say) -> None:
+    """Raises StateError if some layers are outdated, unless a checkpoint was asked for by name."""
+    if not (ages := _outdated_layers(states)):
+        return
+    if which == "auto":
+        do = "try again while the peers that train them are online, or add --newest to take this model anyway"
+        raise StateError("some layers are outdated", why=ages, do=do)
+    say(f"warning: some layers are outdated: {ages}")
+
+
+def _outdated_layers(states: Sequence[GlobalState]) -> str:
     """Empty if the fragments are of about the same age."""
     newest = max(states, key=lambda state: state.tokens)
     fewest = min(state.tokens for state in states)
     tolerance = max(OUTDATED_SHARE, OUTDATED_ROUNDS / max(1, newest.version))
     if fewest >= (1 - tolerance) * newest.tokens:
         return ""
-    return (
-        f"warning: some layers are outdated, with {fewest:,} tokens against {newest.tokens:,}, so this model may be"
-        " much worse than the swarm's. Try again while the peers that train them are online"
-    )
+    return f"they have {fewest:,} tokens against {newest.tokens:,}, so this model may be much worse than the swarm's"
 
 
 def _ask_for_checkpoint(store: RunStore, run: RunConfig) -> bool:

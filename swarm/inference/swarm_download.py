@@ -1,5 +1,5 @@
 """Downloads a model from a live swarm for a command. What is large goes to a folder in which the same command continues
-after a kill, and which is deleted at the exit once the download is complete."""
+after a kill, and which is deleted at the exit once the download is complete, unless the export has failed."""
 
 import atexit
 import contextlib
@@ -27,6 +27,20 @@ from swarm.train.holding.model_sharing import ModelReceiver
 
 ABANDONED_S = 7 * 86_400
 """An interrupted download is deleted after this time"""
+
+_complete: set[Path] = set()
+"""The downloads that are deleted at the exit"""
+
+
+@contextlib.contextmanager
+def keeping_downloads() -> Iterator[None]:
+    """If the body fails, keep what it has downloaded, so that the next attempt does not take hours again."""
+    earlier = set(_complete)
+    try:
+        yield
+    except BaseException:
+        _complete.intersection_update(earlier)
+        raise
 
 
 def fetch_weights(
@@ -90,7 +104,13 @@ def _download_folder(name: str, num_bytes: int, home: Path | None) -> Iterator[P
         yield folder
     except OSError as error:
         raise HomeError(f"cannot write the model to {folder}", why=str(error), do="free some disk space") from None
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    _complete.add(folder)
+    atexit.register(_remove_if_used, folder)
+
+
+def _remove_if_used(folder: Path) -> None:
+    if folder in _complete:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _lasting_folder(name: str, home: Path | None) -> Path | None:

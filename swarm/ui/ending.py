@@ -71,12 +71,22 @@ def ending_of(
     }
     if ollama_options is None:
         del steps["in Ollama"]
+    verdict = scorecard.verdict if scorecard is not None else ""
+    if verdict == "worse" or (not verdict and _has_got_worse(record)):
+        summary.append("The original model is better, so keep using it. A plain export refuses this one.")
+        steps = {"anyway": steps["export it"] + ("" if source.endswith(" --best") else " --newest")}
     if swarm:
         summary.append("This peer holds a part of the model. An export needs a running peer for each part.")
         steps = steps if stays else {"offer it": f"{start_words('peer')} --stay{where}", **steps}
     summary += notes
     summary.append("The model can repeat its training text; its card names files and peers.")
     return Complete(summary, steps, None if scorecard is None else scorecard.model_dump())
+
+
+def _has_got_worse(record: ValidationRecord | None) -> bool:
+    if record is None or record.first.swarm_tokens:
+        return False
+    return change_of(record.first, record.best if record.prefers_best else record.newest) == "worse"
 
 
 def _has_several_texts(store: RunStore) -> bool:
@@ -106,7 +116,7 @@ def held_out_summary(record: ValidationRecord) -> list[str]:
     for at, result in {one.swarm_tokens: one for one in (first, chosen, record.newest)}.items():
         mark = " (the best)" if record.prefers_best and at == chosen.swarm_tokens else ""
         lines.append(f"  {f'after {at:,} tokens' if at else 'at the start':<28}{validation_line(result)}{mark}")
-    if not first.swarm_tokens and change_of(first, chosen) == "worse":
+    if _has_got_worse(record):
         lines.append("Training has made the model worse. Try a lower learning rate, or more text.")
     return lines
 

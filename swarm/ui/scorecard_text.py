@@ -7,7 +7,7 @@ from itertools import compress
 
 from swarm.host.program import runnable
 from swarm.train.storage.scorecard import ComparedAnswers, ComparedScore, Scorecard
-from swarm.units import printable
+from swarm.units import format_share, printable
 
 WIDTH, CARD_CHARS, SHOWN_SAMPLES, SHOWN_CONTRIBUTORS = 79, 200, 2, 6
 OTHER_ROWS = "measured on another peer's rows"
@@ -84,7 +84,7 @@ def scorecard_markdown(card: Scorecard, *, title: str = "On held-out rows", labe
 
 def _cells(score: ComparedScore) -> list[str]:
     before, after = (
-        "-" if value is None else _percent(value) if score.is_share else f"{value:.3f}"
+        "-" if value is None else format_share(value, score.rows) if score.is_share else f"{value:.3f}"
         for value in (score.before, score.after)
     )
     return [_one_line(score.name, 30), before, after, f"{score.rows:,}", score.verdict]

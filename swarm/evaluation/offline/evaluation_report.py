@@ -3,7 +3,7 @@ card."""
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,7 @@ from swarm.evaluation.offline.card_note import CardNote
 from swarm.model.export import model_card
 from swarm.train.storage.scorecard import Scorecard
 from swarm.ui.scorecard_text import LABELS, scorecard_lines, scorecard_markdown
-from swarm.units import printable
+from swarm.units import FEWEST_PERCENT_ROWS, format_share, printable
 
 Report = dict[str, Any]
 
@@ -93,13 +93,9 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
         rows = [[printable(one["name"]), f"{one['reward']:.3f}", f"{one['questions']:,}"] for one in rewarded]
         found.append(("Reward", ["source", "mean", "rows"], rows))
     if report.get("raft"):
+        questions = sum(score["questions"] for score in report["raft"])
         rows = [
-            *_scores(report["raft"]),
-            [
-                "average",
-                *(f"{100 * report['raft_average'][key]:.1f}" for key in ("quasi_exact_match", "macro_f1")),
-                str(sum(score["questions"] for score in report["raft"])),
-            ],
+            *map(_raft_row, [*report["raft"], {**report["raft_average"], "name": "average", "questions": questions}])
         ]
         found.append(("RAFT, 5 examples shown, three trials", _SCORE_COLUMNS, rows))
     if report.get("raft_commonest_label"):
@@ -125,17 +121,24 @@ def _raft_comparison(report: Mapping[str, Any]) -> tuple[str, list[str], list[li
         if key in report:
             heads.append(printable(label, max_chars=12))
             columns.append([score["quasi_exact_match"] for score in report[key]])
-    cells = [[f"{100 * share:.1f}" for share in (*column, statistics.fmean(column))] for column in columns]
+    counts = [score["questions"] for score in report["raft"]]
+    cells = [
+        [*map(_raft_cell, [*column, statistics.fmean(column)], [*counts, sum(counts)], strict=True)]
+        for column in columns
+    ]
     rows = [list(row) for row in zip([*commonest, "average"], *cells, strict=True)]
     return f"RAFT beside its baselines, % right, context of {report['raft_context']:,} tokens", heads, rows
 
 
 def _accuracy(score: Mapping[str, Any]) -> list[str]:
     share, rows = score["quasi_exact_match"], score["questions"]
+    name = printable(score["name"], max_chars=28)
+    if rows < FEWEST_PERCENT_ROWS:
+        return [name, format_share(share, rows), "-", "-", str(rows)]
     low, high = stats.binomtest(round(share * rows), rows).proportion_ci(method="wilson")
     return [
-        printable(score["name"], max_chars=28),
-        f"{100 * share:.1f} %",
+        name,
+        format_share(share, rows),
         f"{100 * low:.1f} to {100 * high:.1f}",
         f"{100 * score['macro_f1']:.1f} %",
         f"{rows:,}",
@@ -149,13 +152,11 @@ def _comparison(report: Mapping[str, Any]) -> tuple[Scorecard, dict[str, Any]]:
     return Scorecard.model_validate(report["comparison"]), {"title": title, "labels": labels}
 
 
-def _scores(scores: Sequence[Mapping[str, Any]]) -> list[list[str]]:
-    return [
-        [
-            score["name"],
-            f"{100 * score['quasi_exact_match']:.1f}",
-            f"{100 * score['macro_f1']:.1f}",
-            str(score["questions"]),
-        ]
-        for score in scores
-    ]
+def _raft_row(score: Mapping[str, Any]) -> list[str]:
+    questions = score["questions"]
+    macro_f1 = f"{100 * score['macro_f1']:.1f}" if questions >= FEWEST_PERCENT_ROWS else "-"
+    return [score["name"], _raft_cell(score["quasi_exact_match"], questions), macro_f1, str(questions)]
+
+
+def _raft_cell(share: float, questions: int) -> str:
+    return format_share(share, questions).removesuffix(" %")  # the heading has the unit

@@ -25,12 +25,19 @@ from swarm.network.wire.records import Tip
 from swarm.participant.result.stored_weights import StoredWeights
 from swarm.participant.text.deleted_rows import is_text_withheld
 from swarm.participant.text.own_text import has_private_scores, own_validation_files
-from swarm.train.storage.scorecard import MAX_CONTRIBUTORS, Contributor, Scorecard, read_scorecard, write_scorecard
+from swarm.train.storage.scorecard import (
+    MAX_CONTRIBUTORS,
+    MAX_SCORECARD_BYTES,
+    Contributor,
+    Scorecard,
+    read_scorecard,
+    write_scorecard,
+)
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import OTHER_ROWS
 from swarm.units import format_time_left
 
-SCORECARD_CALLS, MAX_SCORECARD_BYTES, CALL_S = CallRate(10.0, burst=20), 128 * 1024, 10.0
+SCORECARD_CALLS, CALL_S = CallRate(10.0, burst=20), 10.0
 POLL_S, MAX_ASKED = 0.25, 3
 LINGER_S = 4.0
 """How long a peer that has measured stays for those that have not fetched its scorecard"""

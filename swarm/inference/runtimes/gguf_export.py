@@ -38,6 +38,8 @@ from swarm.model.skeleton import skeleton_from_config
 from swarm.train.storage.scorecard import prefers_greedy
 
 QUANTIZER_PROGRAM = "llama-quantize"
+OTHER_MODEL = "llama.cpp and Ollama would not compute the trained model"
+USE_FOLDER = "export a folder, and use it with swarm serve or transformers"
 
 
 class Quantization(NamedTuple):
@@ -110,19 +112,19 @@ class GgufExport:
     ) -> None:
         """Without `file`, a temporary one is written in the folder `scratch`. The default `dtype` is fp16, which keeps
         three more bits of the training's small changes than bf16. `bits`, `converter`: the values of --quantize and
-        --converter. Raises ConfigError if the model cannot be converted."""
+        --converter. Raises ConfigError if the model cannot be converted, or would become another one."""
         self._file, self._place, self._dtype = file, file or scratch / "swarm.gguf", dtype or torch.float16
         self._quantization = None if bits is None else choose_quantization(bits)
         config = checkpoint_config(found.run)
         rows = config.get_text_config().vocab_size
         self._found, self._say = found, say
         self._tokenizer = exported_tokenizer(found.run, model_type=config.model_type, rows=rows, base=found.base)
-        self._converter = find_converter(converter, config, self._tokenizer)
         self._format = prompt_format_of_run(found.run, self._tokenizer, rows, found.files)
         if self._format.has_bidirectional_prompt:
-            say(f"warning: {CAUSAL_ONLY}")
+            raise ConfigError(OTHER_MODEL, why=CAUSAL_ONLY, do=USE_FOLDER)
         if may_ignore_lm_head(found.run, config):
-            say("warning: llama.cpp and Ollama may ignore the trained LM head of this model")
+            raise ConfigError(OTHER_MODEL, why="they may ignore its trained LM head", do=USE_FOLDER)
+        self._converter = find_converter(converter, config, self._tokenizer)
 
     def check_space(self, ollama: OllamaModel | None) -> None:
         """Raises DiskFull if the conversion or Ollama would run out of disk space."""
@@ -190,5 +192,9 @@ class GgufExport:
         if runs_jinja and self._tokenizer.chat_template and (TemplateTraits(self._tokenizer).has_tools or not is_exact):
             return None
         if not is_exact:
-            self._say("warning: before Ollama 0.30, the chat template is only approximate for chats with several turns")
+            raise ConfigError(
+                "this Ollama would not prompt the model as it was trained",
+                why="before version 0.30, it can only approximate this chat template for chats with several turns",
+                do="update Ollama, or use llama.cpp with --gguf",
+            )
         return template

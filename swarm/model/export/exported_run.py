@@ -13,7 +13,7 @@ from huggingface_hub import hf_hub_download, try_to_load_from_cache
 
 from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.config.local_paths import without_folders
-from swarm.errors import SwarmError
+from swarm.errors import NewerFormat, SwarmError
 from swarm.host.store.run_store import RunStore
 from swarm.model.export.hf_folder import RUN_FILE
 
@@ -66,7 +66,7 @@ def run_of_model(
     source: str, revision: str | None = None, warn: Callable[[str], object] = lambda text: None
 ) -> RunConfig | None:
     """As `run_of_export`, for any folder or hub id. Another program may have written a file of that name, so one that
-    cannot be read is no error."""
+    cannot be read is no error. Raises NewerFormat, since the model may then need a mask that is unknown here."""
     folder = Path(source).expanduser()
     try:
         if not folder.is_dir():
@@ -74,6 +74,8 @@ def run_of_model(
                 return None  # the cache has recorded that there is no such file
             folder = Path(hf_hub_download(source, RUN_FILE, revision=revision)).parent
         return run_of_export(folder)
+    except NewerFormat:
+        raise
     except SwarmError as error:
         warn(f"cannot read {RUN_FILE} of {source}, so the model is assumed to be causal: {error.summary}")
     except OSError, ValueError:

@@ -97,7 +97,7 @@ def render_model_card(facts: ModelCardFacts) -> str:
     parts = [
         _front_matter(facts),
         f"# {run.name}",
-        f"{_what(facts)} of {facts.parameters:,} parameters, trained for {facts.tokens:,} tokens by a swarm: people"
+        f"{_what(facts)}, trained for {facts.tokens:,} tokens by a swarm: people"
         f"'s own computers on ordinary links, without a server. Run `{run.run_id}`.",
         *(["It builds on [earlier training](#earlier-training), which is not counted here."] if history else []),
         *(["## Results", facts.results] if facts.results else []),
@@ -176,9 +176,10 @@ def trained_part(run: RunConfig, tokens: int) -> RunConfig:
 
 def _what(facts: ModelCardFacts) -> str:
     if not facts.is_adapter:
-        return "A language model"
+        return f"A language model of {facts.parameters:,} parameters"
     source = facts.run.model.source
-    return f"LoRA adapters for {_harmless(source, max_chars=200) if source else 'a model'}"
+    base = _harmless(source, max_chars=200) if source else "a model"
+    return f"LoRA adapters of {facts.parameters:,} parameters for {base}"
 
 
 def _front_matter(facts: ModelCardFacts) -> str:

@@ -15,6 +15,8 @@ from swarm.train.storage.verdict import ScoreVerdict
 SCORECARD_FILE = RunStore.scorecard.path.name
 """In an export"""
 MAX_TEXT_CHARS, MAX_SAMPLES, MAX_CONTRIBUTORS = 500, 3, 21
+MAX_SCORECARD_BYTES = 128 * 1024
+"""In a message"""
 Text = Annotated[str, Field(max_length=MAX_TEXT_CHARS)]
 Count = Annotated[int, Field(ge=0, le=2**63)]
 

@@ -8,9 +8,11 @@ import pytest
 
 from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles
+from swarm.errors import NewerFormat
 from swarm.events import Warning
 from swarm.inference.opened_model import open_model
 from swarm.inference.run_export import export_run
+from swarm.model.export.exported_run import run_of_model
 from swarm.new_run.from_model import run_from_model
 from swarm.train.holding.model_details import previewed_run
 from tests.hub_support import small_hub
@@ -41,6 +43,12 @@ def test_hub_model_has_the_format_of_its_revision(export, tmp_path, monkeypatch)
             assert opened.run is None, "its files must not be read here"
         with open_model(Path("ada/tuned"), revision="other", device="cpu", say=said.append) as opened:
             assert not opened.prompt_format.has_bidirectional_prompt and "assumed to be causal" in said[-1]
+
+
+def test_a_model_of_a_newer_release_is_not_assumed_to_be_causal(tmp_path):
+    (tmp_path / "run.json").write_text('{"format": 1000}')
+    with pytest.raises(NewerFormat):
+        run_of_model(str(tmp_path))
 
 
 @pytest.mark.slow_repeats

@@ -126,15 +126,18 @@ def test_new_or_bidirectional_model_continues_the_text(options):
     assert shown(parrot) == "Hi\n"
 
 
-def test_cuts_of_the_prompt_are_reported():
+def test_old_turns_are_forgotten_and_a_message_that_does_not_fit_is_refused():
     parrot = reads_out("yes")
     talk, said = tuned_on_documents(parrot, context_length=100)
     list(talk.reply("Hi"))
     again(parrot, "no")
-    list(talk.reply("Shorten: " + "x" * 200 + " Thanks"))
-    assert shown(parrot).startswith("[Shorten: x") and shown(parrot).endswith("x Thanks]")
-    assert "oldest turn" in said[0] and "168 tokens were cut from the middle" in said[1]
-    assert all("--context-length allows up to 1,000" in text for text in said)
+    with pytest.raises(ConfigError, match=r"218 tokens is too long.*--context-length allows up to 1,000"):
+        list(talk.reply("Shorten: " + "x" * 200 + " Thanks"))
+    assert not said
+    list(talk.reply("x" * 60))
+    assert said == [
+        "the oldest turn was forgotten, because the context has 100 tokens. --context-length allows up to 1,000"
+    ]
     with pytest.raises(ConfigError, match="too large"):
         tuned_on_documents(parrot, context_length=1001)
 

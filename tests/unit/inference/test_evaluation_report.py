@@ -1,5 +1,6 @@
 """One report, as lines for a terminal and as tables for a card."""
 
+import re
 from typing import Any
 
 import pytest
@@ -55,6 +56,24 @@ def test_markdown_has_the_same_cells() -> None:
     assert "\n- Note: another." in text and "one thing" not in text
     assert "| piqa | acc_norm,none | 0.7500 |" in text
     assert all(line.count("|") == 4 for line in markdown({"lm_eval": REPORT["lm_eval"]}).splitlines() if "|" in line)
+
+
+def test_fewer_than_twenty_answers_are_a_count() -> None:
+    few = {**SCORE, "questions": 8}
+    score = {"name": "answers right", "before": 0.0, "after": 0.9474, "rows": 19, "is_share": True}
+    report = {
+        "tasks": [few],
+        "raft": [few],
+        "raft_average": few,
+        "raft_commonest_label": {"overruling": 0.5},
+        "raft_context": 512,
+        "comparison": {"scores": [score]},
+        "labels": ["original", "trained"],
+    }
+    for text in ("\n".join(report_lines(report)), markdown(report)):
+        assert all(count in text for count in ("0 of 19", "18 of 19", "4 of 8")) and text.count("5 of 8") == 5
+        assert not re.search(r"\d\.\d", text)
+    assert "95.0 %" in markdown({**report, "comparison": {"scores": [{**score, "after": 0.95, "rows": 20}]}})
 
 
 def test_bars_in_names_do_not_break_the_table() -> None:

@@ -154,6 +154,9 @@ def test_an_outdated_spare_copy_is_replaced_or_reported(
     notes = []
     assert from_folder(tmp_path, say=notes.append).tokens == tokens
     assert any("70 tokens against 240" in note for note in notes) == warns
+    if warns:
+        with pytest.raises(StateError, match="some layers are outdated"):
+            from_folder(tmp_path, say=print, which="auto")
 
 
 def test_missing_checkpoint_is_explained(found: GlobalWeights, tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from swarm.model.export.gguf_file import write_gguf
 from swarm.model.export.gguf_quantizer import write_quantized
 from tests.unit.data.chat_support import CHATML, letter_tokenizer
 from tests.unit.inference.export.chat_models import LLAMA3_ROPE, chat_home, chat_model
-from tests.unit.inference.support import make_home, make_weights
+from tests.unit.inference.support import make_home, make_weights, recipe
 
 
 @pytest.fixture(scope="module")
@@ -174,6 +174,29 @@ def test_mistakes_are_explained_before_anything_is_written(command, tmp_path, mo
             (command("out", "--gguf", home=other), "then add --converter llama.cpp"),
         ]:
             assert code == 2 and expected in said and not (tmp_path / "out").exists()
+
+
+def test_a_model_that_the_programs_would_compute_differently_is_refused(command, tmp_path, monkeypatch):
+    make_home(prefix := tmp_path / "prefix", make_weights(prefix, **recipe(prefix)))
+    code, said = command("out", "--gguf", home=prefix)
+    assert code == 2 and "in both directions" in said
+    monkeypatch.setattr("swarm.model.export.other_programs.ALWAYS_TIED", ("llama",))
+    code, said = command("out", "--gguf")
+    assert code == 2 and "ignore its trained LM head" in said and not list(tmp_path.glob("out*"))
+
+
+@pytest.mark.slow
+def test_an_old_ollama_gets_no_approximate_template(command, ollama, tmp_path):
+    template = CHATML.replace("message.role }}", "message.role }}{{ loop.index }}")
+    code, said = command("--ollama", "mine", home=chat_home(tmp_path, tokenizer=letter_tokenizer(template)))
+    assert code == 2 and "update Ollama" in said and "create" not in ollama
+
+
+@pytest.mark.slow
+def test_mostly_different_answers_are_a_failure(command, ollama, monkeypatch):
+    monkeypatch.setattr("swarm.cli.export_gguf.own_answer", lambda *_: "another answer")
+    code, said = command("--ollama", "mine", "--compare", 2)
+    assert code == 1 and "does not seem to run this model correctly" in said
 
 
 @pytest.mark.slow
