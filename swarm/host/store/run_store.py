@@ -149,6 +149,11 @@ class RunStore:
     frozen_sample = File(
         "frozen-sample.bin", "The run's sample of frozen parameters, if a training script's own differs", REBUILD
     )
+    data_evidence = File(
+        "data-evidence.safetensors",
+        "What identifies a training script's data: its first batch, the norms of gradients, and digests of rows",
+        IGNORE,
+    )
     local_parameters = File(
         "local-parameters.safetensors",
         "Frozen parameters that a training script has changed. The metadata `trained` names an unfrozen one",
