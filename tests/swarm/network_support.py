@@ -89,9 +89,8 @@ class Nets:
             network.start(
                 folder=self._folder,
                 listen=list(listen),
-                announce=[],
                 initial_peers=list(map(without_key, initial_peers)),
-                **{"join_timeout_s": PATIENCE_S, **more},
+                **{"announce": [], "join_timeout_s": PATIENCE_S, **more},
             ),
             timeout_s=2 * PATIENCE_S,
         )

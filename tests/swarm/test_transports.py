@@ -14,7 +14,7 @@ import pytest
 from hivemind.p2p import P2PHandlerError, PeerID
 from hivemind.proto import crypto_pb2, dht_pb2
 
-from swarm.errors import ConfigError, NetworkError, PeerGone
+from swarm.errors import ConfigError, NetworkError, NobodyAnswers, PeerGone
 from swarm.network.discovery import join
 from swarm.network.transport.daemon import P2PD, PY_LIBP2P, TRANSPORT_VARIABLE
 from swarm.network.transport.direct_streams import WRONG_PROTOCOL, open_stream
@@ -361,3 +361,15 @@ def test_the_dht_needs_neither_uvloop_nor_fork(folder):
     command = [sys.executable, "-c", AS_ON_WINDOWS, folder]
     done = subprocess.run(command, env=environ, cwd=Path(__file__).parents[2], capture_output=True, text=True)
     assert done.stdout.split() == ["True", "value"], done.stderr
+
+
+def test_an_announced_port_0_is_the_port_on_which_the_peer_listens(start):
+    one, other = start(P2PD, announce=["/ip4/127.0.0.1/tcp/0"]), start(P2PD)
+    assert other.run(join.connect(other.endpoint, one.maddrs, deadline_s=PATIENCE_S)) == [one.peer_id]
+
+
+def test_an_address_at_which_another_peer_listens_needs_a_new_join_command(start):
+    one, other = start(P2PD), start(P2PD)
+    stale = one.maddrs[0].replace(one.peer_id, key_of("earlier"))
+    with pytest.raises(NobodyAnswers, match="Another peer now listens at this address"):
+        other.run(join.connect(other.endpoint, [stale], deadline_s=0.0))

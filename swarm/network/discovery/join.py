@@ -99,11 +99,19 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
             )
         if loop.time() + RETRY_S > deadline:
             lines = [f"{maddr}: {reasons.get(maddr, 'no answer')}" for maddr in dict.fromkeys(maddrs)]
+            do = (
+                "ask the person who sent you the line to start their peer, then repeat this command. If it is "
+                "running, it may have moved: ask for a fresh join command. To start your own swarm, use --new-swarm"
+            )
+            if any("peer id mismatch" in reason for reason in reasons.values()):
+                do = (
+                    "ask for a fresh join command. Another peer now listens at this address, as when a peer is started "
+                    "with another home folder"
+                )
             raise NobodyAnswers(
                 f"none of the {len(targets)} initial peers answered within {deadline_s:.0f} s",
                 why="\n        ".join(lines),
-                do="ask the person who sent you the line to start their peer, then repeat this command. If it is "
-                "running, it may have moved: ask for a fresh join command. To start your own swarm, use --new-swarm",
+                do=do,
             )
         await asyncio.sleep(RETRY_S)
 

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from swarm.errors import ConfigError, NetworkError
 from swarm.network.wire.keys import Keypair
+from swarm.network.wire.sockets import with_known_ports
 
 TRANSPORT_VARIABLE = "SWARM_TRANSPORT"
 P2PD, PY_LIBP2P = "p2pd", "py-libp2p"
@@ -63,6 +64,7 @@ async def start_daemon(
     `share_contacts`: join libp2p's own DHT, in which daemons tell each other of their peers and dial those."""
     if not accept_incoming:
         listen = announce = []
+    listen, announce = with_known_ports(listen, announce)
     if chosen_transport() == P2PD:
         from swarm.network.transport.p2pd import P2pd
 

@@ -1,9 +1,12 @@
 """Socket operations that need care on some system."""
 
+import re
 import socket
 import sys
 
 from swarm.errors import NetworkError
+
+_ANY_PORT = re.compile(r"/tcp/0+(?=/|$)")
 
 
 def bound_socket(maddr: str) -> socket.socket:
@@ -26,6 +29,25 @@ def bound_socket(maddr: str) -> socket.socket:
             made.close()
         raise listen_error([maddr], str(error)) from None
     return made
+
+
+def with_known_ports(listen: list[str], announce: list[str]) -> tuple[list[str], list[str]]:
+    """Both lists of addresses, in which an announced port 0 is replaced by the port on which the peer listens. If that
+    is 0 too, a free one is chosen now, since libp2p takes both lists at its start. Raises NetworkError."""
+    if not any(_ANY_PORT.search(maddr) for maddr in announce):
+        return listen, announce
+    known = []
+    for maddr in listen:
+        if _ANY_PORT.search(maddr):
+            with bound_socket(maddr) as probe:
+                maddr = _ANY_PORT.sub(f"/tcp/{probe.getsockname()[1]}", maddr)
+        known.append(maddr)
+
+    def with_port(maddr: str) -> str:
+        of_family = [one for one in known if one.split("/")[1][-1] == maddr.split("/")[1][-1]]  # ip4 and dns4
+        return _ANY_PORT.sub(f"/tcp/{(of_family or known)[0].split('/')[4]}", maddr)
+
+    return known, [with_port(maddr) for maddr in announce]
 
 
 def listen_error(listen: list[str], reason: str) -> NetworkError:
