@@ -14,7 +14,7 @@ from swarm.config.local_paths import is_hidden
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.shared.manifest import file_sources
 from swarm.data.text.tokenizer import spell_out_tokens, trained_tokenizer
-from swarm.errors import ConfigError, SwarmError, one_line
+from swarm.errors import ConfigError, one_line
 from swarm.events import Event, Warning
 from swarm.host.program import default_home
 from swarm.host.store.run_store import RunStore
@@ -22,7 +22,6 @@ from swarm.inference import global_weights
 from swarm.inference.generation import InferenceModel, PromptFormat
 from swarm.inference.global_weights import GlobalWeights, Which
 from swarm.inference.local_model import LocalModel
-from swarm.inference.mapped_model import load_mapped
 from swarm.inference.model_placement import (
     ModelBuilder,
     Placement,
@@ -49,7 +48,6 @@ from swarm.model.export.exported_run import (
 from swarm.model.export.peft_adapter import CONFIG_FILE
 from swarm.model.fragments import embedding_rows
 from swarm.model.weights.pretrained import load_pretrained
-from swarm.model.weights.safetensors_reader import download_weights
 from swarm.observer import Observer
 from swarm.participant.entry.run_folder import is_unchanged, noted_files
 from swarm.train.holding.checks.device_check import choose_checked_device
@@ -165,7 +163,7 @@ def open_model(
     check_target(path)
     place = _placer(device, say, folder if (folder / "runs").is_dir() else None)
     is_checkpoint = not is_on_hub and not _is_model_folder(folder)
-    adapter = find_adapter(path.as_posix(), base=base, trained_on=base_of_export(folder, home))
+    adapter = find_adapter(path.as_posix(), base=base, trained_on=base_of_export(folder, home), say=say)
     if base is not None and not is_checkpoint and adapter is None:
         raise ConfigError(
             "--base is for a home folder or a checkpoint, or for an adapter",
@@ -242,7 +240,7 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
 
 
 def _export(folder: Path, place: Placer) -> OpenedModel:
-    model = place(lambda placement: plain_model(_load_model(folder, may_map=True), placement))
+    model = place(lambda placement: plain_model(load_pretrained(str(folder), is_read_only=True), placement))
     tokenizer = _load_tokenizer(folder)
     metadata = {"folder": str(folder.resolve())}
     return _opened(f"the model in {folder}", model, tokenizer, run_of_export(folder), folder, metadata)
@@ -315,8 +313,7 @@ def _opened(
 def _from_hub(name: str, revision: str | None, place: Placer, say: Callable[[str], None]) -> OpenedModel:
     # refuses what a peer would refuse, such as models that need code from the hub
     architecture(RunConfig(name="hub", model=ModelConfig(source=name, revision=revision), data=DataConfig(stdlib=True)))
-    download_weights(name, revision=revision)
-    model = place(lambda placement: plain_model(_load_model(name, may_map=True, revision=revision), placement))
+    model = place(lambda placement: plain_model(load_pretrained(name, revision=revision, is_read_only=True), placement))
     opened = _opened(f"the model {name}", model, _load_tokenizer(name, revision), None, None, {"model": name})
     run = run_of_model(name, revision, say)
     if run is None:
@@ -335,28 +332,13 @@ def usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> 
 
 
 def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
-    """(model, tokenizer) of an export, loaded with transformers alone. Raises ConfigError."""
+    """(model, tokenizer) of an export, as plain objects of transformers. Raises ConfigError."""
     folder = folder.expanduser()
-    return _load_model(folder, may_map=False), _load_tokenizer(folder)
-
-
-def _load_error(source: Path | str, error: Exception) -> SwarmError:
-    """`source` is a folder or a hub id."""
-    if isinstance(source, str):
-        return hub_error(source, error)
-    do = "give a folder written by swarm export or save_pretrained, including the tokenizer files"
-    return ConfigError(f"cannot load the model in {source}", why=one_line(error), do=do)
-
-
-def _load_model(source: Path | str, *, may_map: bool, revision: str | None = None) -> PreTrainedModel:
-    try:
-        mapped = load_mapped(str(source), revision) if may_map else None
-        return mapped or load_pretrained(str(source), revision=revision)
-    except LOAD_ERRORS as error:
-        raise _load_error(source, error) from None
+    return load_pretrained(str(folder)), _load_tokenizer(folder)
 
 
 def _load_tokenizer(source: Path | str, revision: str | None = None) -> PreTrainedTokenizerBase:
+    """`source` is a folder or a hub id."""
     try:
         tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
             str(source), revision=revision, trust_remote_code=False
@@ -364,5 +346,8 @@ def _load_tokenizer(source: Path | str, revision: str | None = None) -> PreTrain
         if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # transformers returns this without tokenizer files
             raise ValueError("it has no tokenizer with an EOS token")
     except LOAD_ERRORS as error:
-        raise _load_error(source, error) from None
+        if isinstance(source, str):
+            raise hub_error(source, error) from None
+        do = "give a folder written by swarm export or save_pretrained, including the tokenizer files"
+        raise ConfigError(f"cannot load the model in {source}", why=one_line(error), do=do) from None
     return tokenizer

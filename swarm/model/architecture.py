@@ -4,7 +4,7 @@ Every mistake in the config raises a ConfigError that says what to change.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -189,12 +189,14 @@ def match_folder(source: str, config: PreTrainedConfig) -> None:
         ours.tie_word_embeddings = getattr(other, "tie_word_embeddings", False)
 
 
-def weights_mismatch_error(source: str, names: Sequence[str]) -> ConfigError:
-    return ConfigError(
-        f"the weights in {source} do not fit the run's model",
-        why=f"{len(names)} tensors are missing or have another shape, the first is {min(names)}",
-        do="use the folder that the run was made from",
-    )
+def weights_mismatch_error(source: str, names: Collection[str], unused: Collection[str] = ()) -> ConfigError:
+    """`names`: the tensors of the model that cannot be loaded. `unused`: stored ones that the model does not have."""
+    why = f"{len(names)} tensors are missing or have another shape, the first is {min(names)}"
+    do = "get the complete model again, with the config.json that belongs to its weights"
+    if unused:
+        why += f". The files have {len(unused)} that the model does not know, the first is {min(unused)}"
+        do += ". If only the names differ, save the model itself with save_pretrained, and not a module around it"
+    return ConfigError(f"the weights in {source} do not fit the model's config", why=why, do=do)
 
 
 def invalid_config_error(error: Exception) -> ConfigError:

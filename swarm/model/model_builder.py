@@ -13,16 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError
 from transformers import AutoModelForCausalLM, PreTrainedConfig, PreTrainedModel
 
 from swarm.config import RunConfig
-from swarm.errors import ConfigError, one_line
+from swarm.errors import ConfigError
 from swarm.model.architecture import (
-    INVALID,
     architecture,
     checkpoint_config,
-    hub_error,
     is_folder,
     match_folder,
     read_config,
@@ -33,6 +30,7 @@ from swarm.model.support.preparation import ready_to_train
 from swarm.model.support.trial import with_structure
 from swarm.model.tensors import allocate, named_tensors, never_set, set_tensors, untie
 from swarm.model.weights.new_rows import with_new_rows
+from swarm.model.weights.pretrained import load_pretrained
 from swarm.model.weights.quantized_weights import quantization_method
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, download_weights, read_tensors
 from swarm.model.weights.weight_init import init_weights
@@ -84,7 +82,9 @@ def build_model(run: RunConfig, *, weights_from: str | None = None) -> PreTraine
         model = _read(source, config, revision=revision, new_rows=run.model.new_rows)
     else:
         stored = architecture(dataclasses.replace(run, model=dataclasses.replace(run.model, new_rows=0)))
-        model = _load(source, stored, revision=revision)
+        if is_folder(source):
+            match_folder(source, stored)
+        model = load_pretrained(source, revision=revision, config=stored, dtype=torch.float32)
         if run.model.new_rows:
             _add_rows(model, run.model.new_rows)
         untie(model)
@@ -157,37 +157,6 @@ def _read(source: str, config: PreTrainedConfig, *, revision: str | None, new_ro
     init_weights(model, 0)
     if missing := never_set(model, filled):
         raise weights_mismatch_error(source, missing)
-    return model
-
-
-def _load(source: str, config: PreTrainedConfig, *, revision: str | None) -> PreTrainedModel:
-    folder = is_folder(source)
-    path = str(Path(source).expanduser()) if folder else source
-    if folder:
-        match_folder(source, config)
-    download_weights(source, revision=revision)
-    try:
-        model, info = _auto.from_pretrained(
-            path,
-            config=config,
-            revision=revision or "main",
-            dtype=torch.float32,
-            output_loading_info=True,
-            trust_remote_code=False,
-            ignore_mismatched_sizes=True,
-        )
-    except OSError as error:
-        raise hub_error(source, error) from None
-    except (*INVALID, SafetensorError) as error:
-        why = one_line(error, whole=True)
-        raise ConfigError(f"cannot load the weights of {source}", why=why, do="check the files") from None
-    # without this check transformers uses random weights for tensors that are missing or have another shape
-    wrong = sorted(
-        {*info["missing_keys"], *(key[0] if isinstance(key, tuple) else key for key in info["mismatched_keys"])}
-    )
-    if wrong:
-        raise weights_mismatch_error(source, wrong)
-    assert isinstance(model, PreTrainedModel)
     return model
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from swarm.host.saved_run import DISPOSABLE_MARKER
-from swarm.model.adapters.folder_kind import is_whole_model
+from swarm.model.weights.weight_files import has_weights
 from swarm.new_run.chosen_text import with_tilde
 lazy from swarm.host.hardware.device import available_bytes
 lazy from swarm.model.adapters.peft_folder import find_adapter
@@ -22,9 +22,13 @@ MERGED_MODELS = "models"
 
 
 def adapter_digest(folder: Path) -> str:
-    """A short hash of the adapter in `folder`; empty if that holds a whole model, or no adapter that can be read."""
-    if is_whole_model(folder):
+    """A short hash of the adapter in `folder`; empty if that has none to apply, or none that can be read."""
+    if not (folder / "adapter_config.json").is_file() or (has_weights(folder) and find_adapter(str(folder)) is None):
         return ""
+    return _files_digest(folder)
+
+
+def _files_digest(folder: Path) -> str:
     digest = hashlib.sha256()
     try:
         for name in ("adapter_config.json", "adapter_model.safetensors"):
@@ -38,10 +42,10 @@ def adapter_digest(folder: Path) -> str:
 
 def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -> str | None:
     """The folder with the adapter `source` merged into its base; None if `source` is no adapter. Raises SwarmError."""
-    adapter = find_adapter(source, trained_on=base_of_export(Path(source).expanduser(), home))
+    adapter = find_adapter(source, trained_on=base_of_export(Path(source).expanduser(), home), say=say)
     if adapter is None:
         return None
-    folder = home.expanduser().absolute() / MERGED_MODELS / f"adapted-{adapter_digest(adapter.folder)}"
+    folder = home.expanduser().absolute() / MERGED_MODELS / f"adapted-{_files_digest(adapter.folder)}"
     if not (folder / MARKER).is_file():
         say(f"merging the adapter into {adapter.base}")
         base, tokenizer = adapter.load_base(), adapter.load_tokenizer()

@@ -19,7 +19,8 @@ from swarm.model.architecture import hub_error, is_folder
 from swarm.model.export.hf_folder import MARKER, RUN_FILE, new_folder
 from swarm.model.export.provenance import CARD_FILE
 from swarm.model.support.extras import PROCESSOR_FILES
-from swarm.model.weights.safetensors_reader import INDEX, ONE, SafetensorsCheckpoint, download_weights
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, download_weights
+from swarm.model.weights.weight_files import INDEX, ONE
 from swarm.new_run.chosen_text import with_tilde
 from swarm.new_run.from_adapter import MERGED_MODELS
 

@@ -1,12 +1,16 @@
 """Reads a PEFT adapter from a folder or the hub, and merges it into its base model.
 
 PEFT itself loads the adapter, so that its variants work too: DoRA, rank patterns, saved modules and trained tokens.
+A folder may have a model beside its adapter. That is either the base, or the result of merging the two.
 """
 
 import contextlib
 import json
 import re
+import shutil
+import tempfile
 import warnings
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,7 +18,8 @@ from typing import Any
 import torch
 from huggingface_hub import hf_hub_download, snapshot_download, try_to_load_from_cache
 from huggingface_hub.errors import EntryNotFoundError
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
+from safetensors.torch import load_file, save_file
 from transformers import AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
@@ -22,12 +27,13 @@ from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes, import_peft
 from swarm.host.libraries.installation import require
 from swarm.host.store.run_store import RunStore
-from swarm.model.adapters.folder_kind import MODEL_WEIGHTS, is_whole_model
 from swarm.model.architecture import architecture, hub_error
-from swarm.model.export.peft_adapter import CONFIG_FILE, WEIGHTS_FILE
+from swarm.model.export.peft_adapter import CONFIG_FILE, PREFIX, WEIGHTS_FILE
 from swarm.model.support.extras import composite_prefixes
+from swarm.model.weights.folder_check import is_same_weight
 from swarm.model.weights.pretrained import load_pretrained
-from swarm.model.weights.safetensors_reader import download_weights
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_stored
+from swarm.model.weights.weight_files import INDEX, ONE, checked_header, has_weights, plain_name
 from swarm.units import is_path
 
 _HUB_FILES = [
@@ -41,6 +47,7 @@ _HUB_FILES = [
     "vocab.*",
     "merges.txt",
 ]
+_MODEL_WEIGHTS = (INDEX, ONE, "pytorch_model.bin.index.json", "pytorch_model.bin")
 _NAME_BASE = f"set base_model_name_or_path in its {CONFIG_FILE}; chat, serve and evaluate also take --base or --home"
 _LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError, AttributeError, SafetensorError)
 
@@ -67,12 +74,11 @@ class PeftAdapter:
         if is_quantized := getattr(config, "quantization_config", None) is not None:
             require("bitsandbytes", f"the quantized base {self.base}")
             import_bitsandbytes()  # before transformers does
+        stored = checked_header(self.folder / WEIGHTS_FILE).tensors
+        shapes = {_peft_name(key): entry.shape for key, entry in stored.items()}
         try:
-            with safe_open(self.folder / WEIGHTS_FILE, "pt") as tensors:
-                shapes = {name: tensors.get_slice(name).get_shape() for name in list(tensors.keys())}
             prefixes = composite_prefixes(run, dequantizes="bitsandbytes")
             is_composite = any(new != old and new in name for old, new in prefixes.items() for name in shapes)
-            download_weights(self.base, revision=self.revision)
             base: Any = load_pretrained(
                 self.base, with_towers=is_composite, revision=self.revision, use_safetensors=True, device_map="cpu"
             )
@@ -83,7 +89,7 @@ class PeftAdapter:
         assert isinstance(base, PreTrainedModel)
         return base
 
-    def _add_tokens(self, base: Any, shapes: dict[str, list[int]]) -> None:
+    def _add_tokens(self, base: Any, shapes: dict[str, tuple[int, ...]]) -> None:
         """Give the embedding the size that it had in training: that of a saved table, or enough for trained tokens."""
         tables = base.get_input_embeddings(), base.get_output_embeddings()
         names = "|".join(name for name, module in base.named_modules() if module in tables)
@@ -98,9 +104,10 @@ class PeftAdapter:
         """Changes `base`. Raises ConfigError if the adapter does not fit it."""
         peft = import_peft()
         try:
-            with warnings.catch_warnings():
-                warnings.filterwarnings("error", message=".*missing adapter keys")  # they would stay untrained
-                adapted = peft.PeftModel.from_pretrained(base, str(self.folder), torch_device="cpu")
+            with self._with_peft_names() as folder, warnings.catch_warnings():
+                # PEFT itself saves some further tensors that it does not load, but never a layer's adapter
+                warnings.filterwarnings("error", message=r".*(missing adapter keys|unexpected adapter keys.*\.lora_)")
+                adapted = peft.PeftModel.from_pretrained(base, folder, torch_device="cpu")
             _untie_if_adapted(base)
             if ranges := self.settings.get("layer_replication"):
                 _untie_layers(base, ranges)
@@ -108,6 +115,19 @@ class PeftAdapter:
         except (*_LOAD_ERRORS, UserWarning) as error:
             raise self._error(error) from None
         return merged
+
+    @contextlib.contextmanager
+    def _with_peft_names(self) -> Iterator[str]:
+        """The adapter's folder, or a temporary copy in which the tensors have the names that PEFT expects."""
+        tensors = load_file(self.folder / WEIGHTS_FILE)
+        renamed = {_peft_name(key): tensor for key, tensor in tensors.items()}
+        if renamed.keys() == tensors.keys():
+            yield str(self.folder)
+            return
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+            shutil.copy(self.folder / CONFIG_FILE, folder)
+            save_file(renamed, Path(folder, WEIGHTS_FILE))
+            yield folder
 
     def load_tokenizer(self) -> PreTrainedTokenizerBase:
         """The adapter's own tokenizer, or else that of its base. Raises ConfigError."""
@@ -125,49 +145,101 @@ class PeftAdapter:
         return tokenizer
 
     def _error(self, error: Exception) -> ConfigError:
+        why = re.sub(r"(keys: \['[^']+')(, '[^']+')+", r"\1, ...", str(error))  # PEFT lists them all
         return ConfigError(
             f"cannot load the adapter {self.name} onto {self.base}",
-            why=one_line(error, whole=True),
-            do="check that its files are complete, and that it was trained on this model",
+            why=one_line(ValueError(why), whole=True),
+            do=f"check that it was trained on this model, with this {CONFIG_FILE}. To use another base, {_NAME_BASE}",
         )
 
 
-def find_adapter(source: str, *, base: str | None = None, trained_on: str | None = None) -> PeftAdapter | None:
-    """The adapter in a folder or at a hub id; None if something else is there. `base` replaces the base that it names,
-    and `trained_on` is used if it names none.
+def _peft_name(key: str) -> str:
+    """Trainers leave the names of wrappers in a key, omit or repeat PEFT's prefix, or keep the adapter's own name."""
+    name = plain_name(key)
+    if ".lora_" in name or name.startswith(PREFIX):
+        name = re.sub(rf"^({re.escape(PREFIX)})*", PREFIX, name)
+    return re.sub(r"(\.lora_\w+)\.default\b", r"\1", name)
+
+
+def find_adapter(
+    source: str,
+    *,
+    base: str | None = None,
+    trained_on: str | None = None,
+    say: Callable[[str], object] = lambda text: None,
+) -> PeftAdapter | None:
+    """The adapter in a folder or at a hub id; None if there is none, or if the model beside it has it merged in.
+    `base` replaces the base that it names, and `trained_on` is used if it names none.
     Raises ConfigError for an adapter that cannot be used, and the errors of `hub_error`."""
     folder = Path(source).expanduser()
+    has_model = has_weights(folder)
     if not folder.is_dir() and not is_path(source):
         folder = _download(source) or folder
-    if not (folder / CONFIG_FILE).is_file() or is_whole_model(folder):
+        has_model = (folder / CONFIG_FILE).is_file() and _has_hub_weights(source)
+    if not (folder / CONFIG_FILE).is_file():
         return None
     what = f"cannot use the adapter {source}"
     try:
         config = dict(json.loads((folder / CONFIG_FILE).read_bytes()))
     except (OSError, ValueError, TypeError) as error:
         raise ConfigError(what, why=f"{CONFIG_FILE} is not valid: {one_line(error)}", do="get it again") from None
+    named = base or config.get("base_model_name_or_path") or trained_on
+    revision = None if base or not config.get("revision") else str(config["revision"])
+    if has_model and not any(folder.glob("adapter_model.*")):
+        return None
+    if has_model and base is None:
+        if _is_merged(source, folder, str(named or source), revision):
+            say(f"the adapter in {source} is left out: the weights beside it differ from its base, so they contain it")
+            return None
+        named, revision = source, None
     if not (folder / WEIGHTS_FILE).is_file():
         raise ConfigError(what, why=f"it has no {WEIGHTS_FILE}", do="save it with PEFT's save_pretrained")
     if "num_virtual_tokens" in config or config.get("task_type") not in (None, "CAUSAL_LM"):
         why = f"it is of type {config.get('peft_type')}, for {config.get('task_type')}"
         raise ConfigError(what, why=why, do="use a LoRA adapter of a causal language model")
-    named = base or config.get("base_model_name_or_path") or trained_on
     if not named or not isinstance(named, str):
         raise ConfigError(what, why="it does not name its base model", do=_NAME_BASE)
-    revision = None if base or not config.get("revision") else str(config["revision"])
     return PeftAdapter(source, folder, str(Path(named).expanduser()), revision, config)
 
 
+def _is_merged(source: str, folder: Path, base: str, revision: str | None) -> bool:
+    """Whether the model `source` differs from `base` in a matrix that the adapter in `folder` changes. Raises
+    ConfigError if the two cannot be compared."""
+    if Path(base).expanduser().resolve() == Path(source).expanduser().resolve():
+        return False
+    try:
+        names = checked_header(folder / WEIGHTS_FILE).tensors if (folder / WEIGHTS_FILE).is_file() else {}
+        layers = [found[1] for name in names if (found := re.search(r"(\.\d+\..+)\.lora_A", plain_name(name)))]
+        ours, theirs = SafetensorsCheckpoint(source), SafetensorsCheckpoint(base, revision=revision)
+        for layer in layers:
+            for key in sorted(ours.groups.keys() & theirs.groups.keys()):
+                if key.endswith(f"{layer}.weight"):
+                    return not is_same_weight(read_stored(ours, key), read_stored(theirs, key))
+        why = "they have no adapted matrix in common"
+    except SwarmError as error:
+        why = error.summary
+    raise ConfigError(
+        f"{source} has both a model and an adapter, which may or may not be merged into it",
+        why=f"the model cannot be compared with the adapter's base {base}: {why}",
+        do=f"if it is merged, move {CONFIG_FILE} out of the folder. If not, set base_model_name_or_path in that file "
+        f"to {source}",
+    )
+
+
 def _download(repository: str) -> Path | None:
-    """The local copy of an adapter on the hub. A model that is in the cache costs no further request."""
+    """The local copy of an adapter on the hub. The cache remembers that a model has none."""
     config = _fetch(repository, "config.json")
     is_absent = not isinstance(try_to_load_from_cache(repository, CONFIG_FILE), str | None)
-    if config is not None and (is_absent or is_whole_model(config.parent)):
+    if config is not None and is_absent:
         return None
     with contextlib.suppress(*([SwarmError] if config else [])):  # a cached config is enough for a preview
-        if _fetch(repository, CONFIG_FILE) and not (config and any(_fetch(repository, one) for one in MODEL_WEIGHTS)):
+        if _fetch(repository, CONFIG_FILE):
             return _fetch(repository, _HUB_FILES)
     return None
+
+
+def _has_hub_weights(repository: str) -> bool:
+    return bool(_fetch(repository, "config.json")) and any(_fetch(repository, name) for name in _MODEL_WEIGHTS)
 
 
 def _fetch(repository: str, names: str | list[str]) -> Path | None:

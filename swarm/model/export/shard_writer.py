@@ -12,7 +12,7 @@ import torch
 
 from swarm.host import operations
 from swarm.host.safetensors_header import DTYPES, dtype_code, encode_header, read_header
-from swarm.model.weights.safetensors_reader import INDEX, ONE
+from swarm.model.weights.weight_files import INDEX, ONE
 
 
 class ShardWriter:

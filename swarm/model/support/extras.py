@@ -27,7 +27,8 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError, StateError, one_line
 from swarm.model.architecture import architecture, checkpoint_config, hub_error, is_folder
 from swarm.model.skeleton import skeleton_from_config
-from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_stored, read_tensors, stored_names
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_stored, read_tensors
+from swarm.model.weights.weight_files import plain_name
 from swarm.model.wrappers import is_multimodal as is_multimodal
 from swarm.model.wrappers import is_wrapper, module_prefixes, wrapper_skeleton
 from swarm.model.wrappers import renamed as renamed
@@ -181,8 +182,12 @@ def _of_source(run: RunConfig, source: str, revision: str | None) -> tuple[dict[
     towers: dict[str, Read] = {}
     if not is_multimodal(model.config):  # otherwise the towers are part of the model
         checkpoint = SafetensorsCheckpoint(source, revision=revision)
-        used = {key for keys in stored_names(checkpoint, model).values() for key in keys}
-        towers = {key: functools.partial(read_stored, checkpoint, key) for key in checkpoint.groups if key not in used}
+        unused = checkpoint.unused(model)
+        towers = {
+            plain_name(key): functools.partial(read_stored, checkpoint, key)
+            for key in checkpoint.groups
+            if key in unused
+        }
     paths = {name: _find(source, name, revision) for name in PROCESSOR_FILES}
     return towers, {name: path.read_bytes() for name, path in paths.items() if path is not None}
 

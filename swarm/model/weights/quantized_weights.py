@@ -4,7 +4,7 @@
             32 of them. They are stored as [experts, out, in], and the model has them as [experts, in, out]
     fp8     Ministral 3 and others. NAME has 8-bit floats, and NAME_scale_inv a factor for each block of the matrix
 
-The values are those that transformers gives with `dequantize=True`. An export has them in a plain floating-point type.
+An export has the decoded values in a plain floating-point type.
 """
 
 import functools
@@ -30,6 +30,12 @@ def quantization_method(config: PreTrainedConfig) -> str | None:
     return None if settings is None else str(settings.get("quant_method"))
 
 
+def fp8_block(config: PreTrainedConfig) -> Sequence[int] | None:
+    """The rows and columns that share a scale; None if the config does not say."""
+    settings = getattr(config, "quantization_config", None) or {}
+    return settings.get("weight_block_size")
+
+
 def stored_value_bytes(config: PreTrainedConfig, name: str, tensor: torch.Tensor) -> float:
     """The approximate size of each value of a parameter in the files of a checkpoint with this config."""
     method = quantization_method(config)
@@ -51,15 +57,16 @@ def group_stored_names(keys: Collection[str]) -> dict[str, tuple[str, ...]]:
     return groups
 
 
-def decode(stored: Sequence[torch.Tensor], dtype: torch.dtype) -> torch.Tensor:
-    """The tensor of one group of `group_stored_names`. A plain one keeps its type. Raises ValueError."""
+def decode(stored: Sequence[torch.Tensor], dtype: torch.dtype, block: Sequence[int] | None) -> torch.Tensor:
+    """The tensor of one group of `group_stored_names`. A plain one keeps its type. `block`: the config's `fp8_block`.
+    Raises ValueError."""
     values = stored[0]
     if len(stored) == 1:
         if values.is_floating_point() and values.itemsize == 1:
             raise ValueError("a tensor in FP8 has no scales")
         return values
     if values.dtype != torch.uint8:
-        return _decode_fp8(values, stored[1]).to(dtype)
+        return _decode_fp8(values, stored[1], block).to(dtype)
     decoded = torch.empty(_mxfp4_shape(values.shape, stored[1].shape), dtype=dtype)
     for matrix, blocks, scales in zip(decoded, values, stored[1], strict=True):
         matrix.copy_(_decode_mxfp4(blocks, scales))
@@ -111,10 +118,20 @@ def _decode_mxfp4(blocks: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
     return values.mul_(powers[scales.int()].T.contiguous()[:, None]).flatten(0, 1)
 
 
-def _decode_fp8(values: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
-    grid = scales.shape[-2:] if scales.ndim >= 2 else (1, 1)
-    rows, columns = values.shape[-2:]
-    if not (values.is_floating_point() and scales.is_floating_point()) or rows % grid[0] or columns % grid[1]:
-        raise ValueError(f"scales of the shape {list(scales.shape)} do not fit FP8 values of {list(values.shape)}")
-    blocks = values.float().view(-1, grid[0], rows // grid[0], grid[1], columns // grid[1])
-    return (blocks * scales.float().view(-1, grid[0], 1, grid[1], 1)).view(values.shape)
+def _decode_fp8(values: torch.Tensor, scales: torch.Tensor, block: Sequence[int] | None) -> torch.Tensor:
+    """The last block of a row or a column may be partial, so the shapes alone do not give the size of the blocks."""
+    factors = scales.float().view(scales.shape if scales.ndim >= 2 else (*scales.shape, 1, 1))
+    shape, grid = values.shape[-2:], factors.shape[-2:]
+    if block is None or grid == (1, 1):
+        block = [max(1, size // count) for size, count in zip(shape, grid, strict=True)]
+    needed = tuple(math.ceil(size / step) for size, step in zip(shape, block, strict=True))
+    if not (values.is_floating_point() and scales.is_floating_point()) or needed != grid:
+        raise ValueError(
+            f"scales of the shape {list(scales.shape)} do not fit FP8 values of {list(values.shape)} in blocks of "
+            f"{list(block)}"
+        )
+    decoded = values.float()
+    columns = factors.repeat_interleave(block[1], dim=-1)[..., : shape[1]]
+    for rows, row_factors in zip(torch.split(decoded, block[0], -2), torch.split(columns, 1, -2), strict=True):
+        rows.mul_(row_factors)
+    return decoded

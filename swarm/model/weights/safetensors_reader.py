@@ -1,6 +1,6 @@
 """Reads a part of a checkpoint: only the tensors that a peer holds.
 
-A checkpoint is in safetensors and Hugging Face layout: one file, or several with an index, in a folder or on the hub.
+A checkpoint is in safetensors and Hugging Face layout: one file or several shards, in a folder or on the hub.
 Names in the files can differ from those in the model (GPT-NeoX calls the head `embed_out`), and some families store a
 tensor in several parts (one for each expert). Both are converted with the library's own mapping, as its loader does.
 From the hub only the files with needed tensors are downloaded, and of large ones only these tensors
@@ -9,7 +9,7 @@ wrapper (`wrappers.py`). Values become fp32, except those of a frozen base.
 """
 
 import copy
-import json
+import functools
 import re
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
@@ -27,19 +27,19 @@ from transformers.core_model_loading import WeightConverter, WeightRenaming, dot
 
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
-from swarm.host.remote_paths import is_file_name
 from swarm.model.architecture import from_values, hub_error, is_folder, read_config, weights_mismatch_error
 from swarm.model.weights.hub_download import prefetch_files
 from swarm.model.weights.hub_tensors import HubFile, open_large
 from swarm.model.weights.new_rows import with_new_rows, with_new_stored_rows
-from swarm.model.weights.quantized_weights import Mxfp4Tensor, decode, group_stored_names
+from swarm.model.weights.quantized_weights import Mxfp4Tensor, decode, fp8_block, group_stored_names
 from swarm.model.weights.stored_tensor import StoredTensor, float_tensors
+from swarm.model.weights.weight_files import INDEX, ONE, plain_name, read_index, shard_map
 from swarm.model.wrappers import is_wrapper, unwrapped_names
 
-ONE, INDEX = "model.safetensors", "model.safetensors.index.json"
 CONVERT = (
     "convert it: load it with transformers, save_pretrained it to a folder, and use that. Some models of the hub have"
-    " safetensors in another revision, such as refs/pr/40 of EleutherAI/gpt-j-6b: see Community on the model's page"
+    " safetensors in another revision, such as refs/pr/40 of EleutherAI/gpt-j-6b: see Community on the model's page."
+    " If it has shards in safetensors and no index, get it with `hf download --local-dir`, and name that folder"
 )
 
 
@@ -97,6 +97,8 @@ class SafetensorsCheckpoint:
                 self.file_of = dict.fromkeys(file.keys(), ONE)
         elif (index := self._find(INDEX)) is not None:
             self.file_of = read_index(index)
+        elif self._folder is not None and (shards := shard_map(self._folder)):
+            self.file_of = shards
         else:
             raise self._not_found(
                 f"{source} cannot be read in parts", why=f"it has neither {ONE} nor {INDEX}", do=CONVERT
@@ -109,13 +111,25 @@ class SafetensorsCheckpoint:
         """Name in the model -> stored tensors. `whole`: the model's skeleton. Raises SwarmError."""
         stored = whole.state_dict(keep_vars=True)
         if (names := tuple(stored)) not in self._parts:  # converted tensors are read one by one
-            parts = _match_parts({key: key for key in self.groups}, whole, stored)
+            parts = _match_parts({key: plain_name(key) for key in self.groups}, whole, stored)
             has_decoder = any(name.startswith(f"{whole.base_model_prefix}.") for name in parts)
-            if not has_decoder and (config := self._config()) is not None and is_wrapper(config):
-                parts = _match_parts(unwrapped_names(self.groups, config, whole), whole, stored)
+            if not has_decoder and (config := self._config) is not None and is_wrapper(config):
+                keys = {plain_name(key): key for key in self.groups}
+                unwrapped = unwrapped_names(keys, config, whole)
+                parts = _match_parts({keys[key]: name for key, name in unwrapped.items()}, whole, stored)
             self._parts[names] = parts
         return self._parts[names]
 
+    def unused(self, whole: PreTrainedModel) -> set[str]:
+        """The stored tensors that are no part of the model whose skeleton is `whole`."""
+        return self.groups.keys() - {key for part in self.parts(whole).values() for key, _ in part.keys}
+
+    def decode(self, stored: list[torch.Tensor], dtype: torch.dtype) -> torch.Tensor:
+        """The tensor that one of `groups` stands for. Raises ValueError."""
+        config = self._config if len(stored) > 1 else None
+        return decode(stored, dtype, None if config is None else fp8_block(config))
+
+    @functools.cached_property
     def _config(self) -> PreTrainedConfig | None:
         path = self._find("config.json")
         return None if path is None else from_values(read_config(path.parent))
@@ -261,7 +275,7 @@ def read_tensors(
             wrong.append(name)
     wrong += [name for name, tensor in found.items() if tensor.shape != stored[name].shape]
     if wrong:
-        raise weights_mismatch_error(checkpoint.source, wrong)
+        raise weights_mismatch_error(checkpoint.source, wrong, checkpoint.unused(whole))
     return found
 
 
@@ -301,7 +315,7 @@ def read_stored(checkpoint: SafetensorsCheckpoint, key: str, rows: slice | None 
         files = {one: checkpoint.open(checkpoint.file_of[one], stack) for one in checkpoint.groups[key]}
         try:
             if rows is None:
-                return decode([file.get_tensor(one) for one, file in files.items()], torch.bfloat16)
+                return checkpoint.decode([file.get_tensor(one) for one, file in files.items()], torch.bfloat16)
             tensor: torch.Tensor = files[key].get_slice(key)[rows]
         except (OSError, ValueError, SafetensorError) as error:
             raise _broken(checkpoint.source, error) from None
@@ -320,7 +334,7 @@ def _values(
     def fetch(key: str) -> torch.Tensor:
         stored = [files[checkpoint.file_of[one]].get_tensor(one) for one in checkpoint.groups[key]]
         try:
-            tensor = decode(stored, torch.bfloat16 if keep_dtype else torch.float32)
+            tensor = checkpoint.decode(stored, torch.bfloat16 if keep_dtype else torch.float32)
         except ValueError as error:
             raise ConfigError(
                 f"cannot decode {key} of {checkpoint.source}", why=str(error), do="start from its original weights"
@@ -385,18 +399,6 @@ def _aliases(stored: dict[str, torch.Tensor], tied: tuple[str, str] | None) -> d
         both = names[stored[tied[0]]] + names[stored[tied[1]]]
         names[stored[tied[0]]] = names[stored[tied[1]]] = both
     return {name: [other for other in names[tensor] if other != name] for name, tensor in stored.items()}
-
-
-def read_index(path: Path) -> dict[str, str]:
-    try:
-        weight_map = json.loads(path.read_text(encoding="utf-8"))["weight_map"]
-        if not all(isinstance(file, str) and is_file_name(file) for file in weight_map.values()):
-            raise ValueError("a file outside the folder")
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        raise ConfigError(
-            f"{path} is not an index of weights", why=one_line(error, whole=True), do="download the model again"
-        ) from None
-    return dict(weight_map)
 
 
 def _broken(source: str, error: Exception) -> SwarmError:

@@ -13,8 +13,10 @@ from swarm.config import LoraConfig, PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream.row_source import check_hub_sources
 from swarm.data.text.cell_values import Note
+from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.model.adapters.experts import fused_names
+from swarm.model.adapters.peft_folder import find_adapter
 from swarm.model.architecture import architecture, from_values, match_folder, read_config
 from swarm.model.fragments import embedding_rows, find_blocks
 from swarm.model.lora import target_names
@@ -22,6 +24,7 @@ from swarm.model.model_builder import CausalModel, embed_local_config
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.extras import extras_digest, pack_extras
 from swarm.model.support.trial import check_structure, check_wrapper, unused_targets
+from swarm.model.weights.folder_check import check_folder
 from swarm.train.holding.run_warnings import export_limits, prompt_format_warnings, schedule_warnings
 from swarm.train.holding.trained_tokens import with_trained_tokens
 from swarm.train.optim.long_run_defaults import describe_filled, lacks_rate, with_file_defaults
@@ -80,6 +83,7 @@ def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles,
     ConfigError for a model that cannot be trained as the run says, and NetworkError."""
     if folder is not None:
         match_folder(folder, architecture(run))
+        _check_weights(folder)
     model = skeleton_from_config(architecture(run)).model
     if run.model.new_rows:
         say(f"the embedding and the head grow by {run.model.new_rows:,} rows, to {embedding_rows(model):,}")
@@ -94,6 +98,16 @@ def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles,
             say(f"PEFT ignores or refuses adapters on {', '.join(named)} of this model: export it merged")
         run = with_trained_tokens(_with_lora(run, lora), folder, files, say)
     return run if folder is None or run.model.source is not None else _with_folder_details(run, folder)
+
+
+def _check_weights(folder: str) -> None:
+    check_folder(Path(folder).expanduser())
+    if find_adapter(folder) is not None:
+        raise ConfigError(
+            f"{folder} has an adapter beside its model",
+            why="a run file would train the model without it",
+            do=f"run `swarm start {folder} DATA`, which merges the two, or move the adapter out of the folder",
+        )
 
 
 def planned_run(run: RunConfig, file: Path, say: Note) -> RunConfig:

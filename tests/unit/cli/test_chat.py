@@ -134,7 +134,7 @@ def broken(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_errors_are_explained_without_a_traceback(broken: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for folder, says in ((broken, "cannot load the model"), (broken / "x", "there is no folder")):
+    for folder, says in ((broken, "names no model_type"), (broken / "x", "there is no folder")):
         code, out, err = run(capsys, folder, "--prompt", "x")
         assert code == 2 and says in err and "do:" in err and out == "" and "Traceback" not in err
 

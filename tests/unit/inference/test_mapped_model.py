@@ -7,10 +7,10 @@ from transformers import AutoModelForCausalLM
 
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.errors import ConfigError
-from swarm.inference import mapped_model, model_placement
+from swarm.inference import model_placement
 from swarm.inference.opened_model import open_model
 from swarm.model.base import tables
+from swarm.model.weights import pretrained
 from tests.seeds import slow
 
 IDS = torch.tensor([[5, 6, 7, 8, 9]])
@@ -41,17 +41,9 @@ def test_logits_and_loss_are_those_of_fp32(tmp_path, family):
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
 def test_no_matrix_is_copied(tmp_path, monkeypatch, dtype):
     save(tmp_path, dtype=dtype, max_shard_size="30KB")
-    files = {str(file): mapped_model._map_file(file) for file in tmp_path.glob("*.safetensors")}
+    files = {file: pretrained._map_file(file) for file in tmp_path.glob("*.safetensors")}
     stored = {tensor.data_ptr() for file in files.values() for tensor in file.values() if tensor.dim() == 2}
-    monkeypatch.setattr(mapped_model, "_map_file", files.get)
+    monkeypatch.setattr(pretrained, "_map_file", files.get)
     with open_model(tmp_path, device="cpu", say=print) as opened:
         assert opened.model.next_logits([5]).isfinite().all()
         assert {one.data_ptr() for one in opened.model.module.state_dict().values() if one.dim() == 2} == stored
-
-
-@pytest.mark.parametrize("length", [0, 100, -100])
-def test_a_truncated_file_is_explained(tmp_path, length):
-    save(tmp_path)
-    (file := tmp_path / "model.safetensors").write_bytes(file.read_bytes()[:length])
-    with pytest.raises(ConfigError, match="cannot load the model"), open_model(tmp_path, device="cpu", say=print):
-        pass

@@ -65,7 +65,17 @@ def test_exports_of_adapters_have_the_trained_logits(name, tmp_path):
 def test_fp8_with_a_scale_for_each_block_is_decoded():
     values, scales = torch.randn(8, 12).to(torch.float8_e4m3fn), torch.rand(2, 3)
     wanted = Fp8Dequantize(None)._dequantize_one(values, scales, torch.float32)
-    assert torch.equal(quantized_weights.decode([values, scales], torch.float32), wanted)
+    assert torch.equal(quantized_weights.decode([values, scales], torch.float32, None), wanted)
+
+
+@pytest.mark.parametrize(("shape", "block"), [((6, 12), (4, 8)), ((2, 5, 9), (2, 4)), ((3, 64), (1, 32))])
+def test_fp8_has_the_blocks_of_its_config_and_the_last_one_may_be_partial(shape, block):
+    values = torch.randn(shape).to(torch.float8_e4m3fn)
+    scales = torch.rand(*shape[:-2], -(-shape[-2] // block[0]), -(-shape[-1] // block[1]))
+    factors = scales[..., torch.arange(shape[-2]) // block[0], :][..., torch.arange(shape[-1]) // block[1]]
+    assert torch.equal(quantized_weights.decode([values, scales], torch.float32, block), values.float() * factors)
+    with pytest.raises(ValueError, match="do not fit"):
+        quantized_weights.decode([values, scales], torch.float32, (128, 128))
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,8 @@ from swarm.model.skeleton import skeleton_from_config
 from swarm.model.stage import Stage
 from swarm.model.tensors import named_tensors
 from swarm.model.weights import safetensors_reader
-from swarm.model.weights.safetensors_reader import INDEX, SafetensorsCheckpoint, read_tensors
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_tensors
+from swarm.model.weights.weight_files import INDEX
 from tests.seeds import slow
 
 GPT_J: dict[str, Any] = {

@@ -20,7 +20,8 @@ from swarm.model.skeleton import skeleton_from_config
 from swarm.model.stage_builder import build_stage
 from swarm.model.tensors import named_tensors
 from swarm.model.weights import safetensors_reader
-from swarm.model.weights.safetensors_reader import INDEX, ONE, SafetensorsCheckpoint, read_tensors
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_tensors
+from swarm.model.weights.weight_files import INDEX, ONE
 from tests.unit.model.parts_support import CUTS, assert_part_of, family, run_with, trained
 
 

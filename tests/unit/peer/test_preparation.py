@@ -11,7 +11,7 @@ from swarm.cli import invite, join
 from swarm.config import AveragingConfig, LoraConfig, ModelConfig, TrainConfig
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
-from swarm.model.weights.safetensors_reader import INDEX
+from swarm.model.weights.weight_files import INDEX
 from swarm.peer.management import preparation
 from tests.hub_support import small_hub
 from tests.unit.cli.test_invite import make_home, refused
