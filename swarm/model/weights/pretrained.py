@@ -91,7 +91,7 @@ def load_pretrained(
         raise weights_mismatch_error(source, wrong, info["unexpected_keys"])
     model.name_or_path = model.config.name_or_path = source
     with contextlib.suppress(OSError, ValueError):
-        model.generation_config = GenerationConfig.from_pretrained(source, revision=revision)
+        model.generation_config = GenerationConfig.from_pretrained(source, revision=revision or "main")
     assert isinstance(model, PreTrainedModel)
     return model
 
