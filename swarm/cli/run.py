@@ -189,12 +189,14 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
 def _confirm_length(
     options: argparse.Namespace, config: RunConfig, changes: Changes, length: int, *, tokens: int
 ) -> None:
-    """Warn about a length that ends the run at once. Raises ConfigError if the user is asked and declines."""
+    """Raises ConfigError for a length that ends the run at once, unless a person confirms it."""
     try:
         check_length(config, changes, length, tokens=tokens)
     except ConfigError as error:
+        if not can_ask():
+            raise
         print_wrapped(f"warning: {error.summary}. A larger --total-tokens, such as 50M, continues it")
-        if can_ask() and not options.check and not confirm("End the run?"):
+        if not options.check and not confirm("End the run?"):
             raise ConfigError("the length was not changed", do=error.do) from None
 
 

@@ -184,8 +184,8 @@ def make_trained_home(path, tokens=1_000_000, **train):
     ("tokens", "words"),
     [(10**6, "set --total-tokens 50"), (0, "set --total-tokens 50"), (10**6, "rollback --to 2 --total-tokens 1M")],
 )
-@pytest.mark.parametrize(("answer", "redirected", "code"), [("", None, 2), ("y", None, 0), ("n", "stdout", 0)])
-def test_a_length_that_ends_the_run_asks_a_person_and_warns_a_script(
+@pytest.mark.parametrize(("answer", "redirected", "code"), [("", None, 2), ("y", None, 0), ("y", "stdout", 2)])
+def test_a_length_that_ends_the_run_needs_the_yes_of_a_person(
     tmp_path, capsys, monkeypatch, tokens, words, answer, redirected, code
 ):
     _, folder = make_trained_home(tmp_path, tokens)
