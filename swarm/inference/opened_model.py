@@ -13,6 +13,7 @@ from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig
 from swarm.config.local_paths import is_hidden
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.shared.manifest import file_sources
+from swarm.data.text.template_traits import add_generation_prompt
 from swarm.data.text.tokenizer import spell_out_tokens, trained_tokenizer
 from swarm.errors import ConfigError, one_line
 from swarm.events import Event, Warning
@@ -295,6 +296,7 @@ def _opened(
     vocabulary = embedding_rows(model)
     if len(tokenizer) > vocabulary and hasattr(tokenizer, "backend_tokenizer"):
         spell_out_tokens(tokenizer, vocabulary)
+    add_generation_prompt(tokenizer)
     prompt_format = usual_format(model, tokenizer) if run is None else prompt_format_of_run(run, tokenizer, vocabulary)
     return OpenedModel(
         what,

@@ -1,5 +1,6 @@
 """What a chat template does with each part of a chat, found by small probes that are rendered on first use."""
 
+import contextlib
 import datetime
 import json
 import re
@@ -57,6 +58,15 @@ class TemplateTraits:
     @cached_property
     def after_answer(self) -> str:
         return self.render([_ASKED, _SAID]).rpartition(PROBE_ANSWER)[2]
+
+    @cached_property
+    def missing_header(self) -> str:
+        """What stands before each answer, if the template has no generation prompt that writes it."""
+        asked, text = self._try([_ASKED]), self._try([_ASKED, _SAID])
+        if asked != self._try([_ASKED], is_question=True) or not text.startswith(asked):
+            return ""
+        header = text[len(asked) :].partition(PROBE_ANSWER)[0]
+        return header.rstrip(" ") if header.strip() else ""  # a last space belongs to the answer's first token
 
     @cached_property
     def has_system(self) -> bool:
@@ -144,6 +154,17 @@ class TemplateTraits:
             raise TemplateError(one_line(error)) from None  # Jinja passes on what an expression raises
         assert isinstance(text, str)
         return text
+
+
+def add_generation_prompt(tokenizer: PreTrainedTokenizerBase) -> None:
+    """Complete a chat template that lacks a generation prompt. The assistant's header would otherwise be learnt, and
+    said, as the beginning of each answer."""
+    templates = tokenizer.chat_template
+    with contextlib.suppress(ConfigError):  # a template that cannot write chats matters only when it is used
+        if templates and (header := TemplateTraits(tokenizer).missing_header):
+            prompt = f"{{{{ {json.dumps(header, ensure_ascii=False)} if add_generation_prompt else '' }}}}"
+            completed = tokenizer.get_chat_template().removesuffix("\n") + prompt  # as Jinja reads a file
+            tokenizer.chat_template = completed if isinstance(templates, str) else {**templates, "default": completed}
 
 
 @lru_cache

@@ -21,6 +21,7 @@ from swarm.data.base.sample import Ids
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.chat_tokens import EncodedText, encode_continuation
 from swarm.data.text.completion_template import original_template
+from swarm.data.text.template_traits import add_generation_prompt
 from swarm.data.text.tokenizer_files import (
     cache_export_files,
     files_digest,
@@ -63,6 +64,7 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
     tokens than `rows`; NetworkError if the hub is unreachable."""
     tokenizer = byte_tokenizer() if run.tokenizer == BYTES else _load(run, base)
     tokenizer.chat_template = original_template(tokenizer.chat_template) or tokenizer.chat_template
+    add_generation_prompt(tokenizer)
     has_chats = any(source.format in CHAT_FORMATS for source in run.sources.values())
     if has_chats and not tokenizer.chat_template:
         tokenizer.chat_template = untrained_template(tokenizer) or plain_template(start=bool(start_ids(tokenizer)))
