@@ -3,6 +3,7 @@
 import csv
 import io
 import re
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator
 from itertools import chain, dropwhile, islice
@@ -49,6 +50,7 @@ def read_csv(path: Path, pick: Pick, *, encoding: str = "", is_numbered: bool = 
         )
         above = list(islice(rows, start if is_numbered else skipped + 1))
         header = header or _names(above[-1])
+        fewest_cells = _count_needed(header, pick)
         wanted = column_indices(header, pick, str(path))
         number = -1
         while True:
@@ -64,18 +66,30 @@ def read_csv(path: Path, pick: Pick, *, encoding: str = "", is_numbered: bool = 
             if not any(map(str.strip, values)) or values == [CODE_FENCE]:
                 continue
             where = f"{path}, line {rows.line_num}"
-            if len(values) < len(header) or any(values[len(header) :]):
+            if len(values) < fewest_cells or any(values[len(header) :]):
                 why = f"it has {len(values)} columns, and the first line names {len(header)}"
                 do = f"quote texts that hold line breaks or {delimiter!r}"
                 yield where, number, ConfigError(f"{where} does not match the header", why=why, do=do)
                 continue
-            row = {name: values[index] for name, index in wanted.items()}
+            row = {name: values[index] if index < len(values) else "" for name, index in wanted.items()}
             try:
                 "".join(row.values()).encode()
             except UnicodeEncodeError:
                 yield where, number, not_utf8(where, UnicodeError("it has bytes of another encoding"))
             else:
                 yield where, number, row
+
+
+def _count_needed(header: list[str], pick: Pick) -> int:
+    """The number of leading columns without which a row cannot be read. It may omit the others if they are empty."""
+
+    def suffices(count: int) -> bool:
+        try:
+            return bool(pick(header[:count], ""))
+        except ConfigError:
+            return False
+
+    return bisect_left(range(len(header)), True, key=suffices)
 
 
 def _open_text(path: Path, encoding: str) -> io.TextIOWrapper:
