@@ -30,11 +30,11 @@ from swarm.host.presets import run_file
 from swarm.host.program import confirm, guarded, print_stderr, start_words
 from swarm.host.run_lookup import runs_of_file
 from swarm.inference.model_target import is_hub_id
-from swarm.new_run.chosen_text import choose_data
+from swarm.new_run.chosen_text import choose_data, choose_text
 from swarm.new_run.early_checks import check_early
+from swarm.new_run.label_column import names_its_task, probe_table
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.new_model.request import is_model_folder, is_new_model
-from swarm.new_run.questions import with_label_column
 from swarm.new_run.run_files import list_run_files, options_of
 from swarm.peer.options.last_limits import with_last_limits
 from swarm.peer.options.peer_options import parse_peer_config
@@ -96,7 +96,7 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     config = dataclasses.replace(config, lora="--full" not in flags, private="--open" not in flags)
     if is_new_model(config.model):
         config = dataclasses.replace(config, from_scratch=True, lora="--lora" in flags)
-    config = with_label_column(config)
+    config = _ask_about_labels(config)
     shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
     return dataclasses.replace(config, share_text=shares)
 
@@ -127,6 +127,38 @@ def _check_first_operand(operands: Sequence[str]) -> None:
             raise ConfigError(
                 "the model comes first, and then the data", do=f"{start_words('start')} {shlex.join(operands[::-1])}"
             )
+
+
+def _ask_about_labels(config: PeerConfig) -> PeerConfig:
+    """The config with the columns that the user has chosen, now or for the run that this command resumes."""
+    if names_its_task(config):
+        return config
+    try:
+        text = choose_text(str(config.data), all_files=config.all_files)
+    except ConfigError:  # the start reports it
+        return config
+    table = probe_table(config, text)
+    if not table.remarks:
+        return config
+    files = list_run_files(Path(config.home).expanduser(), text.name)
+    started = [dataclasses.replace(file.inputs.options, share_text=config.share_text) for file in files if file.inputs]
+    if options_of(config, text) in started:
+        return config
+    for earlier in started:
+        resumed = dataclasses.replace(config, text_field=earlier.text_field, prompt_field=earlier.prompt_field)
+        # a stored run may have learnt a column for which the reader gives no hint
+        is_offered = earlier.text_field == table.answer if table.answer else repr(earlier.text_field) in table.remarks
+        said_yes = is_offered and str(earlier.prompt_field).lower() == "text"
+        said_no = (earlier.text_field, earlier.prompt_field) == (table.prompt, None)
+        if (said_yes or said_no) and options_of(resumed, text) == earlier:
+            return resumed
+    if not table.answer or config.from_scratch or not (sys.stdin.isatty() and sys.stderr.isatty()):
+        return config
+    check_early(config)  # a wrong path should not wait for an answer
+    question = f"Learn to answer {table.prompt!r} with {table.answer!r}? Otherwise that column is ignored."
+    if confirm(question, default=True):
+        return dataclasses.replace(config, text_field=table.answer, prompt_field=table.prompt)
+    return dataclasses.replace(config, text_field=table.prompt)
 
 
 def _agrees_to_share(config: PeerConfig) -> bool:

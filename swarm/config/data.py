@@ -66,6 +66,8 @@ MARKS = {
     "document_ends": "ends of documents other than a line <|endoftext|> in a .txt file",
     "doc_tags": "<doc> tags, and the ends of documents in a file whose extension names a split",
     "pdf_hyphens": "the hyphens of compounds at the line ends of a PDF",
+    "segments": "the labels of the segments of a row",
+    "lost_files": "that most of the data cannot be read, or that the text of a PDF is garbled",
 }
 """What `ignored_marks` may list. A mark that a run noticed only midway would put trained text among the held-out."""
 REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"
@@ -173,6 +175,11 @@ class SourceConfig:
     learn many of its answers. `shots` then applies only to validation"""
     classification_share: float = 0.0
     """With `fill_rows`: share of the rows that are drawn only among the tasks with few different answers"""
+    cut_prompts: bool = False
+    """Shorten the prompt of an example that is [too long](data.md#long-rows), instead of leaving the example out"""
+    longest_example: int = 0
+    """Tokens of the longest example in a shared text or on the hub, if it exceeds a row. Filled in by the peer that
+    starts the run"""
     held_out_by: str = "size"
     """What `held_out_percent` counts: the `size` of the text, each whole `document`, or each `name` of a file or row"""
     ignored_marks: list[str] = field(default_factory=list)

@@ -22,6 +22,8 @@ _FIRST_FORMAT_OF_MARK = {
     "pdf_hyphens": 7,
     "split_folders": 8,
     "doc_tags": 8,
+    "segments": 10,
+    "lost_files": 10,
 }
 
 
@@ -59,11 +61,15 @@ def upgraded(document: dict[str, Any], *, origin: str) -> dict[str, Any]:
 
 def _upgraded_source(source: Any, number: int) -> Any:
     """It holds out the same documents as before, since the run has trained on all others."""
-    if number >= 8 or not isinstance(source, dict):
+    if number >= 10 or not isinstance(source, dict):
         return source
-    held_out_by = "name" if number < 4 else "document" if number < 6 else "size"
-    ignored = [mark for mark, first in _FIRST_FORMAT_OF_MARK.items() if number < first]
-    return source | {"held_out_by": held_out_by, "ignored_marks": ignored}
+    implied: dict[str, Any] = {}
+    implied["ignored_marks"] = [mark for mark, first in _FIRST_FORMAT_OF_MARK.items() if number < first]
+    if number < 6:
+        implied["held_out_by"] = "name" if number < 4 else "document"
+    if source.get("format", "text") != "text":
+        implied["cut_prompts"] = True
+    return source | implied
 
 
 def has_todays_rules(commit: dict[str, Any]) -> bool:

@@ -94,7 +94,7 @@ def _timed_tokens_per_s(plan: HoldingPlan, sample: Batch, device: torch.device) 
     """Matrix products say little about a small model, which spends most of a step outside them."""
     run = plan.planner.run
     inner = training_step_on(run, device, plan.planner.memory_mode)
-    batch = Batch(sample.tokens[:1].repeat(run.train.batch_sequences, 1))
+    batch = Batch(sample.tokens[:1, : run.train.sequence_length].repeat(run.train.batch_sequences, 1))
     ends: list[float] = []
     while not ends or ends[-1] - ends[0] < TIMED_STEPS_S:  # the first step loads kernels, and does not count
         inner.train(batch, 0.0)

@@ -21,7 +21,7 @@ from swarm.units import is_path
 
 _SET_AT_START = re.compile(
     r"\w+_digests?|extras_bytes|cuts|towers|invitations_have_key|tokenizer_revision"
-    r"|model\.(revision|new_rows)|sources\.[^.]+\.(held_out_by|ignored_marks)"
+    r"|model\.(revision|new_rows)|sources\.[^.]+\.(held_out_by|ignored_marks|cut_prompts|longest_example)"
 )
 _SET_IF_LEFT_OUT = re.compile(
     r"nonce|model\.lora\.(targets|expert_rank)|sources\.[^.]+\.(revision|commit|files_digest)"

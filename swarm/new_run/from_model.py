@@ -17,6 +17,7 @@ from swarm.host.system import shell_word
 from swarm.new_run.chosen_text import ChosenText, choose_data, with_tilde
 from swarm.new_run.commented_yaml import commented_yaml
 from swarm.new_run.from_adapter import adapter_digest, merged_model_folder
+from swarm.new_run.label_column import with_label_column
 from swarm.new_run.new_model.request import is_new_model
 from swarm.new_run.overrides import given_settings
 from swarm.new_run.run_files import (
@@ -146,6 +147,7 @@ def run_from_model(
     if is_new_model(config.model):
         config = dataclasses.replace(config, from_scratch=True, share_model=False)  # peers send it in any case
         design = functools.partial(design_model, config, scratch or Path(config.home), say)
+    config = with_label_column(config, text, say)
     if config.from_scratch and adapter_digest(Path(str(config.model)).expanduser()):
         raise ConfigError("--from-scratch needs a model", why=f"{config.model} is an adapter", do="name its base model")
     merged = None if config.from_scratch else merged_model_folder(str(config.model), Path(config.home), say)

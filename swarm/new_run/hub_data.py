@@ -30,7 +30,7 @@ def hub_source(name: str, source: SourceConfig, given: Mapping[str, Any]) -> Sou
     Raises ConfigError and NetworkError."""
     chosen = {key.removeprefix("data."): value for key, value in given.items() if key.startswith("data.")}
     chosen.setdefault("hub", name)
-    source = _pinned(replace(source, files=[], **chosen))
+    source = pinned(replace(source, files=[], **chosen))
     streamed = replace(source, split="+".join(split_names(source)), streaming=True)
     source = replace(source, files_digest=hub_files.conversion_digest(source, source.commit))
     try:
@@ -57,7 +57,7 @@ def _is_worth_streaming(source: SourceConfig, listed: hub_files.ListedFiles, siz
     return BlockLayout(find_shards(with_found_format(source)), key="", is_text=False).num_sections >= FEWEST_SECTIONS
 
 
-def _pinned(source: SourceConfig) -> SourceConfig:
+def pinned(source: SourceConfig) -> SourceConfig:
     """A data set that needs a loading script is read from the parquet files that the hub has made of it."""
     name = str(source.hub)
     try:

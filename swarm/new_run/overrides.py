@@ -31,7 +31,16 @@ _SET_BY_OPTION = {
     "data.columns": "--column",
     "data.system_prompt": "--system-prompt",
 }
-_FILLED_IN = ("digest", "digests", "nonce", "extras_bytes", "access.owner", "sources", "default_rate")
+_FILLED_IN = (
+    "digest",
+    "digests",
+    "nonce",
+    "extras_bytes",
+    "longest_example",
+    "access.owner",
+    "sources",
+    "default_rate",
+)
 
 
 def _key_types(section: Any, at: str = "") -> dict[str, Any]:

@@ -32,7 +32,7 @@ from swarm.config.data import CHAT_FORMATS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.found_format import with_mixed_files
-from swarm.data.sources.text_size import TextSize, measure_text
+from swarm.data.sources.text_size import LONGEST_ROW, TextSize, longest_possible_row, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.data.text.tokenizer_files import read_tokenizer_files
 from swarm.errors import ConfigError
@@ -102,7 +102,9 @@ UPLOAD_SHARE = 0.2
 """Maximum share of the time for which timer-triggered rounds may saturate a connection"""
 FRIEND_BASE_BYTES = 4_000_000_000
 """The largest base that leaves room for training on an ordinary laptop or GPU with 8 GB"""
-USUAL_LIMIT, HIGHEST_LIMIT = 1024, 32_768
+MOST_LEFT_OUT = 0.5
+"""A new run is refused if a larger share of its examples cannot be trained"""
+USUAL_LIMIT = 1024
 """Rows exceed the usual limit only for examples that need it, since attention gets slower with the length"""
 
 
@@ -203,11 +205,13 @@ def choose_settings(
     )
     run = with_settings(run, given, without=("train", "averaging", "phases"))
 
-    def longest_row(needed: float) -> int:
+    def fitting_row(needed: float) -> int:
         sampled = PROMPTS_PER_STEP * PhaseConfig.group_size if run.objective.samples_answers else 0
         memory = memory_bytes or int(ROW_MEMORY_SHARE * _memory_bytes())
-        chosen: int | None = given.get("train.sequence_length")
-        return chosen or row_limit(run, config, needed, memory_bytes=memory, sampled_at_once=sampled)
+        return row_limit(run, config, needed, memory_bytes=memory, sampled_at_once=sampled)
+
+    def longest_row(needed: float) -> int:
+        return given.get("train.sequence_length") or fitting_row(needed)
 
     run = run if source is None else with_prompt_rows(run, tokenizer, source, longest_row=longest_row)
     size = measure_text(run, tokenizer, LocalFiles(), with_hub=True)
@@ -216,6 +220,12 @@ def choose_settings(
     has_examples = any(one.format != "text" for one in run.sources.values())
     run = _with_enough_held_out(run, size.documents) if has_examples else run
     most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
+    if has_examples and size.longest > most:  # such an example gets a row of its own, if the memory allows it
+        own_row = most if given.get("averaging.mode") == "sync" else max(most, fitting_row(size.longest))
+        if own_row < min(size.longest, longest_possible_row(run)):
+            size = measure_text(run, tokenizer, LocalFiles(), with_hub=True, longest_row=own_row)
+        _check_examples_fit(size, own_row)
+    _check_template_fits(size)
     others = {key: value for key, value in given.items() if key != "train.total_tokens"}
     train = _steps_for(run, size, most=most, epochs=epochs, given=others)
     has_own_length = given.get("train.total_tokens", train.total_tokens) != train.total_tokens
@@ -237,6 +247,25 @@ def choose_settings(
     run = with_settings(replace(run, averaging=averaging), given)
     chosen_keys = [*given, "train.learning_rate"] if learning_rate else list(given)
     return with_long_run_defaults(run, chosen_keys, is_pretrained=not from_scratch), size
+
+
+def _check_examples_fit(size: TextSize, longest_row: int) -> None:
+    if size.too_long > MOST_LEFT_OUT:
+        raise ConfigError(
+            f"about {100 * size.too_long:.0f} % of the examples are longer than a row ({longest_row:,} tokens)",
+            why="the model's positions or the memory allow no more, and a cut prompt may lack what its answer needs",
+            do="choose a model with more positions, or a larger --sequence-length for stages. To train on the two ends "
+            "of each prompt, add --set cut_prompts=true",
+        )
+
+
+def _check_template_fits(size: TextSize) -> None:
+    """If the template refuses all chats, the reader has a more exact error."""
+    if MOST_LEFT_OUT < size.refused < 1:
+        raise ConfigError(
+            f"the tokenizer's chat template refuses about {100 * size.refused:.0f} % of the chats",
+            do="check their roles and order, or use a tokenizer with another template",
+        )
 
 
 def with_changed_model(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
@@ -450,7 +479,7 @@ def with_trained_context(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
 def row_limit(run: RunConfig, config: Any, needed: float, *, memory_bytes: int, sampled_at_once: int = 0) -> int:
     """The usual limit, doubled until a row has `needed` tokens, as far as the model allows and one peer can train all
     of it in `memory_bytes`. `sampled_at_once`: answers whose key-value cache takes memory as well."""
-    highest = min(max_positions(config) or HIGHEST_LIMIT, HIGHEST_LIMIT)
+    highest = min(max_positions(config) or LONGEST_ROW, LONGEST_ROW)
     limit = min(USUAL_LIMIT, highest)
     while limit < min(needed, highest):
         longer = min(2 * limit, highest)

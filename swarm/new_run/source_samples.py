@@ -9,9 +9,10 @@ from pathlib import Path
 from swarm.config import PhaseConfig, RunConfig
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.sources.text_size import TextSize, measure_text
+from swarm.data.sources.text_size import TextSize, longest_possible_row, measure_text
 from swarm.data.stream.row_source import check_hub_sources
 from swarm.data.text.tokenizer import trained_tokenizer
+from swarm.participant.text.long_rows import example_sources
 from swarm.participant.text.training_text import open_text
 
 
@@ -28,10 +29,17 @@ def source_sizes(run: RunConfig, files: LocalFiles, *, with_hub: bool = False) -
 
 
 def first_rows(run: RunConfig, count: int, files: LocalFiles, warn: Callable[[str], None]) -> Batch:
-    """Rows as the run begins with them. Raises SwarmError."""
+    """Rows as the run begins with them, at a peer that has the memory for its longest examples. Raises SwarmError."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as cache:  # Windows keeps open files
         stream = open_text(
-            run, reader="preview", saved={}, cache=Path(cache), swarm_tokens=lambda: 0, warn=warn, files=files
+            run,
+            reader="preview",
+            saved={},
+            cache=Path(cache),
+            swarm_tokens=lambda: 0,
+            warn=warn,
+            files=files,
+            longest_row=longest_possible_row(run) if example_sources(run) else 0,
         )
         with contextlib.closing(stream):
             return stream.next_batch(count)

@@ -28,7 +28,7 @@ from swarm.participant.entry.run_folder import RunChoice
 from swarm.participant.mover import Mover, MoverContext
 from swarm.participant.reports.layer_exchange import serve_blocks
 from swarm.participant.reports.report import no_work_warning
-from swarm.participant.text.long_rows import allows_long_rows, describe_cut, longest_example, plan_long_rows
+from swarm.participant.text.long_rows import describe_cut, example_sources, longest_example, plan_long_rows
 from swarm.participant.text.own_text import NOT_READ, has_own_text
 from swarm.participant.text.text_consent import check_login_allowed, text_needs
 from swarm.participant.text.text_found import check_text_found
@@ -107,7 +107,7 @@ class PartBuilder:
         if plan.fragment_span[0] == 0:
             check_login_allowed(entry.run, entry.store)
             check_text_found(entry.run, entry.files)
-            if allows_long_rows(entry.run, entry.files, network.peer_id):
+            if example_sources(entry.run):
                 plan = self._with_long_rows(plan, lambda run: make_plan(statuses, run))
         elif warning := no_work_warning(plan.fragment_span, statuses.values(), entry.run.fragments):
             self._emit(warning)  # now, before this peer downloads what it may never use

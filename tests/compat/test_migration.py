@@ -51,9 +51,15 @@ def test_a_stored_run_keeps_its_bytes_and_gets_the_properties_of_its_data(tmp_pa
     assert run.cuts == ("memory" if number < 8 else "work") and run.towers == ("trained" if number < 9 else "extras")
     assert run.invitations_have_key == (number >= 4)
     assert run.data.held_out_by == {1: "name", 2: "name", 3: "name", 4: "document", 5: "document"}.get(number, "size")
-    assert len(run.data.ignored_marks) == {5: 5, 6: 5, 7: 2, 8: 0, 9: 0, 10: 0}.get(number, 7)
+    assert len(run.data.ignored_marks) == {5: 7, 6: 7, 7: 4, 8: 2, 9: 2, 10: 0}.get(number, 9)
     derived = dataclasses.replace(run, seed=1)
     assert run_from_json(canonical_json(derived)) == derived and json.loads(canonical_json(derived))["format"] == FORMAT
+
+
+@pytest.mark.parametrize(("number", "cuts"), [(3, True), (9, True), (10, False)])
+def test_a_stored_run_goes_on_cutting_its_long_prompts(number, cuts):
+    document = FILE | {"format": number, "data": None, "sources": {"a": {"format": "chat", "files": ["a.jsonl"]}}}
+    assert run_from_json(json.dumps(document).encode()).sources["a"].cut_prompts == cuts
 
 
 def test_a_later_format_is_refused_before_its_keys():

@@ -74,7 +74,7 @@ def test_longer_examples_are_trained_whole_or_the_owner_is_told(tmp_path, monkey
             peer.participant.start_training()
         if fragments == "0:1":
             wait(lambda: "examples of ada are cut" in warnings(owner), "the owner's warning")
-            assert "are cut to 32" in warnings(ada)
+            assert "rows have 32" in warnings(ada)
         else:
             wait(lambda: all(len(state.credit) == 2 for state in owner.participant.averager.states()), "rounds")
             assert "longer" not in warnings(ada) and "are cut" not in warnings(owner)

@@ -1,12 +1,14 @@
 """Turns chats into training examples. Only the assistant's messages have a loss, and each follows its question.
 
-A chat that is longer than a row is split between turns, and each part repeats the system prompt. In a single turn that
-is too long, the middle of the longest messages is removed, down to half a row, and then the answer is truncated.
+A chat that is longer than a row is split between turns, and each part repeats the system prompt. A single turn that is
+too long loses the end of its answer. If its prompt takes more than half of the row, it is left out, since the answer
+may depend on any part of that prompt. With `cut_prompts`, the middle of its longest messages is removed instead.
 """
 
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
@@ -27,9 +29,14 @@ OMISSION = " [...] "
 MIN_MESSAGE_TOKENS = 32
 TOKENIZER_BATCH = 64
 """Training waits for the rows of each epoch, and a call of the tokenizer costs more than encoding a short row"""
+CHARS_PER_TOKEN = 32
+"""No text has more on average. Tokenizing takes over 100 bytes for each character, so longer messages are cut first"""
+HOW_TO_KEEP = (
+    "Longer rows need a model with more positions and the memory for them, or in stages a larger train.sequence_length"
+)
 _DIVIDED, _PROMPT_CUT, _ANSWER_CUT, _DROPPED = (
     "divided between turns", "without the middle of a prompt", "without the end of an answer",
-    "with an answer left out, because its prompt alone fills a row",
+    "with an answer left out, because its prompt does not fit",
 )  # fmt: skip
 _SHORT_TURN = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "a"}]
 
@@ -44,19 +51,20 @@ class ChatExamples:
         length: int,
         end: int,
         train_on_inputs: bool = False,
+        cut_prompts: bool = True,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         """`tokenizer` must have a chat template. `length` is the row length and `end` the end-of-text token. With
         `train_on_inputs`, all turns have a loss."""
         self._tokenizer, self._length, self._warn = tokenizer, length, warn
         self._template, self._completions = ChatTemplate(tokenizer, note=self._warn_once), AnswersObjective(length, end)
-        self._train_on_inputs = train_on_inputs
+        self._train_on_inputs, self._cut_prompts = train_on_inputs, cut_prompts
         self._rendered = RenderedRows(tokenizer, self._template, self._warn_once)
         self._warned: set[str] = set()
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
-        """Raises ConfigError if none of the chats is usable. Warns once about chats that the template rejects, and once
-        about chats that are too long."""
+        """Raises ConfigError if the template rejects all chats, or if no cut makes one fit. Warns once about chats that
+        it rejects, and once about chats that are too long."""
         refusals: list[TemplateError] = []
         cuts: Counter[str] = Counter()
         num_long = num_made = 0
@@ -80,11 +88,11 @@ class ChatExamples:
             what = "chats that the tokenizer's chat template refuses are left out"
             self._warn_once(f"{what} ({len(refusals):,} of {len(groups):,} read): {one_line(refusals[0])}", kind=what)
         if num_long:
-            what = f"{num_long:,} of {len(groups):,} chats read are longer than sequence_length ({self._length:,})"
+            what = f"{num_long:,} of {len(groups):,} chats read are longer than a row ({self._length:,} tokens)"
             why = ", ".join(f"{count:,} {how}" for how, count in sorted(cuts.items()))
-            if not num_made:
+            if self._cut_prompts and not num_made:
                 raise ConfigError(what, why=why, do="raise train.sequence_length")
-            self._warn_once(f"{what}: {why}. To learn them whole, raise train.sequence_length", kind=str(sorted(cuts)))
+            self._warn_once(f"{what}: {why}. {HOW_TO_KEEP}", kind=str(sorted(cuts)))
 
     def _warn_once(self, text: str, kind: str = "") -> None:
         if (kind or text) not in self._warned:
@@ -95,26 +103,58 @@ class ChatExamples:
         """Each chat, with the token ids of its prompt and completion if it has that form."""
         for start in range(0, len(groups), TOKENIZER_BATCH):
             chats = [json.loads(group.samples[-1].text) for group in groups[start : start + TOKENIZER_BATCH]]
-            chats = [self._rendered.restore(chat) for chat in chats]
+            chats = [self._bounded(self._rendered.restore(chat)) for chat in chats]
             pairs = [(chat["prompt"], chat["completion"]) for chat in chats if "completion" in chat]
             prompts = tokenise_texts([prompt for prompt, _ in pairs], self._tokenizer)
             ids = zip(prompts, tokenise_answers(pairs, self._tokenizer), strict=True)
             for chat in chats:
                 yield chat, next(ids) if "completion" in chat else None
 
+    def _bounded(self, chat: dict[str, Any]) -> dict[str, Any]:
+        """The chat without the middle of each text that is far too long for a row. It is still too long afterwards."""
+
+        def ends(text: str) -> str:
+            half = CHARS_PER_TOKEN * self._length // 2
+            return text if len(text) <= 2 * half else text[:half] + text[-half:]
+
+        if "completion" not in chat:
+            return {**chat, "messages": [{**one, "content": ends(one["content"])} for one in chat["messages"]]}
+        if not chat["prompt"] or "learnt" in chat or self._train_on_inputs:  # it continues in further rows
+            return chat
+        return {"prompt": ends(chat["prompt"]), "completion": ends(chat["completion"])}
+
     def _of_completion(
-        self, chat: dict[str, str], prompt: Ids, answer: Ids, rng: np.random.RandomState, cut: set[str]
+        self, chat: dict[str, Any], prompt: Ids, answer: Ids, rng: np.random.RandomState, cut: set[str]
     ) -> list[TrainingExample]:
         is_given = bool(chat["prompt"]) and not self._train_on_inputs
+        if is_given and "learnt" in chat:
+            return self._of_segments(chat, answer, cut)
         kept = max(self._length // 2, self._length - 1 - len(answer))
         if is_given and len(prompt) > kept:
+            cut.add(_PROMPT_CUT if self._cut_prompts else _DROPPED)
+            if not self._cut_prompts:
+                return []
             prompt = np.concatenate([prompt[: kept // 2], prompt[kept // 2 - kept :]])
-            cut.add(_PROMPT_CUT)
         ids = np.concatenate([prompt, answer])
         if is_given and len(ids) >= self._length:
             cut.add(_ANSWER_CUT)
             return [TrainingExample(ids[: self._length], 0, ((len(prompt), self._length),))]
         return self._completions.examples(ids, rng, prompt=len(prompt) if is_given else 0)
+
+    def _of_segments(self, chat: dict[str, Any], answer: Ids, cut: set[str]) -> list[TrainingExample]:
+        """A completion whose prompt has passages to learn as well. It loses its end if it is too long."""
+        edges = [0, *(edge for span in chat["learnt"] for edge in span), len(chat["prompt"])]
+        first, *later = (chat["prompt"][start:end] for start, end in pairwise(edges))
+        parts = tokenise_texts([first], self._tokenizer)
+        parts += tokenise_answers(list(pairwise([first, *later])), self._tokenizer)
+        parts.append(np.append(answer, self._completions.end))
+        ends = [min(end, self._length) for end in accumulate(map(len, parts))]
+        answers = tuple((start, end) for start, end in zip(ends[::2], ends[1::2], strict=True) if start < end)
+        if sum(map(len, parts)) > self._length:
+            cut.add(_ANSWER_CUT if answers else _DROPPED)
+        return (
+            [TrainingExample(np.concatenate(parts)[: answers[-1][1]].astype(np.int32), 0, answers)] if answers else []
+        )
 
     def _of_chat(self, chat: dict[str, Any], cut: set[str]) -> list[TrainingExample]:
         tools, turns = chat.get("tools"), Turns(chat["messages"])
@@ -157,6 +197,9 @@ class ChatExamples:
         """Shorten `messages`, which have one answer with a loss. `examples` is their current encoding."""
         tokens, _, ((given, _), *_) = examples[-1]
         wanted, omitted = max(self._length // 2, self._length - (len(tokens) - given)), 0
+        if given > wanted and not self._cut_prompts:
+            cut.add(_DROPPED)
+            return []
         for _ in range(3):  # the count is not exact, since tokens merge differently around a cut
             if given <= wanted:
                 break

@@ -9,9 +9,9 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config.data import CHAT_FORMATS
 from swarm.config.objectives import OBJECTIVE_SPECS
 from swarm.data.base.sample import Objective, TrainingExample
-from swarm.data.examples.chat_examples import ChatExamples
+from swarm.data.examples.chat_examples import HOW_TO_KEEP, ChatExamples
 from swarm.data.examples.few_shot import SampleGroup, render_prompt_and_answer
-from swarm.data.examples.objectives import CausalObjective, make_objective
+from swarm.data.examples.objectives import DENOISERS_BY_OBJECTIVE, CausalObjective, make_objective
 from swarm.data.examples.post_training import PairRows, PromptRows
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.examples.task_rows import TaskRowExamples
@@ -35,7 +35,9 @@ class WordedExamples:
         length: int,
         end: int,
         warn: Callable[[str], None],
+        cut_prompts: bool = True,
     ) -> None:
+        self._cut_prompts = cut_prompts
         self._objective, self._tokenizer, self._length = objective, tokenizer, length
         self._warn, self._has_warned = warn, False
         self._end = str(tokenizer.convert_ids_to_tokens(end))
@@ -52,13 +54,15 @@ class WordedExamples:
         for group, (asked, _), prompt, answer in zip(groups, texts, prompts, answers, strict=True):
             ids = np.concatenate([prompt, answer])
             # few-shot examples only fill the room that their task leaves, so it is no loss if the first one is cut
-            num_long += bool(asked) and len(group.samples) == 1 and len(ids) >= self._length
-            yield from self._objective.examples(ids, rng, prompt=len(prompt) if asked else 0)
+            is_long = bool(asked) and len(group.samples) == 1 and len(ids) >= self._length
+            num_long += is_long
+            if self._cut_prompts or not (is_long and len(prompt) > (self._length - 1) // 2):
+                yield from self._objective.examples(ids, rng, prompt=len(prompt) if asked else 0)
         if num_long and not self._has_warned:
             self._has_warned = True
             self._warn(
-                f"{num_long:,} of {len(groups):,} tasks read are longer than sequence_length ({self._length:,}), and "
-                "are cut. To learn them whole, raise train.sequence_length"
+                f"{num_long:,} of {len(groups):,} tasks read are longer than a row ({self._length:,} tokens), and are "
+                f"cut{'' if self._cut_prompts else ', or left out if their prompt would be'}. {HOW_TO_KEEP}"
             )
 
 
@@ -86,23 +90,36 @@ def make_example_maker(
     train_on_inputs: bool = False,
     warn: Callable[[str], None] = lambda text: None,
     fill_rows: bool = False,
+    cut_prompts: bool = True,
 ) -> ExampleMaker:
-    """`length` is the row length; `fill_rows` is that of the source. With a larger `longest_row`,
+    """`length` is the row length; `fill_rows` and `cut_prompts` are those of the source. With a larger `longest_row`,
     chats, pairs and tasks stay whole up to that length. Raises ConfigError if the length or the vocabulary does not
     suit the objective."""
-    longest = length if format_name == "text" else max(length, longest_row)
     spec = OBJECTIVE_SPECS.get(objective)
+    has_windows = format_name == "text" or fill_rows or objective in DENOISERS_BY_OBJECTIVE
+    longest = length if has_windows else max(length, longest_row)
     if spec and spec.compares_pairs:
-        return PairRows(tokenizer, length=length, longest_row=longest, end=special.end, warn=warn)
+        return PairRows(
+            tokenizer, length=length, longest_row=longest, end=special.end, warn=warn, cut_prompts=cut_prompts
+        )
     if spec and spec.samples_answers:
         return PromptRows(length=length, end=special.end)
     learnt = make_objective(objective, sequence_length=longest, special=special)
     if format_name in CHAT_FORMATS:
-        chats = ChatExamples(tokenizer, length=longest, end=special.end, train_on_inputs=train_on_inputs, warn=warn)
+        chats = ChatExamples(
+            tokenizer,
+            length=longest,
+            end=special.end,
+            train_on_inputs=train_on_inputs,
+            cut_prompts=cut_prompts,
+            warn=warn,
+        )
         end = document_separator(tokenizer)
         causal = CausalObjective(length, end)
         return MixedExamples(chats, WordedExamples(causal, tokenizer, length=length, end=end, warn=warn))
-    worded = WordedExamples(learnt, tokenizer, length=longest, end=special.end, warn=warn)
+    worded = WordedExamples(
+        learnt, tokenizer, length=longest, end=special.end, warn=warn, cut_prompts=cut_prompts or has_windows
+    )
     if fill_rows:
         return MixedExamples(TaskRowExamples(learnt, tokenizer, length=length, end=special.end), worded)
     return worded

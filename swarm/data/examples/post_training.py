@@ -11,6 +11,7 @@ from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
 from swarm.data.examples.answer_rows import Continuation, pack_groups, packed_length
+from swarm.data.examples.chat_examples import HOW_TO_KEEP
 from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.text.chat_rows import is_learnt
@@ -89,28 +90,30 @@ class PairRows:
         end: int,
         warn: Callable[[str], None],
         longest_row: int = 0,
+        cut_prompts: bool = True,
     ) -> None:
         self._encoder = AnswerEncoder(tokenizer, warn=warn)
         self._usual_length = length
         self._length = max(length, longest_row)
-        self._pad = end
+        self._pad, self._cut_prompts = end, cut_prompts
         self._has_warned = False
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[PackedRow]:
         """Raises ConfigError if none of these pairs can be learnt."""
         encoded = (self._encoder.pair(json.loads(group.samples[-1].text)) for group in groups)
         whole = [pair for pair in encoded if pair is not None]
-        pairs = [self._shortened(pair) for pair in whole]
+        pairs = list(filter(None, map(self._shortened, whole)))
         if pairs != whole and not self._has_warned:
             self._has_warned, num_long = True, sum(packed_length(pair) > self._length for pair in whole)
             num_equal = sum(chosen == rejected for chosen, rejected in pairs)
             equal = f", which leaves {num_equal:,} with equal answers that teach nothing" if num_equal else ""
+            lost = "the middle of their prompt or the end" if self._cut_prompts else "the end"
+            left_out = f"; {len(whole) - len(pairs):,} are left out for their prompt" if len(pairs) < len(whole) else ""
             self._encoder.warn_once(
-                f"{num_long:,} of {len(whole):,} pairs read are longer than sequence_length ({self._length:,}), and "
-                f"lose the middle of their prompt or the end of their answers{equal}. To learn them whole, raise "
-                "train.sequence_length"
+                f"{num_long:,} of {len(whole):,} pairs read are longer than a row ({self._length:,} tokens), and lose "
+                f"{lost} of their answers{equal}{left_out}. {HOW_TO_KEEP}"
             )
-        if groups and not pairs:
+        if groups and not whole:
             raise ConfigError(
                 "none of these pairs can be learnt",
                 why="they have no prompt, or the chat template refuses them",
@@ -118,8 +121,9 @@ class PairRows:
             )
         return pack_groups(pairs, length=self._usual_length, pad=self._pad)
 
-    def _shortened(self, pair: Pair) -> Pair:
-        """A pair that is too long loses the middle of its prompt, down to half of the row, and then its ends.
+    def _shortened(self, pair: Pair) -> Pair | None:
+        """A pair that is too long loses the middle of its prompt, down to half of the row, and then its ends. None if
+        its prompt may not be cut.
 
         What both answers begin with cancels in the loss. It counts as part of the prompt, so the difference is kept."""
         if packed_length(pair) <= self._length:
@@ -129,6 +133,8 @@ class PairRows:
         prompt, chosen, rejected = prompt + chosen[:shared], chosen[shared:], rejected[shared:]
         kept = max(self._length // 2, self._length - 1 - len(chosen) - len(rejected))
         if len(prompt) > kept:
+            if not self._cut_prompts:
+                return None
             prompt = prompt[: kept // 2] + prompt[kept // 2 - kept :]
         room = self._length - 1 - len(prompt)
         most = max(room // 2, room - min(len(chosen), len(rejected)))

@@ -16,8 +16,9 @@ from swarm.data.files.file_content import MAX_ROW_BYTES, not_utf8, open_lines, t
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.named_splits import split_named
 from swarm.data.files.ranged_file import RangedFile
+from swarm.data.text.chat_columns import SEGMENTS
 from swarm.data.text.chat_rows import MAX_MESSAGES
-from swarm.data.text.messages import is_message
+from swarm.data.text.messages import is_message, read_segments
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 
@@ -164,7 +165,7 @@ def _rows_inside(table: dict[str, Any], pick: Pick, ignored_marks: Sequence[str]
     are_objects = bool(columns) and all(isinstance(column, dict) and column for column in columns)
     if are_objects and all(key.isdigit() for column in columns for key in column):
         return [{name: column.get(index) for name, column in table.items()} for index in columns[0]]
-    if _is_row(table, pick):
+    if _is_row(table, pick) or (SEGMENTS not in ignored_marks and read_segments(table.get(SEGMENTS))):
         return None
     if questions := _squad_questions(table):
         return questions

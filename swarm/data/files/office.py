@@ -95,11 +95,19 @@ class Extracted(NamedTuple):
     text: str
     left_out: tuple[str, ...] = ()
     """A remark on each kind of content that the text lacks."""
+    defect: str = ""
+    """Why the text is not language, if it is not."""
 
 
-def extract_text(path: Path, note: Note = ignore_note) -> str:
+def extract_text(path: Path, note: Note = ignore_note, *, may_be_garbled: bool = False) -> str:
     """The text of a file whose type is in `EXTRACTORS`. Raises ConfigError and OSError."""
-    text, left_out = _extract(path, stamp_of(path))
+    text, left_out, defect = _extract(path, stamp_of(path))
+    if defect:
+        do = "use its source, or try ocrmypdf --force-ocr"
+        error = ConfigError(f"the text of {path.name} looks wrong", why=defect, do=do)
+        if not may_be_garbled:
+            raise error
+        note(f"{error.summary}: {do}")
     for remark in left_out:
         note(remark)
     return text
@@ -109,8 +117,8 @@ def extract_text(path: Path, note: Note = ignore_note) -> str:
 def _extract(path: Path, stamp: str) -> Extracted:
     """Cached, because a start reads its files several times and a PDF can take seconds."""
     with _library_errors(path):
-        text, left_out = EXTRACTORS[ending(path)](path)
-        return Extracted(text.encode("utf-8", "replace").decode().replace("\0", ""), left_out)
+        found = EXTRACTORS[ending(path)](path)
+        return found._replace(text=found.text.encode("utf-8", "replace").decode().replace("\0", ""))
 
 
 def _notebook_text(path: Path) -> Extracted:
@@ -139,9 +147,7 @@ def _pdf_text(path: Path) -> Extracted:
         raise ConfigError(f"{path} has no text", why="its pages may be scans", do="add it, for example with ocrmypdf")
     text = "\n\n".join(pages).strip()
     remarks = [] if all(pages) else ["pages of PDFs that have no text, such as scans, are left out"]
-    if why := why_implausible(text):
-        remarks.append(f"the text of {path.name} looks wrong: {why}. Use its source, or try ocrmypdf --force-ocr")
-    return Extracted(text, tuple(remarks))
+    return Extracted(text, tuple(remarks), why_implausible(text))
 
 
 EXTRACTORS: dict[str, Callable[[Path], Extracted]] = {".ipynb": _notebook_text, ".docx": _docx_text, ".pdf": _pdf_text}

@@ -54,7 +54,7 @@ def read_samples(
         elif kind in ROW_READERS:
             yield from _read_rows(ROW_READERS[kind], path, name, source, note)
         elif source.format == "text" and kind in EXTRACTORS:
-            yield Sample(name, extract_text(path, note))
+            yield Sample(name, extract_text(path, note, may_be_garbled="lost_files" in source.ignored_marks))
         elif source.format == "text":
             yield from read_text(path, name, encoding_of(path, source, note), note, source.ignored_marks)
         else:

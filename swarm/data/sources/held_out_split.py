@@ -43,6 +43,7 @@ UNKNOWN_HELD_OUT = (
     "nothing is held out, because the documents that this run has trained on cannot be told from the others. To "
     "measure the model, use new text: swarm evaluate --data FILE"
 )
+MOSTLY_TRAINED = "most sentences of the validation data are also in training text"
 
 ReadSamples = Callable[[], Iterable[Sample]]
 TOLERANCE = 1.4
@@ -79,7 +80,7 @@ class CopiedPassages:
             return [(text, False)]
         runs = [self._judge(list(run)) for _, run in groupby(sentences, key=self._is_new)]
         if 2 * len(self._trained) > len(self._known):
-            self._warn_once("most sentences of the validation data are also in training text, so it scores too well")
+            self._warn_once(f"{MOSTLY_TRAINED}, so it scores too well")
         return [("".join(part for part, _ in run), is_copy) for is_copy, run in groupby(runs, key=lambda run: run[1])]
 
     def _is_new(self, sentence: str) -> bool:

@@ -2,7 +2,7 @@
 
 One bad row among millions must not stop training. Which rows are bad depends only on the files, so positions in them
 (file_sections.py) stay exact. A source that is not streamed is read completely at the start, when the user can correct
-it, so there many bad rows are an error."""
+it, so there many bad rows are an error. So is the loss of most of the data, in any source."""
 
 import threading
 from collections import Counter
@@ -24,6 +24,8 @@ MAX_REMARKS = 10
 """Limit on the distinct remarks about the rows of one source."""
 NEGLIGIBLE_BYTES = 2**14
 """Unreadable files that are smaller together are never called most of the data."""
+BYTES_PER_CHAR = 4
+"""The most that a character of a row usually takes in its file, with keys and ignored columns."""
 
 
 class Weight(NamedTuple):
@@ -42,6 +44,8 @@ class Tally(NamedTuple):
     """The error of the first bad row, or of the file."""
     is_cut: bool = False
     """Whether reading failed before the end of the file."""
+    chars: int = 0
+    """The size of the good rows."""
 
     @property
     def is_left_out(self) -> bool:
@@ -63,10 +67,11 @@ class LeftOut:
         warn: Callable[[str], None],
         max_tried: int | None = None,
         weights: Sequence[Weight],
+        may_lose_most: bool = False,
     ) -> None:
         """`names`: of all files. `warn` is called once after all are read; for a streamed source, at the first problem
         and rarely afterwards. `max_tried`: give up if this many files are bad and none is good. `weights`: of all
-        files, to report when most or all of the data is left out."""
+        files, to refuse a source that has lost most of its data, or with `may_lose_most`, all of it."""
         self._names, self._is_streamed, self._warn = names, is_streamed, warn
         self._max_tried = len(names) if max_tried is None else min(max_tried, len(names))
         self._lock = threading.Lock()
@@ -75,7 +80,7 @@ class LeftOut:
         self._failed: set[int] = set()
         """The files that were skipped when they were last read."""
         self._good: set[int] = set()
-        self._weights = weights
+        self._weights, self._may_lose_most = weights, may_lose_most
         self._num_problems = 0
         self._warn_at = 1
         self._remarks: dict[int, Counter[str]] = {}
@@ -88,7 +93,7 @@ class LeftOut:
         for bad ones. `passed`: number of good samples before the position at which it starts.
 
         Raises ConfigError if no file is good, or if too many rows of a source that is not streamed are bad."""
-        good, bad = passed, 0
+        good, bad, chars = passed, 0, 0
         error: ConfigError | None = None
         is_cut, count_at = False, 1
         remarks: Counter[str] = Counter()
@@ -107,6 +112,7 @@ class LeftOut:
             for sample in read(note):
                 if isinstance(sample, Sample):
                     good += 1
+                    chars += len(sample.prompt) + len(sample.text)
                     self._good.add(file)
                     yield sample
                     continue
@@ -120,7 +126,7 @@ class LeftOut:
                     break
         except ConfigError as problem:
             error, is_cut = error or problem, True
-        self._count(file, Tally(good, bad, error, is_cut), has_ended=True)
+        self._count(file, Tally(good, bad, error, is_cut, chars), has_ended=True)
         self._check(file)
         self._warn_if_new()
         self._count_remarks(file, remarks)
@@ -187,21 +193,26 @@ class LeftOut:
     # -- with the lock held -----------------------------------------------------------------------------------------
 
     def _check_has_data(self) -> None:
-        """Raises ConfigError if every data file has failed, so that only files such as a README remain."""
-        lost = {file: size for file in self._failed if (size := self._weights[file].if_left_out)}
-        if lost and not self._remaining_bytes() and (error := self._tallies[max(lost, key=lost.__getitem__)].error):
+        """Raises ConfigError if most of the data is lost, or only files such as a README remain."""
+        lost = self._lost_bytes()
+        remaining = sum(weight.if_read for file, weight in enumerate(self._weights) if file not in self._failed)
+        remaining -= sum(size for file, size in lost.items() if file not in self._failed)
+        is_most = not self._may_lose_most and sum(lost.values()) > max(remaining, NEGLIGIBLE_BYTES)
+        if lost and (is_most or not remaining) and (error := self._tallies[max(lost, key=lost.__getitem__)].error):
             raise ConfigError(
-                f"the data cannot be read: {len(lost):,} of {len(self._names):,} files have failed",
+                f"{'most of ' if remaining else ''}the data cannot be read: "
+                f"{len(lost):,} of {len(self._names):,} files have failed",
                 why=error.summary,
                 do=f"{error.do or 'check that file'}. To train on the other files, name only those",
             )
 
-    def _remaining_bytes(self) -> int:
-        return sum(weight.if_read for file, weight in enumerate(self._weights) if file not in self._failed)
-
-    def _is_most_left_out(self) -> bool:
-        lost_bytes = sum(weight.if_left_out for file, weight in enumerate(self._weights) if file in self._failed)
-        return lost_bytes > max(self._remaining_bytes(), NEGLIGIBLE_BYTES)
+    def _lost_bytes(self) -> dict[int, int]:
+        """By file. Of a damaged one it is an estimate, which is too low if the file is compressed."""
+        lost = {file: self._weights[file].if_left_out for file in self._failed}
+        if not (self._is_streamed or self._may_lose_most):  # a stream may have read only a section
+            cut = {file: tally for file, tally in self._tallies.items() if tally.is_cut and tally.good}
+            lost |= {file: self._weights[file].if_left_out - BYTES_PER_CHAR * one.chars for file, one in cut.items()}
+        return {file: size for file, size in lost.items() if size > 0}
 
     def _has_read_all(self) -> bool:
         return len(self._ended) == len(self._names)
@@ -220,8 +231,7 @@ class LeftOut:
         left = [self._names[file] for file, tally in self._tallies.items() if tally.is_left_out]
         if left:
             shown = ", ".join(left[:MAX_SHOWN]) + (", ..." if len(left) > MAX_SHOWN else "")
-            share = ", which hold most of the data" if self._is_most_left_out() else ""
-            parts.append(f"{len(left):,} of {len(self._names):,} files ({shown}){share}")
+            parts.append(f"{len(left):,} of {len(self._names):,} files ({shown})")
         num_cut = sum(1 for tally in self._tallies.values() if tally.is_cut and tally.good)
         if num_cut:
             parts.append(f"the rest of {num_cut:,} damaged file{'' if num_cut == 1 else 's'}")

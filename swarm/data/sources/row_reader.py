@@ -12,7 +12,7 @@ from swarm.data.files.document_ends import SAMPLED_ROWS, Boundary, join_lines, r
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.named_splits import is_split_column, split_named
 from swarm.data.text.cell_values import Note, cell_text, is_verdict_column, normalise_key
-from swarm.data.text.chat_columns import LABELS
+from swarm.data.text.chat_columns import POSSIBLE_VERDICTS
 from swarm.data.text.layouts import join_trees
 from swarm.data.text.loose_rows import with_usual_cells
 from swarm.data.text.row_formats import Columns, find_columns, to_sample
@@ -65,7 +65,7 @@ class RowReader:
 
         self._columns = find()
         label = "" if self._columns.chat is None or "label" in named else self._columns.chat.verdict
-        if normalise_key(label) in LABELS and not self._holds_verdicts(label):
+        if normalise_key(label) in POSSIBLE_VERDICTS and not self._holds_verdicts(label):
             named = {**named, "label": ""}
             self._columns = find()
         return [*self._columns.names(), *filter(None, [self._split_column])]

@@ -27,6 +27,7 @@ from swarm.data.files.named_splits import (
     doubtful_files,
     split_named,
 )
+from swarm.data.files.office import EXTRACTORS
 from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.saved_datasets import keep_data_files
 from swarm.data.files.stdlib import standard_library
@@ -41,6 +42,8 @@ from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError
 from swarm.host.libraries.installation import require
 
+DOCUMENT_BYTES = 2**16
+"""The most that an unreadable document counts, since the size of a scan says little about its text."""
 SEARCHED_FILES = 8
 """Limit on the tables that are searched for validation rows."""
 STREAMED_EVAL_BLOCKS = 8
@@ -48,7 +51,7 @@ STREAMED_EVAL_BLOCKS = 8
 PROBED_ROWS = 20
 _RARE_KEYS = (
     "commit", "files_digest", "fill_rows", "classification_share", "encoding", "documents", "held_out_by",
-    "ignored_marks",
+    "ignored_marks", "cut_prompts", "longest_example",
 )  # fmt: skip
 _CACHE_SALT = {"run_format": 8}
 """The names of stored caches are hashes that include this."""
@@ -180,7 +183,14 @@ def _as_shards(
 ) -> list[Shard]:
     names = [file.name for file in found]
     weights = [_weight_of(file, source) for file in found]
-    left_out = LeftOut(names, is_streamed=source.streaming, warn=warn, max_tried=max_tried, weights=weights)
+    left_out = LeftOut(
+        names,
+        is_streamed=source.streaming,
+        warn=warn,
+        max_tried=max_tried,
+        weights=weights,
+        may_lose_most="lost_files" in source.ignored_marks,
+    )
 
     def keep_good(index: int, read: ReadAll, *, passed: int = 0) -> Iterator[Sample]:
         if source.hub is None:
@@ -217,6 +227,8 @@ def _weight_of(file: ShardFile, source: SourceConfig) -> Weight:
         return Weight(file.size, file.size)
     if ABOUT_THE_DATA.fullmatch(path.name):
         return Weight(0, 0)
+    if ending(path) in EXTRACTORS and source.format == "text":
+        return Weight(file.size, min(file.size, DOCUMENT_BYTES))
     is_data = ending(path) in ROW_READERS or (ending(path) in TEXTS and source.format == "text")
     return Weight(file.size, file.size if is_data else int(ending(path) in _ARCHIVES))
 

@@ -179,6 +179,7 @@ class RowSource:
             warn=samples.warn,
             train_on_inputs=samples.source.train_on_inputs,
             fill_rows=samples.source.fill_rows,
+            cut_prompts=samples.source.cut_prompts,
         )
         self._settings = make_read_settings(run, samples.source, tokenizer)
 

@@ -60,8 +60,9 @@ _Rows = list[PackedRow] | _Windows
 class ChunkRows:
     """Builds the rows of one chunk of shared text for one epoch.
 
-    The rows depend only on the run, the epoch and the chunk, so all peers build the same ones and can divide them. Each
-    epoch shuffles and packs the samples anew.
+    The rows depend only on the run, the epoch and the chunk, so all peers build the same ones and can divide them. The
+    exception is a peer that lacks the memory for the chunk's longest example. Each epoch shuffles and packs the
+    samples anew.
 
     The rows of one source, or of a part that was added to it, in one phase. Safe from any thread, and simulated peers
     can share one."""
@@ -96,6 +97,7 @@ class ChunkRows:
             warn=warn,
             train_on_inputs=source.train_on_inputs,
             fill_rows=source.fill_rows,
+            cut_prompts=source.cut_prompts,
         )
         self._source = source
         self._order: tuple[int, list[TextChunk]] = -1, []

@@ -6,8 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from swarm.data.text.cell_values import normalise_key
+from swarm.data.text.messages import WEIGHT_KEYS
 
 CHATGPT_TREE, CHATGPT_LEAF, CLAUDE_MESSAGES, GEMINI_MESSAGES = "mapping", "current_node", "chat_messages", "contents"
+SEGMENTS = "segments"
 CHATS = ("messages", "conversations", "conversation", CLAUDE_MESSAGES)
 QUESTIONS = (
     "prompt", "instruction", "question", "query", "problem", "input", "user", "human", "questions", "input_text",
@@ -42,7 +44,8 @@ REASONINGS = (
 SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
 TOOLS = ("tools", "functions", "toolconfig")
 VERDICTS, LABELS = ("kto_tag", "is_correct"), ("label", "labels")
-"""A label is a verdict only if all its values are."""
+POSSIBLE_VERDICTS = (*LABELS, *WEIGHT_KEYS)
+"""Such a column is a verdict only if all its values are."""
 
 
 @dataclass(frozen=True)
@@ -127,6 +130,7 @@ def find_chat_columns(fields: Sequence[str], format_name: str, named: Mapping[st
         pair = next((pair for pair in PAIRS if free.has(*pair)), None)
         prompt, answer = map(free.take, pair) if pair else ("", "")
         messages = "" if pair else free.take("chat")
+        answer = answer or (free.take(SEGMENTS) if format_name == "chat" and not messages else "")
     elif not (prompt or messages or named.get("answer")) and format_name == "prompts":
         prompt = free.take(*(question for question, name in PAIRS if name == normalise_key(answer)))
     if not (messages or (prompt if format_name == "prompts" and not named.get("answer") else answer)):
@@ -147,7 +151,7 @@ def find_chat_columns(fields: Sequence[str], format_name: str, named: Mapping[st
         system=free.take(*SYSTEMS, part="system"),
         history=free.take("history", part="history"),
         tools=free.take(*TOOLS, part="tools"),
-        verdict="" if is_scored else free.take(*VERDICTS, *LABELS, part="label"),
+        verdict="" if is_scored else free.take(*VERDICTS, *POSSIBLE_VERDICTS, part="label"),
         rejected=free.take(*REJECTED, part="rejected") if format_name == "pairs" else "",
         replaces_answer=is_scored or bool(named.get("answer")),
     )

@@ -2,6 +2,7 @@
 
     {"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}], "tools": [..]}
     {"prompt": "The sky is", "completion": " blue."}                two texts that no chat template changes
+    {"prompt": "Q1 A1 Q2", "completion": " A2", "learnt": [[2, 5]]}    the same with characters of the prompt to learn
 
 text/chat_columns.py finds the columns, and text/messages.py reads the messages in them.
 """
@@ -9,6 +10,8 @@ text/chat_columns.py finds the columns, and text/messages.py reads the messages 
 import json
 import re
 from collections.abc import Iterable
+from itertools import groupby
+from operator import itemgetter
 from typing import Any
 
 from swarm.data.text.cell_values import (
@@ -29,6 +32,7 @@ from swarm.data.text.messages import (
     Message,
     is_message,
     read_messages,
+    read_segments,
     read_tools,
     read_transcript,
 )
@@ -95,6 +99,8 @@ def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[st
             return None
         if verdict is None:
             note(f"the column {columns.verdict!r} is ignored")
+    if not (columns.prompt or columns.messages) and (segments := read_segments(row.get(columns.answer))):
+        return _join_segments(segments, note)
     row = {**row, columns.answer: _best_answer(columns.answer, row.get(columns.answer), note)}
     asked, answer = (_as_messages(row.get(name), note) for name in (columns.prompt, columns.answer))
     if columns.is_completion and asked is None and answer is None:
@@ -112,6 +118,20 @@ def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[st
     request = parse_cell(row.get(columns.prompt)) if asked else None  # OpenAI's preference pairs have tools there
     tools = read_tools(request.get("tools") if isinstance(request, dict) else row.get(columns.tools))
     return {"messages": messages, "tools": tools} if tools else {"messages": messages}
+
+
+def _join_segments(segments: list[tuple[str, bool]], note: Note) -> dict[str, Any] | None:
+    """The last learnt passage is the completion, and all before it the prompt."""
+    text, spans = "", []
+    for is_marked, run in groupby(filter(itemgetter(0), segments), key=itemgetter(1)):
+        start, text = len(text), text + "".join(part for part, _ in run)
+        if is_marked:
+            spans.append((start, len(text)))
+    if not spans:
+        note("rows without a segment to learn are left out")
+        return None
+    *earlier, (start, end) = spans
+    return {"prompt": text[:start], "completion": text[start:end]} | ({"learnt": earlier} if earlier else {})
 
 
 def _all_messages(

@@ -30,10 +30,13 @@ _SPELLINGS = {
 _ROLES = {spelling: role for role, spellings in _SPELLINGS.items() for spelling in spellings}
 ROLE_KEYS = ("role", "from", "sender", "speaker", "author")
 CONTENT_KEYS = ("content", "value", "text", "parts", "output", "refusal")
-_WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "label")
+WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "trainable", "loss", "loss_mask", "step_loss_mask")
+_MASK_KEYS = ("masked", "mask")
 _TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
 _SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant|USER|ASSISTANT|SYSTEM|FUNCTION RESPONSE): ")
 SYSTEM_ROLES = ("system", "developer")
+_WHOLE = "a message is learnt whole"
+_USE_SEGMENTS = "use weight: 0 or 1, or write the row as segments with a text and a label"
 
 
 def is_message(value: object) -> bool:
@@ -43,6 +46,27 @@ def is_message(value: object) -> bool:
     keys = _by_key(value)
     says = not keys.keys().isdisjoint((*CONTENT_KEYS, "tool_calls", _CALL, "arguments"))
     return says and normalise_key(_pop(keys, *ROLE_KEYS, "type")) in _ROLES
+
+
+def pop_mark(keys: dict[str, Any]) -> bool | None:
+    """Remove the marks of a message or a segment, and return whether it is to be learnt; None if it has none."""
+    marks = [parse_verdict(keys.pop(key)) for key in (*WEIGHT_KEYS, "label") if key in keys]
+    masks = [parse_verdict(keys.pop(key)) for key in _MASK_KEYS if key in keys]
+    if False in marks or True in masks:
+        return False
+    return True if True in marks or False in masks else None
+
+
+def read_segments(value: object) -> list[tuple[str, bool]] | None:
+    """(text, whether it is learnt) of each item of a list such as [{"label": false, "text": ..}], which is one text
+    without a chat template. None for any other value."""
+    items = parse_cell(value)
+    if not isinstance(items, list) or not all(isinstance(item, dict) and not is_message(item) for item in items):
+        return None
+    segments = [(keys.get("text"), pop_mark(keys)) for keys in map(_by_key, items)]
+    if all(mark is None for _, mark in segments) or not all(isinstance(text, str) for text, _ in segments):
+        return None
+    return [(str(text), mark is not False) for text, mark in segments]
 
 
 def read_messages(items: Sequence[object], note: Note) -> list[Message]:
@@ -107,6 +131,11 @@ def _read_message(role: str, keys: dict[str, Any], note: Note) -> list[Message]:
         thought, end, calls = cell_text(content).rpartition("</think>")
         message["content"], keys["tool_calls"] = thought + end, re.sub(r"</?tool_call>", "", calls)
     elif isinstance(content, list) and content and all(_is_part(part, role) for part in content):
+        marks = {pop_mark(_by_key(part)) is False for part in content if isinstance(part, dict)}
+        if role == "assistant" and len(marks) > 1:
+            raise ConfigError("a part of a message is not to be learnt", why=_WHOLE, do=_USE_SEGMENTS)
+        if marks == {True}:
+            message["weight"] = 0
         for part in content:
             _add_part(part, message, results)
     else:
@@ -115,10 +144,10 @@ def _read_message(role: str, keys: dict[str, Any], note: Note) -> list[Message]:
         message[REASONING] = reasoning
     for call in _dictionaries(_pop(keys, "tool_calls", _CALL), "a tool call"):
         message.setdefault("tool_calls", []).append(_read_call(call))
-    if False in [parse_verdict(keys.pop(key)) for key in _WEIGHT_KEYS if key in keys]:
+    if pop_mark(keys) is False:
         message["weight"] = 0
     if "train_detail" in keys:
-        raise ConfigError("a message has train_detail", why="a message is learnt whole", do="use weight: 0 or 1")
+        raise ConfigError("a message has train_detail", why=_WHOLE, do=_USE_SEGMENTS)
     if (call_id := _pop(keys, "tool_call_id", "call_id")) is not None:
         message["tool_call_id"] = cell_text(call_id)
     for key in keys.keys() - {"name", "type", "id", "tool_calls", _CALL}:

@@ -34,9 +34,12 @@ from swarm.errors import ConfigError
 
 TASK_NAME_COLUMNS = ("task_name", "_task_name", "task", "dataset")
 """The first of these columns that a row has names its task."""
-LABEL_COLUMNS = ("label_text", "label_name", *LABELS, "category", "class", "intent", "sentiment")
+_NAMED_LABELS = ("label_text", "label_name", *LABELS)
+LABEL_COLUMNS = (*_NAMED_LABELS, "category", "class", "intent", "sentiment")
 LABELLED_COLUMNS = ("text", "sentence", *QUESTIONS)
 """Tasks can also be rows with one column of each of these two lists."""
+ANSWER_COLUMNS = (*LABEL_COLUMNS, *ANSWERS, "summary")
+"""Beside a column `text`, these hold its answer."""
 UNRANKED_PAIRS = (("response_a", "response_b"), ("response_0", "response_1"))
 MAX_FIELDS_SHOWN = 20
 _METADATA = re.compile(
@@ -49,7 +52,7 @@ _PROVENANCE = re.compile(
 )
 """Names of columns that describe a document of a corpus."""
 MOST_LABEL_COLUMNS = 3
-"""A table with more columns beside its text and its ids is a corpus with metadata."""
+"""A table with more columns beside its text and its ids is a corpus with metadata, unless one is a label."""
 LABEL_HINT = re.compile(r"to learn '(?P<answer>[^']+)' as the answer to '(?P<prompt>[^']+)'")
 """Finds the columns that `Columns.remark` suggests."""
 SCORED = "_score_eval"
@@ -243,10 +246,15 @@ def _describe_ignored(ignored: Sequence[str], columns: Columns, fields: Sequence
         return remark
     if find_chat_columns(fields, "chat", {}) is not None:
         return f"{remark}: to learn the rows as chats, use --chat (format: chat)"
-    if len(candidates) > MOST_LABEL_COLUMNS or _PROVENANCE.fullmatch(normalise_key(candidates[0])):
+    free = FreeColumns(candidates, {})
+    if len(candidates) > MOST_LABEL_COLUMNS:
+        answer = free.take(*_NAMED_LABELS)
+    else:
+        answer = free.take(*ANSWER_COLUMNS) or candidates[0][:60]
+    if not answer or (_PROVENANCE.fullmatch(normalise_key(answer)) and normalise_key(answer) not in ANSWER_COLUMNS):
         return remark
-    options = f"--prompt-field {shlex.quote(columns.text)} --text-field {shlex.quote(candidates[0][:60])}"
-    return f"{remark}: to learn {candidates[0][:60]!r} as the answer to {columns.text!r}, use {options}"
+    options = f"--prompt-field {shlex.quote(columns.text)} --text-field {shlex.quote(answer)}"
+    return f"{remark}: to learn {answer!r} as the answer to {columns.text!r}, use {options}"
 
 
 def _fields_are(fields: Sequence[str]) -> str:

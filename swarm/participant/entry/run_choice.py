@@ -8,6 +8,7 @@ import dataclasses
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -19,6 +20,7 @@ from swarm.config.describe import is_same_config
 from swarm.config.local_paths import published
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.data.sources.found_format import with_found_formats
+from swarm.data.sources.split_check import check_split
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
@@ -51,6 +53,13 @@ from swarm.participant.entry.run_folder import (
     resumed_run,
 )
 from swarm.participant.entry.upgrade import applied_model, is_confirmed
+from swarm.participant.text.long_rows import (
+    describe_cut,
+    example_sources,
+    longest_example,
+    plan_long_rows,
+    with_longest_examples,
+)
 from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.text_origin import prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
@@ -173,6 +182,8 @@ def _new_draft(config: PeerConfig, peer_id: str, emit: Callable[[Event], None]) 
     draft = draft_run(config.run, config.base, is_pinned=True, emit=emit)
     files = _text_files(draft.run, config)
     run = run_to_start(draft.run, run_file(config.run), folder=draft.weights_from, files=files, emit=emit)
+    check_split(run, files)
+    run = with_longest_examples(run, files, draft.base_folder)
     run = dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8), initial_digests=[], base_digests=[])
     return dataclasses.replace(draft, run=with_owner(run, peer_id))
 
@@ -187,7 +198,7 @@ def _begin(
     """The run with its digests and this peer's part of it, and the initial states of other parts that it may keep."""
     config, run, others = dataclasses.replace(config, base=draft.base_folder), draft.run, list[GlobalState]()
     earlier = home.run_store(run.run_id) if run.initial_digests else None
-    plan, held = _plan_start(run, config, device, peer_id, earlier), None
+    plan, held = _plan_start(run, config, device, peer_id, earlier, emit), None
     if plan is not None or is_needed_owner(run, peer_id):
         check_disk(run, plan, config, earlier, emit)
 
@@ -207,19 +218,32 @@ def _begin(
 
 
 def _plan_start(
-    run: RunConfig, config: PeerConfig, device: torch.device, peer_id: str, earlier: RunStore | None
+    run: RunConfig,
+    config: PeerConfig,
+    device: torch.device,
+    peer_id: str,
+    earlier: RunStore | None,
+    emit: Callable[[Event], None],
 ) -> HoldingPlan | None:
     """None if the starter trains nothing. `earlier` is the folder of a stored run that has no checkpoint yet."""
     if config.role != "trainer":
         return None
     text = starter_text_needs(run, config, earlier)
+    plan_run = partial(plan_part, config=config, device=device, statuses={}, peer_id=peer_id, store=earlier, text=text)
     try:
-        return plan_part(run, config, device, statuses={}, peer_id=peer_id, store=earlier, text=text)
+        plan = plan_run(run)
     except DoesNotFit as error:
         if run.share_text or (run.has_common_text and is_needed_owner(run, peer_id)):
             return None
         error.do += ". With --share-text, your friends can train it without this machine"
         raise
+    if plan.fragment_span[0] > 0 or not example_sources(run):
+        return plan
+    longest = longest_example(run, None if run.share_text else _text_files(run, config), config.base)
+    plan = plan_long_rows(plan, longest, plan_run)
+    if longest > plan.longest_row:
+        emit(Warning(describe_cut(plan, longest)))
+    return plan
 
 
 def _copied_to_file(state: GlobalState, folder: Path) -> GlobalState:

@@ -114,8 +114,9 @@ def describe_cuts(statuses: Mapping[str, Status]) -> str:
     if not cuts:
         return ""
     return (
-        f"the longest examples of {', '.join(sorted(cuts))} are cut, since that machine cannot hold the whole model "
-        f"with longer rows. To learn them whole, start a new run with --sequence-length {max(cuts.values())}"
+        f"the longest examples of {', '.join(sorted(cuts))} are cut or left out, since that machine cannot hold the "
+        f"whole model with longer rows. To learn them whole, start a new run with --sequence-length "
+        f"{max(cuts.values())}"
     )
 
 

@@ -37,7 +37,7 @@ def open_text(
 
     `reader`: the peer's id; without a `division`, it seeds the order. `swarm_tokens()` decides on the run's phase.
     `files`: those of this machine that the run may read; `base`: where it has the run's frozen model.
-    `longest_row` applies to the peer's own text, as in `make_example_maker`.
+    `longest_row`: as in `make_example_maker`.
     """
     rows = vocabulary_of(run)
     tokenizer = load_tokenizer(run, rows=rows, base=base)
@@ -95,12 +95,13 @@ def open_shared_stream(
         files=files,
         without=store.manifest.sources,
         division=division,
+        longest_row=longest_row,
     )
     own_rows = None
     if own is not None:
         own_rows = TextRows(run, own, tokenizer, vocabulary=rows, warn=warn, longest_row=longest_row)
     stream = SharedStream(
-        TextRows(run, store, tokenizer, vocabulary=rows, warn=warn),
+        TextRows(run, store, tokenizer, vocabulary=rows, warn=warn, longest_row=longest_row),
         reader=reader,
         others=others,
         swarm_tokens=swarm_tokens,

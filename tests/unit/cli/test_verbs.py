@@ -78,7 +78,7 @@ def test_text_is_shared_only_after_a_yes(types, capsys, answer, is_shared):
     assert "Share it with the friends you invite? [y/N]" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("answer", "fields"), [("\n", ("text", "category")), ("n\n", (None, None))])
+@pytest.mark.parametrize(("answer", "fields"), [("\n", ("text", "category")), ("n\n", (None, "text"))])
 def test_a_label_column_is_asked_about_once(types, tmp_path, capsys, answer, fields):
     (tmp_path / "bank.csv").write_text("id,text,category\n1,Where is my card?,card_arrival\n")
     words, text = ["a/b", "bank.csv", "--share-text", "--home", str(tmp_path)], choose_text("bank.csv")

@@ -12,6 +12,7 @@ from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.row_packing import to_batch
 from swarm.data.stream.row_source import pack_rows
 from swarm.data.text.chat_template import PLAIN, plain_template
+from swarm.data.text.chat_tokens import ChatTokens
 from swarm.errors import ConfigError
 from tests.unit.data.chat_support import CHATML, examples_of, letter_tokenizer
 
@@ -104,3 +105,45 @@ def test_mixed_chats_and_completions_have_the_same_tokens_together_as_one_by_one
     assert len(separate) == 150
     for found, wanted in zip(examples_of(tokenizer, *chats), separate, strict=True):
         assert found.tokens.tolist() == wanted.tokens.tolist() and found[1:] == wanted[1:]
+
+
+@pytest.mark.parametrize(
+    "chat",
+    [
+        {"messages": [{"role": "user", "content": "log " * 50}, SAID]},
+        {"messages": [{"role": "system", "content": "log " * 50}, ASKED, SAID]},
+        {"prompt": "log " * 50, "completion": "Paris."},
+    ],
+)
+def test_an_answer_is_left_out_rather_than_learnt_from_a_cut_prompt(chat) -> None:
+    tokenizer, warnings = letter_tokenizer(), []
+    maker = ChatExamples(tokenizer, length=64, end=0, cut_prompts=False, warn=warnings.append)
+    assert not list(maker.make([SampleGroup((Sample("a", json.dumps(chat), CHAT),))], np.random.RandomState(0)))
+    assert "left out" in warnings[0]
+
+
+def test_only_the_ends_of_a_huge_message_are_tokenized(monkeypatch) -> None:
+    tokenizer, sizes, encode = letter_tokenizer(), [], ChatTokens.encode
+    monkeypatch.setattr(ChatTokens, "encode", lambda self, text: sizes.append(len(text)) or encode(self, text))
+    question = {"role": "user", "content": f"First {'log ' * 100_000}last?"}
+    (example,) = examples_of(tokenizer, {"messages": [question, SAID]}, length=128)
+    assert all(part in tokenizer.decode(example.tokens) for part in ("First", "[...]", "last?", "Paris."))
+    assert max(sizes) < 5_000
+
+
+@pytest.mark.parametrize(
+    ("spans", "length", "wanted"),
+    [
+        ([[3, 6]], 64, ["A1 ", "A2</s>"]),
+        ([[0, 3]], 64, ["Q1 ", "A2</s>"]),
+        ([[3, 6]], 8, ["A1 "]),
+    ],
+)
+def test_each_marked_passage_of_a_prompt_is_learnt(spans, length, wanted) -> None:
+    tokenizer = letter_tokenizer()
+    (example,) = examples_of(tokenizer, {"prompt": "Q1 A1 Q2 ", "completion": "A2", "learnt": spans}, length=length)
+    assert learnt(tokenizer, example) == wanted
+    assert "Q1 A1 Q2 A2</s>".startswith(tokenizer.decode(example.tokens))
+    assert to_batch(pack_rows([example], length=length, pad=0)).num_targets == sum(
+        end - max(1, start) for start, end in example.answers
+    )

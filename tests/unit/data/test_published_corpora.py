@@ -242,12 +242,32 @@ def test_a_source_of_which_only_a_readme_remains_is_refused(tmp_path, streaming)
 
 @pytest.mark.parametrize("streaming", [False, True])
 @pytest.mark.parametrize(("text", "table"), [("a.txt", "b.csv"), ("b.py", "a.jsonl"), ("a.md", "b.parquet")])
-def test_text_beside_a_larger_table_of_numbers_is_read_with_a_warning(tmp_path, text, table, streaming):
+def test_only_a_stored_run_goes_on_if_most_of_its_data_cannot_be_read(tmp_path, text, table, streaming):
     (tmp_path / text).write_text("A note.")
     write(tmp_path / table, range(5000), "x", y=1)
-    warnings = []
-    assert texts_of(SourceConfig(files=[str(tmp_path)], streaming=streaming), warnings.append) == ["A note."]
-    assert f"1 of 2 files ({table}), which hold most of the data" in warnings[0]
+    source, warnings = SourceConfig(files=[str(tmp_path)], streaming=streaming), []
+    with pytest.raises(ConfigError, match="most of the data cannot be read"):
+        texts_of(source)
+    assert texts_of(replace(source, ignored_marks=["lost_files"]), warnings.append) == ["A note."]
+    assert f"1 of 2 files ({table})" in warnings[0]
+
+
+def test_a_list_that_is_damaged_near_its_start_is_refused(tmp_path):
+    rows = [json.dumps({"text": f"Post number {number} of the day."}) for number in range(2000)]
+    (tmp_path / "a.json").write_text(f"[{',\n'.join([*rows, '{oops'])}]")
+    assert len(texts_of(SourceConfig(files=[str(tmp_path)]))) == 2000
+    (tmp_path / "a.json").write_text(f"[{',\n'.join([*rows[:9], '{oops', *rows])}]")
+    with pytest.raises(ConfigError, match="most of the data cannot be read"):
+        texts_of(SourceConfig(files=[str(tmp_path)]))
+
+
+def test_a_garbled_pdf_is_left_out(tmp_path, monkeypatch):
+    monkeypatch.setattr("swarm.data.files.office.pdfium_pages", lambda path: ["thetrainleavesateight" * 10])
+    (tmp_path / "a.pdf").write_bytes(b"%PDF-")
+    (tmp_path / "b.txt").write_text("A note.")
+    source, warnings = SourceConfig(files=[str(tmp_path)]), []
+    assert texts_of(source, warnings.append) == ["A note."] and "looks wrong" in warnings[0]
+    assert len(texts_of(replace(source, ignored_marks=["lost_files"]))) == 2
 
 
 def test_pictures_are_no_bulk_but_files_that_git_has_not_fetched_are(tmp_path):

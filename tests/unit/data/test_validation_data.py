@@ -1,5 +1,6 @@
 """What a run holds out: by content, or the validation files."""
 
+import contextlib
 import json
 import random
 from dataclasses import replace
@@ -17,6 +18,7 @@ from swarm.data.sources.added_text import write_new_text
 from swarm.data.sources.chunk_writer import write_own_text, write_shared_text
 from swarm.data.sources.held_out_split import content_key
 from swarm.data.sources.shards import find_shards
+from swarm.data.sources.split_check import check_split
 from swarm.data.sources.text_size import measure_text
 from swarm.data.stream.held_out_data import held_out_chats, sample_held_out
 from swarm.data.stream.row_source import SampleSource
@@ -271,3 +273,24 @@ def test_a_data_set_on_the_hub_is_validated_on_its_validation_split(tmp_path, mo
             write(folder / f"{name}.jsonl", numbers)
         source = SourceConfig("chat", hub="ada/shelves", streaming=streaming)
         check_splits_count_unless_ignored(source, SPLITS["train"], cache=tmp_path / "own")
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_a_new_run_is_refused_if_it_would_train_on_most_sentences_of_its_validation_text(tmp_path, is_trained):
+    lines = [f"The train number {number} leaves from the last platform." for number in range(200)]
+    (tmp_path / "train.txt").write_text("\n".join(lines if is_trained else lines[1::2]))
+    (tmp_path / "valid.txt").write_text("\n".join(lines[::10]))
+    run = run_of(SourceConfig(files=[str(tmp_path / "train.txt")], eval_files=[str(tmp_path / "valid.txt")]))
+    with pytest.raises(ConfigError, match="also in training text") if is_trained else contextlib.nullcontext():
+        check_split(run, LocalFiles())
+
+
+def test_a_new_run_is_refused_if_most_of_its_examples_have_a_held_out_prompt(tmp_path):
+    rows = [{"prompt": "A poem:" if number % 4 else f"{number}?", "completion": f"{number}"} for number in range(80)]
+    (tmp_path / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    (tmp_path / "b.jsonl").write_text(json.dumps(rows[0]))
+    source = SourceConfig("chat", files=[str(tmp_path / "a.jsonl")], eval_files=[str(tmp_path / "b.jsonl")])
+    check_split(run_of(source), LocalFiles())
+    (tmp_path / "b.jsonl").write_text(json.dumps(rows[1]))
+    with pytest.raises(ConfigError, match="most examples would not be trained on"):
+        check_split(run_of(source), LocalFiles())

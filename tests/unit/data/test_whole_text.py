@@ -92,7 +92,41 @@ def test_rows_fit_a_minority_of_examples_with_more_tokens_per_byte(tmp_path, per
     path = write_jsonl(tmp_path / "a.jsonl", [dict(zip(keys, ("Why? ", answer), strict=True)) for answer in answers])
     run = distinct_rows.run_on({"sources": {"a": {"format": row_format, "files": [str(path)]}}})
     assert measure_text(run, word_tokenizer(), LocalFiles()).usual_longest >= 190
-    assert measure_longest(run.sources["a"], word_tokenizer(), LocalFiles()) >= 190
+    assert measure_longest(run.sources["a"], word_tokenizer(), LocalFiles(), 256) >= 190
+
+
+def _chat(*lengths):
+    roles = ("user", "assistant") * len(lengths)
+    return {"messages": [{"role": role, "content": "a " * n} for role, n in zip(roles, lengths, strict=False)]}
+
+
+@pytest.mark.parametrize(
+    ("row", "cut_prompts", "kept"),
+    [
+        (_chat(150, 10), False, 160),
+        (_chat(300, 10), False, 0),
+        (_chat(90_000, 10), False, 0),
+        (_chat(90_000, 10), True, 200),
+        (_chat(10, 90_000), False, 200),
+        (_chat(*[50, 50] * 100), False, 10_000),
+        ({"prompt": "a " * 90_000, "completion": "a"}, False, 0),
+        ({"prompt": "a", "completion": "a " * 5_000}, False, 200),
+    ],
+)
+def test_only_the_tokens_that_rows_keep_are_counted(tmp_path, row, cut_prompts, kept):
+    tokenizer = word_tokenizer()
+    tokenizer.chat_template = "{% for message in messages %}{{ message.content + eos_token }}{% endfor %}"
+
+    def measured(rows):
+        source = {"format": "chat", "files": [str(write_jsonl(tmp_path / "a.jsonl", rows))], "cut_prompts": cut_prompts}
+        run = distinct_rows.run_on({"sources": {"a": source}})
+        longest = measure_longest(run.sources["a"], tokenizer, LocalFiles(), 200)
+        return measure_text(run, tokenizer, LocalFiles(), longest_row=200).tokens, longest
+
+    usual, usual_longest = measured([_chat(5, 5)] * 100)
+    tokens, longest = measured([*[_chat(5, 5)] * 100, row])
+    assert tokens - usual == pytest.approx(kept, rel=0.05, abs=5)
+    assert (longest == usual_longest) == (kept == 0)
 
 
 def test_sample_covers_sorted_and_alternating_rows():

@@ -198,3 +198,48 @@ def test_damaged_inputs_do_not_lose_the_run(asked):
     file = start(asked, lora=True, private=True)[0]
     file.with_suffix(".inputs.json").write_text('{"options": ')
     assert start(asked, lora=True, private=True)[0] == file
+
+
+def with_table(config, header, row, **changes):
+    Path("rows.csv").write_text(f"{header}\n" + "".join(f"{row.format(number)}\n" for number in range(60)))
+    return replace(config, data="rows.csv", **changes)
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize(
+    ("header", "row", "answer"),
+    [
+        ("text,category", "Card {}?,lost", "category"),
+        ("source,likes,Text,Intent", "web,3,Card {}?,lost", "Intent"),
+        ("text,user,likes,replies,label,label_text", "Card {}?,ada,3,0,1,lost", "label_text"),
+    ],
+)
+def test_a_script_learns_the_label_column(asked, header, row, answer):
+    notes = []
+    (source,) = run_from_model(with_table(asked, header, row), notes.append)[0].named_sources().values()
+    assert (source.format, source.prompt_field.lower(), source.text_field) == ("chat", "text", answer)
+    assert "--text-field" in notes[0]
+    assert run_from_model(with_table(asked, header, row, text_field="text"))[0].data is not None
+
+
+def test_a_script_must_choose_if_a_column_may_be_no_label(asked):
+    with pytest.raises(ConfigError, match=r"--prompt-field text --text-field likes.*--text-field text"):
+        run_from_model(with_table(asked, "text,likes", "Post {},3"))
+
+
+@pytest.mark.slow
+def test_a_stored_run_that_ignores_its_labels_resumes(asked, monkeypatch):
+    config = with_table(asked, "text,category", "Card {}?,lost")
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("swarm.new_run.from_model.with_label_column", lambda config, text, say: config)
+        file, _, _ = start(config)
+    assert start(config)[0] == file and load_run(file).data is not None
+
+
+@pytest.mark.slow
+def test_a_new_run_is_refused_if_most_prompts_are_too_long_for_the_model(asked):
+    config = with_table(asked, "question,answer", "{} " + "word " * 1000 + ",yes")
+    with pytest.raises(ConfigError, match="100 % of the examples are longer than a row"):
+        run_from_model(config)
+    run, size = run_from_model(replace(config, set=["cut_prompts=true"]))
+    assert size.tokens == pytest.approx(60 * run.train.sequence_length, rel=0.05)

@@ -1,9 +1,12 @@
-"""A member's examples that are longer than the run's rows."""
+"""Examples that are longer than the run's rows."""
+
+from contextlib import closing
+from dataclasses import replace
 
 import pytest
 import torch
 
-from swarm.config import PeerConfig, run_from_dict
+from swarm.config import AveragingConfig, PeerConfig, run_from_dict
 from swarm.data.examples.row_packing import PackedRow, draw_batch, to_batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
@@ -11,7 +14,7 @@ from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.network.wire.keys import Keypair
 from swarm.participant.post_training import sampler_of
-from swarm.participant.text.long_rows import allows_long_rows, longest_example, plan_long_rows
+from swarm.participant.text.long_rows import example_sources, longest_example, plan_long_rows, with_longest_examples
 from swarm.participant.text.training_text import open_shared_stream, open_text
 from swarm.train.holding.held_model import CPU, build_held_model
 from swarm.train.holding.plan.planner import plan_holding
@@ -59,8 +62,7 @@ def batches(run, folder, *, count, size, is_added=False):
     if is_added:
         store = ChunkStore.open(folder / "chunks", write_shared_text(run, folder / "chunks"))
         stream = open_shared_stream(run, store, own=store, others=dict, warn=warnings.append, **options)
-        stream.reads_own = lambda: True
-        warnings.clear()  # those of the shared text
+        stream.reads_own = lambda: is_added == "own"
     else:
         stream = open_text(run, warn=warnings.append, **options)
     found = [stream.next_batch(size) for _ in range(count)]
@@ -70,7 +72,7 @@ def batches(run, folder, *, count, size, is_added=False):
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("is_added", [False, True])
+@pytest.mark.parametrize("is_added", [False, "own", "shared"])
 @pytest.mark.parametrize("kind", ["chat", "pairs"])
 def test_long_examples_stay_whole_and_short_ones_keep_their_rows(tmp_path, kind, is_added):
     found = batches(make_run(tmp_path, kind), tmp_path, count=12, size=1, is_added=is_added)
@@ -112,7 +114,7 @@ def test_long_prompts_are_answered_and_trained_on(tmp_path, monkeypatch):
 
 def test_rows_grow_only_as_far_as_the_model_and_the_memory_allow(tmp_path):
     run = make_run(tmp_path, positions=128)
-    assert plan_long_rows(plan_of(run), longest_example(run, LocalFiles(), None), plan_of).longest_row == 128
+    assert plan_long_rows(plan_of(run), 128, plan_of).longest_row == 128
     stage = plan_of(run, fragments="0:1")
     assert plan_long_rows(stage, 128, plan_of) is stage
 
@@ -122,7 +124,23 @@ def test_rows_grow_only_as_far_as_the_model_and_the_memory_allow(tmp_path):
     assert LENGTH < plan_long_rows(plan_of(run), 128, plan_in_little_memory).longest_row < 100
 
 
-def test_the_owner_and_earlier_formats_keep_the_length_of_the_run(tmp_path):
+def test_a_peer_without_the_shared_text_plans_for_its_longest_example(tmp_path):
     run = make_run(tmp_path)
-    assert allows_long_rows(run, LocalFiles(), "ada")
-    assert not allows_long_rows(run, LocalFiles(), OWNER)
+    assert longest_example(with_longest_examples(run, LocalFiles(), None), None, None) == 0, "it is not shared"
+    shared = with_longest_examples(replace(run, share_text=True), LocalFiles(), None)
+    assert len(LONG) < longest_example(shared, None, None) < len(LONG) + 20
+
+
+def test_a_sync_run_keeps_its_length(tmp_path):
+    run = make_run(tmp_path)
+    assert example_sources(run) and not example_sources(replace(run, averaging=AveragingConfig(mode="sync", bits=32)))
+
+
+@pytest.mark.parametrize("kind", ["chat", "pairs"])
+def test_an_example_whose_prompt_the_model_cannot_hold_is_left_out_and_takes_no_memory(tmp_path, kind):
+    run, warnings = make_run(tmp_path, kind, positions=128), []
+    assert longest_example(run, LocalFiles(), None) < LENGTH
+    options = {"reader": "ada", "saved": {}, "cache": tmp_path, "swarm_tokens": int, "files": LocalFiles()}
+    with closing(open_text(run, warn=warnings.append, longest_row=128, **options)) as stream:
+        text = "".join(map(chr, stream.next_batch(40).tokens.flatten().tolist()))
+    assert "yes" in text and "149" not in text and "left out" in " ".join(warnings)

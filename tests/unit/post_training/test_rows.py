@@ -72,7 +72,7 @@ def test_a_long_pair_is_shortened_with_a_warning(sizes, kept):
     )
     maker = PairRows(TOKENIZER, length=64, end=END, warn=warnings.append)
     assert to_batch(list(maker.make([SampleGroup((sample_of("pairs", row),))], None))).answer_lengths == [kept]
-    assert sum("longer than sequence_length" in warning for warning in warnings) == 1
+    assert sum("longer than a row" in warning for warning in warnings) == 1
 
 
 def test_long_answers_that_differ_only_at_their_end_keep_the_difference():

@@ -312,3 +312,52 @@ def test_opposite_names_are_a_pair(read, names):
     assert read(rows) and holds_pairs(read.source)
     (pair,) = read(rows, "pairs")
     assert (said(pair), said(pair["rejected"])) == (["Q", "A"], ["Q", "B"])
+
+
+def segments(*parts, key="label"):
+    return {"segments": [{key: text.isupper(), "text": text} for text in parts]}
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])
+@pytest.mark.parametrize(
+    ("row", "wanted"),
+    [
+        (segments("q ", "A"), {"prompt": "q ", "completion": "A"}),
+        (segments("s ", "q ", "A", "B", " end", key="train"), {"prompt": "s q ", "completion": "AB"}),
+        (segments("q ", "A ", "r ", "B") | {"id": 3}, {"prompt": "q A r ", "completion": "B", "learnt": [[2, 4]]}),
+    ],
+)
+def test_only_the_marked_segments_of_a_row_are_learnt(read, name, row, wanted):
+    assert read([row, segments("q ")] if "label" in row["segments"][0] else [row], name=name) == [wanted]
+    assert read([row | {"source": "web"}], "chat", name=name) == [wanted]
+
+
+def test_segments_stay_documents_without_marks_and_in_a_stored_run(read):
+    assert read([{"segments": [{"start": 0, "text": "a"}, {"start": 1, "text": "b"}]}]) == ["a", "b"]
+    assert read([segments("q ", "A")], ignored_marks=["segments"]) == ["q ", "A"]
+
+
+@pytest.mark.parametrize("mark", [{"loss": False}, {"masked": True}, {"step_loss_mask": 0}, {"trainable": "false"}])
+def test_a_message_that_is_marked_in_any_spelling_is_not_learnt(read, mark):
+    (chat,) = read([{"messages": [Q, A | mark, Q, B]}])
+    assert [message.get("weight") for message in chat["messages"]] == [None, 0, None, None]
+
+
+def test_a_row_with_a_weight_of_zero_is_left_out_unless_that_column_holds_other_numbers(read):
+    assert len(read([{"messages": [Q, A], "weight": weight} for weight in (1, 0, 1)])) == 2
+    assert len(read([{"messages": [Q, A], "weight": weight} for weight in (72, 0, 1)])) == 3
+
+
+def test_a_message_of_which_only_a_part_is_marked_is_refused(read):
+    parts = [{"type": "text", "text": "A", "weight": weight} for weight in (0, 1)]
+    with pytest.raises(ConfigError, match="segments"):
+        read([{"messages": [Q, {"role": "assistant", "content": parts}]}])
+
+
+@pytest.mark.parametrize(("name", "delimiter"), [("a.csv", ","), ("a.csv", ";"), ("a.tsv", "\t")])
+def test_a_row_may_omit_its_last_cells_unless_one_is_needed(read, name, delimiter):
+    lines = ["question,answer,system,notes", "q,a", "q,b,S", "q,c,,checked"]
+    table = "\n".join(lines).replace(",", delimiter)
+    assert [said(chat) for chat in read(table, name=name)] == [["q", "a"], ["S", "q", "b"], ["q", "c"]]
+    with pytest.raises(ConfigError, match="1 of 4 rows are bad"):
+        read(f"{table}\nthe rest of a line", name=name)

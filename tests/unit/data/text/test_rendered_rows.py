@@ -67,7 +67,7 @@ def test_the_template_of_another_model_is_reported():
 def test_a_task_that_is_cut_is_reported():
     warnings = []
     made(Sample("a", "A", "Q" * 50, "task"), "p3", warn=warnings.append)
-    assert warnings[0].startswith("1 of 1 tasks read are longer than sequence_length (32)")
+    assert warnings[0].startswith("1 of 1 tasks read are longer than a row (32 tokens)")
 
 
 def test_sampling_stops_where_generate_does_and_reports_cut_answers(tmp_path):

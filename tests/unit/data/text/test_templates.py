@@ -5,7 +5,10 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
+from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.data.text.chat_template import TURNS_AT_ONCE, ChatTemplate
+from swarm.data.text.template_traits import add_generation_prompt
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from tests.unit.data.chat_support import CHATML, examples_of, letter_tokenizer
 
@@ -141,7 +144,7 @@ def test_a_long_chat_is_divided_between_turns_and_each_part_has_the_system_promp
     texts = trained(CHATML, {"role": "system", "content": "Hm."}, *numbered(5), length=120, told=told)
     assert len(texts) == 2 and all(text.startswith("^system: Hm.$^user: Who?") for text in texts)
     assert all("".join(texts).count(f"^user: Who?{n}$^assistant:[ Me.{n}$]") == 1 for n in range(5))
-    assert "1 of 1 chats read are longer than sequence_length (120): 1 divided between turns" in told[0]
+    assert "1 of 1 chats read are longer than a row (120 tokens): 1 divided between turns" in told[0]
 
 
 def test_each_part_of_a_long_series_of_calls_has_the_question():
@@ -159,5 +162,24 @@ def test_a_long_question_loses_its_middle_and_a_long_answer_its_end():
     assert "1 without the middle of a prompt" in told[0] and "1 without the end of an answer" in told[1]
     (example,) = examples_of(tokenizer := letter_tokenizer(), {"prompt": long, "completion": " Me."}, length=25)
     assert tokenizer.decode(example.tokens) == "Sum up: xxx Briefly. Me.</s>"
-    with pytest.raises(ConfigError, match="longer than sequence_length"):
+    with pytest.raises(ConfigError, match="longer than a row"):
         trained("x" * 100 + CHATML, ASKED, SAID, length=80)
+
+
+@pytest.mark.parametrize(
+    ("turn", "wanted"),
+    [
+        ("<|start|>{{ m.role }}\n{{ m.content }}<|end|>", "^user\nWho?$^assistant\n[Me.$]"),
+        ("### {{ m.role | title }}: {{ m.content }}<|end|>", "### User: Who?$### Assistant:[ Me.$]"),
+        ('"{{ m.role }}" \u2192\n{{ m.content }}<|end|>', '"user" \u2192\nWho?$"assistant" \u2192\n[Me.$]'),
+        ("{{ '[Q]' + m.content + '[A]' if m.role == 'user' else m.content + '<|end|>' }}", "[Q]Who?[A][Me.$]"),
+    ],
+)
+def test_the_header_is_no_part_of_the_answer_if_the_template_lacks_a_generation_prompt(tmp_path, turn, wanted):
+    letter_tokenizer(f"{{% for m in messages %}}{turn}{{% endfor %}}\n").save_pretrained(tmp_path)
+    run = RunConfig("a", ModelConfig(source="a/b"), tokenizer=str(tmp_path), data=DataConfig(stdlib=True))
+    template = load_tokenizer(run).chat_template
+    assert trained(template, ASKED, SAID) == [wanted]
+    tokenizer = letter_tokenizer(template)
+    add_generation_prompt(tokenizer)
+    assert tokenizer.chat_template == template, "an export's template is complete"
