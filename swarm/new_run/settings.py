@@ -83,8 +83,8 @@ USUAL_STEPS, FEWEST_STEPS, LARGEST_STEP_TOKENS = 800, 20, 8192
 few large ones"""
 WARMUP_SHARE, INNER_RAMP_STEPS = 0.03, 5
 FULL_WARMUP_STEPS, LONGEST_WARMUP_SHARE = 20, 0.25
-"""A short run on all pretrained weights warms up for longer. At too high a rate, three steps damage a model, before any
-validation can show it"""
+"""A short run on all pretrained weights warms up for longer if its rate is a default. Should that be too high, three
+steps would damage the model before any validation could show it"""
 FP32_BASE_PARAMETERS = 200_000_000
 """A smaller base that is not stored in bfloat16 is kept in fp32"""
 BASE_MEMORY_SHARE = 0.5
@@ -234,7 +234,7 @@ def choose_settings(
     has_own_texts = text.hub is None and not run.averaging.method.is_exact
     if has_own_texts and not has_own_length and not given.keys() & {"phases", "phases.tokens"}:
         train = replace(train, epochs=epochs or min(DEFAULT_EPOCHS, round(train.total_tokens / max(1, size.tokens), 1)))
-    if not lora and not from_scratch:
+    if not (lora or from_scratch or learning_rate or "train.learning_rate" in given):
         gentle = rounded(min(FULL_WARMUP_STEPS * train.step_tokens, LONGEST_WARMUP_SHARE * train.total_tokens))
         train = replace(train, warmup_tokens=max(train.warmup_tokens, gentle))
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)

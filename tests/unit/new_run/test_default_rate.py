@@ -49,4 +49,4 @@ def test_a_short_run_on_all_weights_warms_up_for_twenty_steps(asked):
     options = "model", "letters", "--set=total_tokens=50000"
     full, adapters = new_run(*options, "--full").train, new_run(*options).train
     assert full.warmup_tokens == pytest.approx(20 * full.step_tokens, rel=0.05)
-    assert adapters.warmup_tokens == 1500
+    assert adapters.warmup_tokens == new_run(*options, "--full", "--lr=1e-4").train.warmup_tokens == 1500

@@ -59,7 +59,7 @@ def test_a_key_that_is_set_to_its_present_value_changes_nothing(asked, tmp_path,
             other = new_run(*command.split(), f"--set={key}={value if isinstance(value, str) else json.dumps(value)}")
             changes[key] = None if other == run else changed_keys(run, other)
     assert len(changes) > 40
-    assert not changes.pop("train.learning_rate")  # it is no longer marked as a default
+    assert (changes.pop("train.learning_rate") or set()) <= {"train.warmup_tokens"}  # it is no longer a default
     assert {key: changed for key, changed in changes.items() if changed is not None} == {}
 
 
