@@ -50,11 +50,9 @@ class KeptState:
 
 
 def kept_states(store: RunStore) -> list[KeptState]:
-    """The trained fragments in all checkpoints of a run's `store`, the best one included."""
+    """The fragments in all checkpoints of a run's `store`, the best one included."""
     found = []
     for path in checkpoint.all_checkpoints(store.best) + checkpoint.all_checkpoints(store.checkpoints):
-        if checkpoint.read_notes(path) == checkpoint.NOT_HELD:
-            continue
         with contextlib.suppress(StateError, OSError):
             found += [_kept_state(file) for file in sorted(path.glob("fragment-*.safetensors"))]
     return found
@@ -67,11 +65,11 @@ def _kept_state(file: Path) -> KeptState:
 
 
 def kept_versions(store: RunStore, run: RunConfig) -> list[KeptVersion]:
-    """The checkpoints in a run's `store` that have all fragments, by their tokens."""
+    """The checkpoints in a run's `store` that have all fragments, which this peer trains, by their tokens."""
     found = []
     for path, group in itertools.groupby(kept_states(store), lambda one: one.path):
         states = list(group)
-        if len(states) == run.fragments:
+        if len(states) == run.fragments and checkpoint.read_notes(path) != checkpoint.NOT_HELD:
             found.append(KeptVersion(path, [one.tip for one in states], states[0].written_at))
     return sorted(found, key=lambda kept: kept.tokens)
 

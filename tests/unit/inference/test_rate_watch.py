@@ -9,6 +9,7 @@ from swarm.evaluation.online.rate_watch import MAX_CUTS, RateWatch, describe_har
 from swarm.events import Validation
 from swarm.host.store.run_store import RunStore
 from swarm.train.storage.amendment_file import next_amendment
+from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, write_checkpoint
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from tests.unit.averaging.live_swarm import OWNER, STEP, play_live, state_of, warnings_of
 from tests.unit.participant.test_recovery import Watched
@@ -105,7 +106,9 @@ def test_harm_returns_all_peers_to_the_best_weights_with_a_third_of_the_rate(tmp
 def test_every_stage_returns_to_its_own_checkpoint(tmp_path):
     async def scenario(swarm):
         owner, friend = await begin(swarm, tmp_path, holds=[(0,), (1,)])
-        starts = [owner.save(), friend.save()]
+        starts = [state_of(owner.peer), friend.save()]
+        first = Checkpoint(starts, notes=NOT_HELD)  # as the starter of a model from a folder has it
+        write_checkpoint(RunStore(owner.folder).checkpoints, first, num_fragments=2)
         friend.peer.training = True
         await asyncio.sleep(100)
         friend.peer.training = False
