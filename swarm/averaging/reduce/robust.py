@@ -188,17 +188,22 @@ def robust_weighting(
     if len(contributions) < MIN_FOR_NORM:
         return plain(shares)
     products = products or inner_products(contributions)
-    norms = {peer_id: math.sqrt(row[peer_id]) for peer_id, row in products.items()}
+    # These count, as a step without a signal does, but they say nothing about the size of the others.
+    empty = {peer_id for peer_id, row in products.items() if not row[peer_id] and (exact or peer_id in trusted)}
+    norms = {peer_id: math.sqrt(row[peer_id]) for peer_id, row in products.items() if peer_id not in empty}
+    if len(norms) < MIN_FOR_NORM:
+        return plain(shares)
     power = -0.5 if exact else 0.5  # more tokens make a mean gradient less noisy, but a drift longer
     sizes = {peer_id: norm / tokens[peer_id] ** power for peer_id, norm in norms.items()}
-    warm, warmest = warmth or {}, max((warmth or {}).values(), default=1.0)
+    warm = {peer_id: value for peer_id, value in (warmth or {}).items() if peer_id not in empty}
+    warmest = max(warm.values(), default=1.0)
     known = [size for peer_id, size in sizes.items() if 2 * warm.get(peer_id, 1.0) >= warmest]
     # if two halves differ, the smaller norm is the safer one
     typical = max(statistics.median_low(known), statistics.median_low(sizes.values()))
     limits = {peer_id: TRUSTED_SCALE_LIMIT if peer_id in trusted else SCALE_LIMIT for peer_id in sizes}
     too_large = frozenset(peer_id for peer_id, size in sizes.items() if size > limits[peer_id] * typical > 0)
     if exact or all(peer_id in trusted for peer_id in norms):
-        return _weighting(shares, kept={p: 1.0 for p in norms if p not in too_large}, too_large=too_large)
+        return _weighting(shares, kept={p: 1.0 for p in products if p not in too_large}, too_large=too_large)
     if not 0 < typical < math.inf:  # most contributions are empty or nonsense: the average is zero
         return _weighting(shares, kept={})
     likely = [p for p, size in sizes.items() if size >= typical / SCALE_LIMIT and p not in too_large]
@@ -207,7 +212,7 @@ def robust_weighting(
     against = [p for p, cosine in cosines.items() if cosine < 0 and cosine < -_chance(contributions[p])]
     majority = len(likely) - len(against) > len(norms) / 2  # otherwise either side may be right
     included = [p for p in likely if p not in against] if majority else likely
-    usual = statistics.median(tokens.values())
+    usual = statistics.median(tokens[peer_id] for peer_id in norms)
     lengths = {}
     for peer_id in included:
         growth = min(tokens[peer_id] ** 0.5, GROWTH_LIMIT * usual**0.5)

@@ -147,3 +147,19 @@ def test_a_useless_contribution_changes_no_verdict_on_a_member_who_still_learns(
     reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, emit=print)
     kept = reducer.judge(values, dict.fromkeys(values, 100), {}, empty_below=1e-8, plausible_below=10.0).kept
     assert kept["a"] == kept["b"] == kept["c"] == 1 and not (scale and kept["d"])
+
+
+@pytest.mark.parametrize("join", ["open", "invite"])
+@pytest.mark.parametrize("plausible_below", [0.0, 10.0])
+@pytest.mark.parametrize("scales", [(1e-4, 1e-4, 1), (1e-4, 1, 1), (1e-4, 1), (1, 1, 1e4), (1, 1, -1)])
+@pytest.mark.parametrize("empty", ["y", "yz"])
+def test_empty_contributions_change_no_verdict_on_another_peer(join, plausible_below, scales, empty):
+    values = {name: scale * one for scale, (name, one) in zip(scales, contributions(*"abc").items(), strict=False)}
+    access = AccessConfig(Keypair(bytes(32)).peer_id, join)
+    reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, emit=print)
+
+    def kept(found):
+        verdict = reducer.judge(found, dict.fromkeys(found, 100), {}, plausible_below=plausible_below)
+        return {name: verdict.kept[name] for name in values}
+
+    assert kept(values | dict.fromkeys(empty, torch.zeros(N))) == kept(values)
