@@ -373,8 +373,7 @@ def preview_precision(plan: HoldingPlan, config: PeerConfig, device: torch.devic
     run = plan.planner.run
     mode = plan.planner.memory_mode
     events: list[Any] = []
-    options: dict[str, Any] = {"may_widen": config.weights != "bf16", "emit": events.append}
-    check = PrecisionCheck(run, mode, device, **options)
+    check = PrecisionCheck(run, mode, device, emit=events.append)
     if not (check.is_needed and is_pretrained(run)):
         return []
     first, end = (sum(size.num_blocks for size in plan.planner.sizes[:cut]) for cut in plan.fragment_span)
@@ -384,7 +383,7 @@ def preview_precision(plan: HoldingPlan, config: PeerConfig, device: torch.devic
         mode = replace(mode, home=None)
         held = mode.build_model(run, device, part=plan.fragment_span, weights_from=config.base, with_states=False)
         mode.prepare_model(held.model, device)
-        PrecisionCheck(run, mode, device, **options).check_first_stage(held.stage, config.base)
+        PrecisionCheck(run, mode, device, emit=events.append).check_first_stage(held.stage, config.base)
         del held
         gc.collect()  # a model has reference cycles
         release_cached_memory()

@@ -26,7 +26,7 @@ from swarm.config.loop import own_loop_error
 from swarm.config.peer import TEXT_TIMEOUT_S
 from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.data.shared.manifest import file_sources
-from swarm.errors import SwarmError
+from swarm.errors import ConfigError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.hardware.device import device_name
 from swarm.host.hardware.retention import MINIMAL_RETENTION
@@ -271,8 +271,7 @@ class Participant(BaseParticipant):
         position = self.restore(weights, spare_disk=disk, retention=plan.planner.memory_mode.retention)
         if text.shared is not None and self.averager is not None:
             text.shared.follow_additions(self.averager)
-        may_widen = self.config.weights != "bf16"
-        precision = PrecisionCheck(run, plan.planner.memory_mode, self._device, may_widen=may_widen, emit=self.bus.emit)
+        precision = PrecisionCheck(run, plan.planner.memory_mode, self._device, emit=self.bus.emit)
         precision.check_first_stage(held.stage, self.entry.base_folder)
         plan = dataclasses.replace(plan, precision=precision)
         stream = LazyText(lambda: text.open(position, is_whole_model=is_whole, longest_row=plan.longest_row))
@@ -432,13 +431,16 @@ class Participant(BaseParticipant):
             if isinstance(error, RewardError):  # the weights are sound, so they go into a last round
                 self.leave()
                 raise error
+            if isinstance(error, ConfigError):  # starting again would not help
+                raise error
             raise SwarmError(
                 "training failed with an error",
                 why=f"{type(error).__name__}: {error}",
                 do="start again: the same command resumes; -v shows where it happened",
             ) from error
-        if self._recovery is not None and self._recovery.error is not None:
-            raise self._recovery.error
+        for watch in (self._recovery, self._device_watch):
+            if watch is not None and watch.error is not None:
+                raise watch.error
         return super().leave_reason()
 
     def leave(self) -> None:

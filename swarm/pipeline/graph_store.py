@@ -78,6 +78,12 @@ class GraphStore:
             kept.pop().evict()
         gradients.limit_separate(budget.count - len(kept) - 1)
 
+    def evict_all(self) -> None:
+        """Evict the graphs that were built on the present stage."""
+        for graph in self._kept():
+            if graph.weights.stage is self.stage:
+                graph.evict()
+
     def before_write(self, names: Collection[str]) -> None:
         """Give these working weights new memory if a graph uses them. The oldest graphs are evicted instead if their
         copies would exceed the budget."""

@@ -13,10 +13,11 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.evaluation import device_benchmark
 from swarm.host.hardware import device as devices
+from swarm.host.hardware.device_faults import faults_of
 from swarm.model.base import streaming
 from swarm.model.compute.autocast import fast_half_dtype, set_fast_half_dtype
 from swarm.testing.gpu import kernels
-from swarm.train.holding.checks import device_check
+from swarm.train.holding.checks import device_check, feature_checks
 from swarm.train.holding.checks.device_check import check_device, choose_checked_device, measure_precision
 from tests.gpu.support import short_device_check
 from tests.unit.train.step.support import scale_attention_gradients
@@ -92,6 +93,36 @@ def test_a_repeated_check_finds_a_device_that_has_become_faulty(monkeypatch, tmp
     assert not device_check.repeat_check(GPU, "auto", tmp_path) and not verdicts.exists()
     break_operator(monkeypatch, "baddbmm", [torch.bfloat16, torch.float16, torch.float32])
     assert "Muon's update differs" in device_check.repeat_check(GPU, "auto", tmp_path)
+
+
+def test_a_repeated_check_reports_a_feature_that_has_become_faulty(monkeypatch, tmp_path):
+    monkeypatch.setattr(device_check, "CHECK_CASES", ())
+    monkeypatch.setattr(feature_checks, "_codec_problem", lambda device: "it differs")
+    assert device_check.repeat_check(GPU, "auto", tmp_path) == "the stage codec: it differs"
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("part", ["features", "cases", "Muon"])
+def test_a_full_card_is_not_a_broken_one(meter, monkeypatch, tmp_path, part):
+    if part != "features":
+        monkeypatch.setattr(device_check, "check_features", lambda device: None)
+    if part != "cases":
+        monkeypatch.setattr(device_check, "CHECK_CASES", ())
+    said = []
+    with meter.limited(2**16):
+        with pytest.raises(device_check.DeviceFull):
+            device_check.repeat_check(GPU, "auto", tmp_path)
+        with pytest.raises(ConfigError, match="too little free memory"):
+            choose_checked_device(PeerConfig(device="cuda"), tmp_path, said.append)
+        assert choose_checked_device(PeerConfig(), tmp_path, said.append)[0].type == "cpu"
+    assert not faults_of(GPU) and "Close other programs" in said[0].text
+
+
+@pytest.mark.slow
+def test_a_repeated_check_runs_beside_a_model_that_leaves_little_memory(meter, monkeypatch, tmp_path):
+    monkeypatch.setattr(device_check, "CHECK_CASES", device_check.CHECK_CASES[:1])
+    with meter.limited(250_000_000):
+        assert not device_check.repeat_check(GPU, "auto", tmp_path)
 
 
 def test_a_forecast_avoids_the_16_bits_in_which_muon_is_wrong(monkeypatch):

@@ -11,21 +11,27 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from swarm.cli import doctor
 from swarm.config import PeerConfig
 from swarm.data.base.batch import Batch
+from swarm.errors import ConfigError
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.events import Check, Warning
+from swarm.host.hardware.device import choose_device
 from swarm.host.hardware.device_faults import COPY_STREAMS, STAGE_CODEC, faults_of
+from swarm.host.hardware.memory import precision_check_bytes
 from swarm.model.compute import split_bf16
 from swarm.model.compute.fp32_parts import is_fp32_part
 from swarm.pipeline.span import Microbatch
 from swarm.testing.gpu import kernels
 from swarm.train.holding.checks import device_check, precision_check
 from swarm.train.holding.checks.feature_checks import check_features
-from swarm.train.holding.checks.precision_check import PrecisionCheck
+from swarm.train.holding.checks.precision_check import REPEAT_S, PrecisionCheck
+from swarm.train.holding.checks.precision_verdict import Difference
+from swarm.train.holding.checks.span_comparison import SpanComparison
 from swarm.train.holding.plan.memory_modes import MemoryMode, memory_modes
+from swarm.train.holding.plan.memory_planner import planner_of
 from swarm.train.loop.serving import stage_compute
 from swarm.train.step.training_step import TrainingStep
-from tests.gpu.support import LLAMA, check_activation_codec, error, events_of, tiny_run, train_in_stages
-from tests.swarm.support import peers_in_process, write_run
+from tests.gpu.support import LLAMA, check_activation_codec, error, events_of, flat, run_file, tiny_run, train_in_stages
+from tests.swarm.support import peers_in_process, wait_until, write_run
 
 GPU = torch.device("cuda")
 NEOX = LLAMA | {"model_type": "gpt_neox", "num_attention_heads": 2}
@@ -59,17 +65,23 @@ def large_hidden_states(model):
 
 
 class Peer:
-    def __init__(self, mode, change=lambda model: None, *, device=GPU, part=None, **options):
-        self.run = tiny_run(lora=mode.adapters, config=NEOX)
+    def __init__(self, mode, change=lambda model: None, *, device=GPU, part=None, config=NEOX):
+        self.run = tiny_run(lora=mode.adapters, config=config)
         held = MemoryMode().build_model(self.run, torch.device("cpu"), part=part, with_states=False)
         change(held.model)
         mode.prepare_model(held.model, device)
         self.model = held.model
         self.step = TrainingStep(held.stage, held.fragments, self.run, **mode.step_options(device))
         self.events = []
-        self.check = PrecisionCheck(self.run, mode, device, emit=self.events.append, **options)
+        self.now = 0.0
+        self.check = PrecisionCheck(self.run, mode, device, emit=self.events.append, clock=lambda: self.now)
         self.check.control(self.step.compute)
         self.check.check_first_stage(held.stage, None)
+
+    def wait_and_pass(self, seconds, inputs=UNSEEN.tokens):
+        self.now += seconds
+        stage = self.step.stage
+        self.check.before_pass(stage, range(stage.start, stage.end), Microbatch(UNSEEN, self.step.loss, inputs))
 
     def parts(self):
         return [name.removeprefix("gpt_neox.") for name, one in self.model.named_modules() if is_fp32_part(one)]
@@ -158,14 +170,110 @@ def test_weights_that_are_not_finite_get_no_verdict():
     assert isinstance(event, Warning) and "not finite in fp32" in event.text and not peer.check.is_model_right
 
 
+def fail_comparisons(monkeypatch, error):
+    def fail(*arguments):
+        raise error
+
+    monkeypatch.setattr(precision_check, "SpanComparison", fail)
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize(
+    "mode, error",
+    [(SPLIT, torch.OutOfMemoryError()), (TURNS, RuntimeError("no kernel")), (LORA, TypeError("no such type"))],
+)
+def test_a_check_that_cannot_run_leads_to_fp32_until_it_can(monkeypatch, mode, error):
+    with monkeypatch.context() as patch:
+        fail_comparisons(patch, error)
+        peer = Peer(mode, large_scores)
+    assert "all layers in fp32" in peer.events[0].text
+    assert_right(peer, exact_outcome(mode, large_scores))
+    peer.wait_and_pass(REPEAT_S)
+    assert peer.parts() == ["layers.1.attention"] and peer.step.compute.dtype == torch.bfloat16
+
+
+def test_a_later_stage_whose_check_cannot_run_computes_its_first_row_in_fp32(monkeypatch):
+    fail_comparisons(monkeypatch, torch.OutOfMemoryError())
+    last = Peer(SPLIT, part=(1, 2))
+    last.wait_and_pass(0, torch.ones(1, 32, 32, device=GPU))
+    assert "layers.1" in last.parts() and last.step.compute.dtype == torch.float32
+
+
+def test_a_model_that_no_remedy_makes_right_is_refused(monkeypatch):
+    monkeypatch.setattr(SpanComparison, "overall", lambda self, parts: Difference(gradient=1.0))
+    with pytest.raises(ConfigError, match="--weights fp32"):
+        Peer(AUTOCAST)
+
+
 @pytest.mark.slow
-def test_explicit_bfloat16_is_obeyed_with_a_warning_except_in_validation():
-    peer = Peer(SPLIT, large_logits, may_widen=False)
-    [event] = peer.events
-    assert isinstance(event, Warning) and "--weights bf16" in event.text and not peer.parts()
-    assert error(peer.outcome()[1], exact_outcome(SPLIT, large_logits)[1]) > 0.2
-    peer.check.widen(peer.model)
-    assert peer.parts() == ["lm_head"]
+@pytest.mark.parametrize("mode", [AUTOCAST, TURNS])
+def test_scores_that_grow_during_training_are_found_by_a_repeated_check(mode):
+    peer = Peer(mode)
+    peer.wait_and_pass(REPEAT_S)
+    large_scores(peer.model)
+    peer.wait_and_pass(REPEAT_S - 1)
+    assert not peer.parts() and len(peer.events) == 1
+    peer.wait_and_pass(1)
+    assert peer.parts() == ["layers.1.attention"] and not peer.check.is_model_right
+    peer.wait_and_pass(REPEAT_S)
+    assert peer.parts() == ["layers.1.attention"] and len(peer.events) == 2
+
+
+@pytest.mark.slow
+def test_a_repeated_check_leaves_the_microbatches_in_flight_right():
+    def gradient_of(first, between):
+        compute = stage_compute(first.step)
+        first.check.control(compute.spans, compute.graphs)
+        compute.before_pass = first.check.before_pass
+        hidden = compute.forward(0, UNSEEN.tokens, start=0, end=1, tokens=32)
+        between()
+        compute.backward(0, torch.ones_like(hidden))
+        compute.gradients.accumulate(0)
+        return flat(compute.gradients.take(0)[0].values())
+
+    def repeat():
+        with pytest.MonkeyPatch.context() as patch:
+            spoil(patch, "gelu", lambda result: result.mul_(12))
+            peer.wait_and_pass(REPEAT_S)
+
+    peer = Peer(replace(AUTOCAST, recompute=True), part=(0, 1))
+    exact = gradient_of(Peer(MemoryMode(), part=(0, 1)), lambda: None)
+    assert error(gradient_of(peer, repeat), exact) < 0.05 and peer.parts() == ["layers.0.mlp"]
+
+
+def test_a_full_card_postpones_a_repeated_check_twice(meter):
+    peer = Peer(AUTOCAST)
+    for is_given_up in (False, False, True):
+        with meter.limited(0):
+            peer.wait_and_pass(REPEAT_S)
+        assert bool(peer.parts()) == is_given_up
+    assert "too little memory is free" in peer.events[-1].text
+
+
+@pytest.mark.parametrize("begin", [lambda: choose_device("cuda", 0), lambda: Peer(MemoryMode())])
+def test_fp32_is_never_tf32(begin):
+    torch.set_float32_matmul_precision("high")
+    torch.backends.cudnn.allow_tf32 = True
+    begin()
+    assert not torch.backends.cuda.matmul.allow_tf32 and not torch.backends.cudnn.allow_tf32
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [AUTOCAST, SPLIT, TURNS, LORA])
+def test_the_plan_has_room_for_the_check(meter, mode):
+    """A wide model with short rows, whose step needs less than a layer in fp32."""
+    wide = LLAMA | {"hidden_size": 512, "intermediate_size": 2048, "num_key_value_heads": 4}
+    peer = Peer(mode, config=wide)
+    with meter.measure() as used:
+        before = meter.allocated_bytes
+        peer.wait_and_pass(REPEAT_S)
+    planner = planner_of(peer.run, on_gpu=True, main_bytes=2**40, gpu_bytes=2**40)
+    planner = replace(planner, memory_mode=mode, device_type="cuda")
+    needed = precision_check_bytes(*planner.workload_of(range(2), 0))
+    assert used.peak_bytes - before <= needed <= 3 * (used.peak_bytes - before)
+    rows = planner.memory_of(range(2), 0).rows
+    transient = ("activations", "temporary", "extra for the precision", "two fragments", "gradient of one", "inputs of")
+    assert sum(row.num_bytes for row in rows if row.what.startswith((*transient, "attention masks"))) >= needed
 
 
 @pytest.mark.slow
@@ -239,6 +347,22 @@ def test_each_stage_of_a_pipeline_avoids_a_fault_in_its_layers(tmp_path, monkeyp
     spoil(monkeypatch, "silu_backward", lambda result: result.mul_(math.nan))
     train_in_stages(tmp_path, "cuda", "cuda")
     assert [one.fp32_parts for one in verdicts] == [{"model.layers.0.mlp": 0}, {"model.layers.1.mlp": 1}]
+
+
+@pytest.mark.slow
+def test_a_peer_repeats_the_check_and_stops_if_no_remedy_is_left(tmp_path, monkeypatch):
+    monkeypatch.setattr(device_check, "CHECK_CASES", ())
+    monkeypatch.setattr(precision_check, "REPEAT_S", 0.0)
+    monkeypatch.setattr(precision_check, "REPEAT_SHARE", math.inf)
+    with peers_in_process() as make:
+        peer = make(tmp_path / "home", new_swarm=True, run=run_file(tmp_path), device="cuda")
+        peer.join()
+        monkeypatch.setattr(SpanComparison, "overall", lambda self, parts: Difference(gradient=1.0))
+        peer.participant.start()
+        wait_until(lambda: peer.participant.trainer.error, timeout_s=60, what="the refusal")
+        with pytest.raises(ConfigError, match="--weights fp32"):
+            peer.participant.leave_reason()
+        assert not peer.participant.trainer.tokens
 
 
 @pytest.mark.slow

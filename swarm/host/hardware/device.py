@@ -39,8 +39,9 @@ REHEARSAL_TIMEOUT_S = 600.0
 
 
 def choose_device(name: str, threads: int) -> tuple[torch.device, str]:
-    """The device for `name` (auto | cpu | cuda[:N] | xpu[:N] | mps), and the reason for it. Sets torch's CPU threads if
-    `threads` > 0. Raises ConfigError if torch cannot use the device; "auto" never fails."""
+    """The device for `name` (auto | cpu | cuda[:N] | xpu[:N] | mps), and the reason for it. Turns TF32 off, and sets
+    torch's CPU threads if `threads` > 0. Raises ConfigError if torch cannot use the device; "auto" never fails."""
+    use_exact_fp32()
     if threads > 0:
         torch.set_num_threads(threads)
     if name.partition(":")[0] == "cpu":
@@ -53,6 +54,13 @@ def choose_device(name: str, threads: int) -> tuple[torch.device, str]:
     if name != "auto":
         raise ConfigError(f"--device {name} cannot be used", why=problem, do=do)
     return torch.device("cpu"), f"{_cpu()} ({problem})"
+
+
+def use_exact_fp32() -> None:
+    """Make this process multiply fp32 values with all their bits. NVIDIA's containers turn TF32 on through the
+    environment, and cuDNN uses it by default. It has 10 bits, which is too few for Pythia's attention."""
+    torch.set_float32_matmul_precision("highest")
+    torch.backends.cudnn.allow_tf32 = False
 
 
 def has_own_memory(device: torch.device) -> bool:

@@ -41,6 +41,10 @@ GPU_STRIDE_VALUES, STRIDE_BYTES = 2**22, 32
 """values that AdamW converts at a time on a GPU, and its temporary bytes for each; on a CPU strides are short"""
 LARGE_TABLE_VALUES = 2**26
 """in turns, the bfloat16 gradient of a larger tensor is added to its sum without being converted (pipeline/span.py)"""
+CHECKED_TOKENS = 128
+"""the longest row of the precision check"""
+CHECKED_STATES = 6
+"""hidden states that the precision check keeps for each layer: the inputs and two gradients, in both precisions"""
 OPTIMIZER_LABELS = {32: "AdamW", 8: "AdamW, 8-bit", 0: "Adafactor"}
 
 
@@ -96,6 +100,7 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
     out."""
     step = _step_in_turns(size, work) if work.takes_turns else _resident_step(size, work)
     rows = [*_lasting(size, work), *step, *_averaging(size, work), *_validation(size, work)]
+    rows.append(MemoryItem("extra for the precision check", _beyond_step(size, work), work.on_gpu))
     # a base is loaded before anything else is allocated
     loaded = ("program", "frozen base", "frozen base, streamed")
     unused = sum(row.num_bytes for row in rows if not row.on_gpu and row.what not in loaded)
@@ -198,6 +203,38 @@ def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
     turn = _one_turn(size, work) if work.takes_turns and not work.validates_concurrently else []
     freed = sum(row.num_bytes for row in turn if row.on_gpu == work.on_gpu)
     return [MemoryItem(*row) for row in validation_rows(size, work, forward_bytes=forward, freed_bytes=freed)]
+
+
+def precision_check_bytes(size: StageSize, work: Workload) -> int:
+    """The peak of the precision check, which computes one layer at a time in fp32, or all if there are no stages."""
+    tokens = min(CHECKED_TOKENS, work.sequence_length)
+    exact = replace(work, sequence_length=tokens, uses_bf16=False, autocast=False, uses_fp16=False)
+    block = work.block_bytes.peak * tokens // work.sequence_length * FP32_BYTES // BF16_BYTES
+    layers = 1 if work.has_stages else size.num_blocks
+    copy_bytes = FP32_BYTES if work.splits_weights else BF16_BYTES  # the weights in the other precision
+    if work.takes_turns and work.copies_turns:
+        copy_bytes += work.weight_bytes
+
+    def peak(fragment: StageSize) -> int:
+        trained = fragment.largest_layer if work.has_stages else fragment.num_parameters
+        frozen = fragment.base_values * FP32_BYTES * work.uses_bf16
+        gradient = min(fragment.largest_tensor, fragment.block_values) * FP32_BYTES
+        temporary = max(gradient + _decoding(fragment, exact), _logits(fragment, exact, sequences=1))
+        return trained * copy_bytes + frozen + layers * block + temporary
+
+    states = CHECKED_STATES * size.num_blocks * tokens * work.hidden_size * FP32_BYTES
+    return states + max(map(peak, size.fragments))
+
+
+def _beyond_step(size: StageSize, work: Workload) -> int:
+    """The precision check runs between two passes, and so in their memory."""
+    if not (work.uses_bf16 or work.autocast):
+        return 0
+    if work.takes_turns:
+        freed = sum(row.num_bytes for row in _one_turn(size, work) if row.on_gpu == work.on_gpu)
+    else:
+        freed = activations(size, work) + temporaries(size, work)
+    return max(0, precision_check_bytes(size, work) - freed)
 
 
 def activations(size: StageSize, work: Workload) -> int:

@@ -164,6 +164,8 @@ class Workload:
     offloads_inputs: bool = False
     step_sequences: int = 0
     """in turns: sequences of a step"""
+    has_stages: bool = True
+    """whether the run's layers can be computed one by one"""
     copies_turns: bool = False
     """whether a turn copies its fragment, which a CPU need not"""
 

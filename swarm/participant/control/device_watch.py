@@ -2,18 +2,32 @@
 updates stop agreeing with the others' (averaging/state/agreement.py)."""
 
 import contextlib
+import math
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 import torch
 
 from swarm.averaging.averager import Averager
+from swarm.errors import SwarmError
 from swarm.events import Warning
 from swarm.host.hardware.device import device_name
-from swarm.train.holding.checks.device_check import measure_flops, repeat_check
+from swarm.train.holding.checks.device_check import DeviceFull, measure_flops, repeat_check
+
+FULL_DEVICE_WAIT_S = 600.0
 
 
 class DeviceWatch:
-    def __init__(self, averager: Averager, device: torch.device, *, weights: str, home: Path) -> None:
+    def __init__(
+        self,
+        averager: Averager,
+        device: torch.device,
+        *,
+        weights: str,
+        home: Path,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
         """`weights`: as in `PeerConfig`."""
         self._averager = averager
         self._context = averager.context
@@ -21,15 +35,18 @@ class DeviceWatch:
         self._weights = weights
         self._home = home
         self._is_timed = False
-        self._is_checked = False
+        self._clock = clock
+        self._may_check_at = -math.inf
+        self.error: SwarmError | None = None
+        """Set if the device has failed its check, so that the peer must stop"""
 
     def poll(self) -> None:
         """On the network's event loop. The work itself waits until the device is between two microbatches."""
         if not self._is_timed and any(roster and roster.by_speed for roster in self._context.rosters.values()):
             self._is_timed = True
             self._context.schedule_at_boundary(self._time)
-        if not self._is_checked and self._context.work_report.is_flagged:
-            self._is_checked = True
+        if self._context.work_report.is_flagged and self._clock() >= self._may_check_at:
+            self._may_check_at = math.inf
             self._context.schedule_at_boundary(self._check)
 
     def _time(self) -> None:
@@ -39,8 +56,15 @@ class DeviceWatch:
 
     def _check(self) -> None:
         name = device_name(self._device)
-        if problem := repeat_check(self._device, self._weights, self._home):
-            text = f"the {name} has failed its self-check: {problem}. Let it cool, and start this peer again"
+        try:
+            problem = repeat_check(self._device, self._weights, self._home)
+        except DeviceFull as error:
+            self._may_check_at = self._clock() + FULL_DEVICE_WAIT_S
+            self._context.emit(Warning(f"{error.what}, which this peer will try again later"))
+            return
+        if problem:
+            do = "let it cool, and start this peer again"
+            self.error = SwarmError(f"the {name} has failed its self-check", why=problem, do=do)
         else:
             text = f"the {name} has passed its self-check. Start this peer again to check its model and text too"
-        self._context.emit(Warning(text))
+            self._context.emit(Warning(text))

@@ -29,6 +29,7 @@ from swarm.host.hardware.stay_awake import stay_awake
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.network.network import Network
 from swarm.network.wire.records import PieceLimits, TimeShares
+from swarm.pipeline.span import Microbatch
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.plan.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.loop.boundary import Boundary
@@ -111,6 +112,7 @@ class Trainer(TrainingMeter):
         self._averager = averager
         self._network = network
         self._stream = stream
+        self._precision = plan.precision
         self._on_step = on_step
         self.on_skipped_step: Callable[[], None] = lambda: None
         """Called instead of `on_step` if the loss or a gradient is not finite"""
@@ -190,6 +192,8 @@ class Trainer(TrainingMeter):
     def _train(self) -> None:
         with contextlib.suppress(TextClosed):
             while not self._stop.is_set():
+                if self._precision is not None and self._precision.error is not None:
+                    raise self._precision.error  # found in a microbatch, whose error only goes to its sender
                 if self._stream is None or not self.is_whole_model:
                     self._work_for_others()
                 elif not self._averager.may_train():  # the run has no seat for this peer
@@ -205,7 +209,9 @@ class Trainer(TrainingMeter):
             self._drain(deadline=self._left_at + DRAIN_S, quiet_s=QUIET_S)
 
     def _train_on(self, batch: Batch) -> None:
-        steps = self.serving.steps
+        steps, stage = self.serving.steps, self.step.stage
+        if self._precision is not None:
+            self._precision.before_pass(stage, range(stage.end), Microbatch(batch, self.step.loss, batch.tokens))
         began = time.monotonic()
         self.is_computing = True
         result = steps.updates.train(self.step, batch, scale=steps.size.scale)

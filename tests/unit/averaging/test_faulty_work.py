@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ import torch
 from swarm.averaging.catch_up.ask_credit import SwarmCredit
 from swarm.network.wire.records import Health, LossRecord
 from swarm.participant.control import device_watch
+from swarm.train.holding.checks.device_check import DeviceFull
 from tests.unit.averaging.live_swarm import play_live, state_of, warnings_of
 
 
@@ -25,6 +27,20 @@ async def with_noise(swarm):
     return owner, ada
 
 
+def test_a_full_device_is_checked_again_later(tmp_path, monkeypatch):
+    outcomes = [DeviceFull("it is full"), ""]
+    monkeypatch.setattr(device_watch, "repeat_check", mock.Mock(side_effect=outcomes))
+    events, now = [], [0.0]
+    context = mock.Mock(rosters={}, emit=events.append, schedule_at_boundary=lambda check: check())
+    averager = mock.Mock(context=context)
+    watch = device_watch.DeviceWatch(averager, torch.device("cpu"), weights="auto", home=tmp_path, clock=lambda: now[0])
+    for waited_s, count in (0, 1), (1, 1), (device_watch.FULL_DEVICE_WAIT_S, 2), (1e6, 2):
+        now[0] += waited_s
+        watch.poll()
+        assert len(events) == count and watch.error is None
+    assert "try again later" in events[0].text and "has passed" in events[1].text
+
+
 def test_noise_is_named_and_unconfirmed_but_keeps_its_credit(tmp_path, monkeypatch):
     checks = []
     monkeypatch.setattr(device_watch, "repeat_check", lambda *arguments: checks.append(arguments) or "it is too hot")
@@ -39,7 +55,7 @@ def test_noise_is_named_and_unconfirmed_but_keeps_its_credit(tmp_path, monkeypat
         [warning] = warnings_of(owner)
         assert "updates of p4 " in warning and warning.endswith(f"swarm remove {ada.id}")
         assert 0 < state.control.agreement.unconfirmed[ada.id] < state.credit[ada.id] > 0.8 * state.credit[owner.id]
-        assert len(checks) == 1 and "the CPU has failed its self-check: it is too hot" in " ".join(warnings_of(ada))
+        assert len(checks) == 1 and watch.error.summary == "the CPU has failed its self-check (it is too hot)"
         assert not any(map(warnings_of, swarm.peers[1:4]))
         context = swarm.peers[1].averager.context
         asked = SwarmCredit(context.endpoint, context.directory, 1)

@@ -14,7 +14,7 @@ import math
 import platform
 import shutil
 import tempfile
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -31,6 +31,7 @@ from swarm.host.hardware.device import (
     choose_device,
     device_name,
     has_own_memory,
+    is_out_of_memory,
     rehearse_on_rocm,
     release_cached_memory,
 )
@@ -85,6 +86,10 @@ TIMING_ROUNDS = 3
 REPORT_DEVICE = "swarm doctor --benchmark prints a block for a bug report"
 
 
+class DeviceFull(ConfigError):
+    """A device could not be checked for lack of memory, so nothing is known against it."""
+
+
 class _Case(NamedTuple):
     lora: bool
     texts: tuple[tuple[int, int], ...] | None = None
@@ -120,7 +125,25 @@ class DeviceCheck(NamedTuple):
 
 def check_device(device: torch.device, *, weights: str = "auto") -> DeviceCheck:
     """Compare the device with the CPU in each of the `CHECK_CASES`. `weights`: as in `PeerConfig`. Features that fail
-    are no problem, since this process does without them from now on (`faults_of`)."""
+    are no problem, since this process does without them from now on (`faults_of`). Raises DeviceFull."""
+    with _needing_memory(device):
+        return _check_all_cases(device, weights)
+
+
+@contextlib.contextmanager
+def _needing_memory(device: torch.device) -> Iterator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        if not is_out_of_memory(error):
+            raise
+        raise DeviceFull(
+            f"{device_name(device)} has too little free memory for its self-check",
+            do="close other programs that use it, or use --device cpu",
+        ) from None
+
+
+def _check_all_cases(device: torch.device, weights: str) -> DeviceCheck:
     if device.type != "cpu":
         check_features(device)
     largest = 0.0
@@ -147,6 +170,8 @@ def _check_case(case: _Case, device: torch.device, weights: str) -> DeviceCheck:
             )
         found = _outcome(case, device, mode)
     except Exception as error:  # each driver and operator fails in its own way
+        if is_out_of_memory(error):
+            raise
         return DeviceCheck(f"a training step or generation fails: {one_line(error)}")
     tolerance = HALF_TOLERANCE if mode.autocast or mode.uses_bf16 else FP32_TOLERANCE
     if len(found.gradients) != len(exact.gradients):
@@ -166,6 +191,8 @@ def _muon_problem(device: torch.device) -> str:
     try:
         found = [orthogonal(one.to(device)).cpu() for one in momenta]
     except Exception as error:  # each driver fails in its own way
+        if is_out_of_memory(error):
+            raise
         return f"Muon fails: {one_line(error)}"
     difference = mismatch(found, [orthogonal(one) for one in momenta], HALF_TOLERANCE)
     return difference and f"Muon's update differs from the CPU's {difference}"
@@ -197,10 +224,14 @@ def measure_flops(device: torch.device) -> float:
 
 def repeat_check(device: torch.device, weights: str, home: Path) -> str:
     """The problem of a device that has passed its check before, if any. The stored verdicts are removed, so the next
-    start also repeats the check of the run's own model."""
+    start also repeats the check of the run's own model. Raises DeviceFull."""
     for verdicts in ("devices", "precision"):
         shutil.rmtree(home / "cache" / verdicts, ignore_errors=True)
-    return check_device(device, weights=weights).problem
+    avoided = faults_of(device)
+    problem = check_device(device, weights=weights).problem
+    # The peer has planned with these features, so it cannot do without them now.
+    faults = (f"{feature}: {fault}" for feature, fault in faults_of(device).items() if feature not in avoided)
+    return problem or next(faults, "")
 
 
 def fastest_mode(run: RunConfig, device: torch.device, *, weights: str = "auto") -> MemoryMode:
@@ -270,21 +301,37 @@ def _decoded_logits(model: Any, tokens: torch.Tensor) -> torch.Tensor:
 
 def _dirty_memory(device: torch.device) -> None:
     """Leave NaN in the allocator's cache. A kernel that reads past its operands finds only zeros in fresh memory."""
-    if device.type != "cpu":
-        blocks = [torch.full((size // 4,), math.nan, device=device) for size in DIRTY_BYTES for _ in range(2)]
-        del blocks
+    blocks = []
+    try:
+        for size in sorted(2 * DIRTY_BYTES) if device.type != "cpu" else ():
+            blocks.append(torch.full((size // 4,), math.nan, device=device))
+    except RuntimeError as error:  # beside a loaded model, it takes what is left
+        if not is_out_of_memory(error):
+            raise
 
 
 def choose_checked_device(
     config: PeerConfig, home: Path, emit: Callable[[Event], None]
 ) -> tuple[torch.device, str, PeerConfig]:
     """The device, the reason for it, and the config to train with. A GPU that fails the check in 16 bits is used in
-    fp32. One that fails in fp32 falls back to the CPU, or raises ConfigError if `config` names it."""
+    fp32. One that fails in fp32, or is full, falls back to the CPU, or raises ConfigError if `config` names it."""
     device, reason = choose_device(config.device, config.threads)
     if device.type == "cpu" or config.role != "trainer":
         return device, reason, config
     if config.on_busy_gpu == "pause" and (IS_WINDOWS or sensors.is_wsl()):
         emit(Warning("--on-busy-gpu has no effect on Windows or under WSL2, where nvidia-smi measures no programs"))
+    try:
+        return _checked_gpu(device, reason, config, home, emit)
+    except DeviceFull as error:
+        if config.device != "auto":
+            raise
+        emit(Warning(f"{error.what}: using the CPU. Close other programs that use the GPU, and start again"))
+        return torch.device("cpu"), f"{device_name(device)} is full", config
+
+
+def _checked_gpu(
+    device: torch.device, reason: str, config: PeerConfig, home: Path, emit: Callable[[Event], None]
+) -> tuple[torch.device, str, PeerConfig]:
     name, problem = device_name(device), _problem(device, "fp32", home)
     if not problem and config.weights != "fp32":
         problem = _problem(device, config.weights, home)
@@ -293,7 +340,8 @@ def choose_checked_device(
             set_fast_half_dtype(device, None)
             return device, reason, dataclasses.replace(config, weights="fp32")
     if not problem:
-        check_varlen_attention(device)
+        with _needing_memory(device):
+            check_varlen_attention(device)
         for feature, fault in faults_of(device).items():
             emit(Warning(f"{name} trains without {feature}, since {fault}. {REPORT_DEVICE}"))
         return device, reason, config

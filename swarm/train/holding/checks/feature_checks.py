@@ -10,7 +10,7 @@ from swarm.codec import activations, transfer
 from swarm.codec.transfer import Copier
 from swarm.config import TrainConfig
 from swarm.errors import one_line
-from swarm.host.hardware.device import has_own_memory
+from swarm.host.hardware.device import has_own_memory, is_out_of_memory
 from swarm.host.hardware.device_faults import COPY_STREAMS, STAGE_CODEC, VARLEN_ATTENTION, avoid, optimizer_feature
 from swarm.model.compute import split_bf16
 from swarm.model.compute.comparison import HALF_TOLERANCE, mismatch
@@ -33,6 +33,7 @@ CODEC_BITS = 8
 
 
 def check_features(device: torch.device) -> None:
+    """Raises the device's error if it is out of memory, which says nothing about a feature."""
     checks: dict[str, Callable[[torch.device], str]] = {STAGE_CODEC: _codec_problem}
     if has_own_memory(device):
         checks = {COPY_STREAMS: _copy_problem, **checks}  # first, since the codec copies too
@@ -54,6 +55,8 @@ def _try(device: torch.device, feature: str, check: Callable[[torch.device], str
     try:
         problem = check(device)
     except Exception as error:  # each driver fails in its own way
+        if is_out_of_memory(error):
+            raise
         problem = f"it fails: {one_line(error)}"
     if problem:
         avoid(device, feature, problem)

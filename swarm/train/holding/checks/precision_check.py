@@ -2,10 +2,11 @@
 
 A model with random weights cannot show this: trained ones may have attention scores and logits in the thousands, where
 bfloat16 has steps of 8. If the results differ, the modules that cause it compute in fp32 (model/compute/fp32_parts.py).
-If that does not suffice, all modules do, and the hidden states between them are fp32 as well.
+If that does not suffice, or if the check cannot run, all modules do, and the hidden states between them are fp32 too.
 
 A peer with the first layer checks a passage of general text before it trains or validates. Any other layers are checked
-with the first row that reaches them, since only earlier stages can compute their inputs.
+with the first row that reaches them, since only earlier stages can compute their inputs. Training can make
+scores large, so the check is repeated while the run lasts.
 """
 
 import functools
@@ -23,16 +24,18 @@ from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.data.text.general_text import MAX_TOKENS, general_row, is_pretrained
 from swarm.data.text.tokenizer import trained_tokenizer
-from swarm.errors import SwarmError, one_line
+from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.events import Check, Event, Warning
 from swarm.host import operations
-from swarm.host.hardware.device import device_name, release_cached_memory
+from swarm.host.hardware.device import device_name, is_out_of_memory, release_cached_memory, use_exact_fp32
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.compute.fp32_parts import Parts, use_fp32_parts
 from swarm.model.fragments import block_of_each, find_blocks
 from swarm.model.loss import evaluating
 from swarm.model.model_builder import CausalModel
 from swarm.model.stage import Stage
+from swarm.model.structure import structure_of
+from swarm.pipeline.graph_store import GraphStore
 from swarm.pipeline.span import Microbatch, SpanCompute
 from swarm.train.holding.checks.precision_verdict import Difference, Verdict, read_verdict, write_verdict
 from swarm.train.holding.checks.span_comparison import SpanComparison
@@ -49,8 +52,11 @@ STAGE_LIMIT = 0.7
 NOISE_FACTOR = 1.2
 """A module that lowers the difference by less is not worth computing in fp32"""
 FEWEST_TOKENS = 8
-MOST_ROWS = 3
-"""A later stage tries this many rows, since the one that another peer sends may give nothing to compare"""
+MOST_ATTEMPTS = 3
+"""For a check that can wait: a repeated one, or one of a row that is not finite, which trains nothing"""
+REPEAT_S = 600.0
+REPEAT_SHARE = 0.01
+"""A slow check is repeated less often, so that it takes at most this share of the time"""
 
 
 class PrecisionCheck:
@@ -62,61 +68,75 @@ class PrecisionCheck:
         mode: MemoryMode,
         device: torch.device,
         *,
-        may_widen: bool = True,
         emit: Callable[[Event], None] = lambda event: None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Without `may_widen`, training stays in the planned precision, and a difference gives a warning."""
+        use_exact_fp32()
         self._run = run
         self._mode = mode
         self._device = device
-        self._may_widen = may_widen
         self._emit = emit
+        self._clock = clock
         self._hidden_dtype = torch.bfloat16 if mode.uses_bf16 else torch.float32
-        self._checked: set[int] = set()
-        self._failed_rows = 0
+        self._due_at: dict[int, float] = {}
+        """When each layer is checked again"""
+        self._unchecked: set[int] = set()
+        """The layers whose check could not run"""
+        self._failures = 0
+        self._general_row: Batch | None = None
         self._prepared = weakref.WeakSet[Stage]()
         self._compute: SpanCompute | None = None
+        self._planned_dtype = self._hidden_dtype
+        self._graphs: GraphStore | None = None
         self._fp32_parts: Parts = {}
-        self._is_all_fp32 = False
+        self._needs_all_fp32 = False
         self.is_needed = mode.uses_bf16 or mode.autocast
         self.is_model_right = False
         """Whether all layers of the model are known to be right in the planned precision"""
+        self.error: ConfigError | None = None
+        """Set if no remedy suffices. Every further pass raises it"""
 
-    def control(self, compute: SpanCompute) -> None:
-        """From now on, the verdicts also set the type of the hidden states in these passes."""
+    @property
+    def _is_all_fp32(self) -> bool:
+        return self._needs_all_fp32 or bool(self._unchecked)
+
+    def control(self, compute: SpanCompute, graphs: GraphStore | None = None) -> None:
+        """From now on, the verdicts also set the type of the hidden states in these passes. A check evicts `graphs`,
+        since it needs their memory, and may change how their modules would be recomputed."""
         self._compute = compute
-        if self._is_all_fp32 and self._may_widen:
+        self._planned_dtype = compute.dtype
+        self._graphs = graphs
+        if self._is_all_fp32:
             compute.dtype = torch.float32
 
     def widen(self, model: CausalModel) -> None:
-        """Apply the verdicts to a model with this peer's tensors, even without `may_widen`."""
+        """Apply the verdicts to a model with this peer's tensors."""
         use_fp32_parts(model, _all_modules(model) if self._is_all_fp32 else self._fp32_parts)
 
     def check_first_stage(self, stage: Stage, base: str | None) -> None:
-        """Does nothing for another stage. `base` is as in `load_tokenizer`."""
+        """Check a stage that has the first layer on general text. `base` is as in `load_tokenizer`. Raises ConfigError
+        if no remedy suffices."""
         if not (self.is_needed and stage.is_first):
             return
         try:
-            row = general_row(self._run, trained_tokenizer(self._run, base=base))
+            self._general_row = row = general_row(self._run, trained_tokenizer(self._run, base=base))
         except SwarmError:  # a peer without the tokenizer computes only the rows of others
             return
         self._check(stage, range(stage.end), row.tokens, row)
 
     def before_pass(self, stage: Stage, layers: range, microbatch: Microbatch) -> None:
-        """Check these layers unless that is done, and prepare a stage that has replaced another one."""
+        """Check these layers if that is due, and prepare a stage that has replaced another one. Raises ConfigError if
+        no remedy suffices."""
         if not self.is_needed:
             return
-        if not (self._is_all_fp32 or self._checked >= set(layers)):
-            inputs = microbatch.inputs[:1].detach()
-            tokens = microbatch.batch.tokens[:1]
-            has_targets = not tokens.is_meta
-            tokens = tokens.cpu() if has_targets else torch.zeros(tokens.shape, dtype=torch.long)
-            if inputs.is_floating_point():  # earlier stages leave out padding
-                is_computed = inputs[0].any(dim=1)
-                inputs = inputs[:, is_computed]
-                tokens = tokens[:, is_computed.cpu()]
-            if tokens.numel() >= FEWEST_TOKENS and (has_targets or layers.stop < stage.num_blocks):
-                self._check(stage, layers, inputs[:, :MAX_TOKENS], Batch(tokens[:, :MAX_TOKENS]))
+        if self.error is not None:
+            raise self.error
+        now = self._clock()
+        if not self._needs_all_fp32 and any(self._due_at.get(layer, now) <= now for layer in layers):
+            if layers.start == 0 and (row := self._general_row) is not None:
+                self._check(stage, range(stage.end), row.tokens, row)
+            else:
+                self._check_first_row(stage, layers, microbatch)
         if stage not in self._prepared:
             self._prepare(stage)
 
@@ -125,55 +145,88 @@ class PrecisionCheck:
         return read_verdict(home, self._key(layers)) if home else None
 
     def report(self, verdict: Verdict, seconds: float) -> None:
-        if verdict.is_right and (self._may_widen or not verdict.widens):
-            self._emit(Check("precision", str(verdict), seconds))
-        elif self._may_widen:
-            self._emit(Warning(f"{verdict}. This may harm the model: use --weights fp32"))
-        else:
-            advice = "leave it out to compute the parts that differ in fp32"
-            self._emit(Warning(f"with --weights bf16 {verdict.planned}, which may harm the model: {advice}"))
+        """Raises ConfigError if the verdict has no remedy."""
+        if not verdict.is_right:
+            self.error = ConfigError(
+                "this model computes wrong results with 16-bit weights on this device",
+                why=str(verdict),
+                do="start the peer with --weights fp32, or use --device cpu",
+            )
+            raise self.error
+        self._emit(Check("precision", str(verdict), seconds))
+
+    def _check_first_row(self, stage: Stage, layers: range, microbatch: Microbatch) -> None:
+        inputs = microbatch.inputs[:1].detach()
+        tokens = microbatch.batch.tokens[:1]
+        has_targets = not tokens.is_meta
+        tokens = tokens.cpu() if has_targets else torch.zeros(tokens.shape, dtype=torch.long)
+        if inputs.is_floating_point():  # earlier stages leave out padding
+            is_computed = inputs[0].any(dim=1)
+            inputs = inputs[:, is_computed]
+            tokens = tokens[:, is_computed.cpu()]
+        if tokens.numel() >= FEWEST_TOKENS and (has_targets or layers.stop < stage.num_blocks):
+            self._check(stage, layers, inputs[:, :MAX_TOKENS], Batch(tokens[:, :MAX_TOKENS]))
 
     def _check(self, stage: Stage, layers: range, inputs: torch.Tensor, row: Batch) -> None:
-        began = time.monotonic()
-        is_first_check = not self._checked
-        new_layers = set(layers) - self._checked  # the others may have graphs that will be recomputed
-        self._checked.update(layers)
+        began = self._clock()
+        is_repeated = (self._due_at.keys() - self._unchecked).issuperset(layers)
+        if self._graphs is not None:
+            self._graphs.evict_all()
         try:
             with operations.track("checking the precision", unit="passes"):
-                verdict = self._trusted_verdict(layers) or self._find_verdict(stage, layers, inputs, row)
-        except Exception as error:  # if training fails in the same way, it reports that better
-            self._failed_rows += 1
-            if layers.start > 0 and self._failed_rows < MOST_ROWS:
-                self._checked -= new_layers
-            else:
-                self._emit(Warning(f"cannot compare this model in 16 bits with fp32: {one_line(error)}"))
+                verdict = None if is_repeated else self._trusted_verdict(layers)
+                verdict = verdict or self._find_verdict(stage, layers, inputs, row, is_repeated=is_repeated)
+        except Exception as error:  # each driver and family fails in its own way
+            self._failures += 1
+            is_bad_row = isinstance(error, FloatingPointError) and layers.start > 0
+            if self._failures >= MOST_ATTEMPTS or not (is_repeated or is_bad_row):
+                self._give_up(layers, error)
+            elif is_bad_row:
+                layers = range(0)  # they stay due
         else:
-            added = {name: layer for name, layer in verdict.fp32_parts.items() if layer in new_layers}
-            self._fp32_parts = {**self._fp32_parts, **self._with_dtypes(stage, added)}
-            self._is_all_fp32 |= verdict.is_all_fp32
-            is_plain = verdict.is_right and not verdict.widens
-            self.is_model_right = is_plain and len(layers) == stage.num_blocks
-            if is_first_check or not is_plain:
-                self.report(verdict, round(time.monotonic() - began, 1))
+            self._failures = 0
+            if verdict is not None:
+                self._adopt(stage, layers, verdict, seconds=self._clock() - began)
+        now = self._clock()
+        self._due_at |= dict.fromkeys(layers, now + max(REPEAT_S, (now - began) / REPEAT_SHARE))
         self._prepare(stage)
         release_cached_memory()
+
+    def _give_up(self, layers: range, error: Exception) -> None:
+        """Compute in fp32 until a later check of these layers runs."""
+        if not self._unchecked:
+            why = "too little memory is free" if is_out_of_memory(error) else one_line(error)
+            self._emit(
+                Warning(f"computing all layers in fp32, which is slower, since 16 bits cannot be checked: {why}")
+            )
+        self._unchecked.update(layers)
+        self.is_model_right = False
+
+    def _adopt(self, stage: Stage, layers: range, verdict: Verdict, *, seconds: float) -> None:
+        if verdict.widens or self._unchecked or not self._due_at:
+            self.report(verdict, round(seconds, 1))
+        self._unchecked.difference_update(layers)
+        self._fp32_parts = {**self._fp32_parts, **self._with_dtypes(stage, verdict.fp32_parts)}
+        self._needs_all_fp32 |= verdict.is_all_fp32
+        self.is_model_right = not (self._is_all_fp32 or self._fp32_parts) and len(layers) == stage.num_blocks
 
     def _trusted_verdict(self, layers: range) -> Verdict | None:
         """In an open run, a stranger may have chosen the row of a later stage, so its verdict ends with the peer."""
         return self.stored_verdict(layers) if layers.start == 0 or self._run.is_private else None
 
     def _prepare(self, stage: Stage) -> None:
-        if self._may_widen:
-            self.widen(stage.model)
-        else:
-            use_fp32_parts(stage.model, {})
+        self.widen(stage.model)
         if self._compute is not None:
-            self.control(self._compute)
+            self._compute.dtype = torch.float32 if self._is_all_fp32 else self._planned_dtype
         self._prepared.add(stage)
 
-    def _find_verdict(self, stage: Stage, layers: range, inputs: torch.Tensor, row: Batch) -> Verdict:
-        """Raises FloatingPointError if fp32 gives nothing to compare with."""
-        spans = [range(layer, layer + 1) for layer in layers] if self._run.fragments > 1 else [layers]
+    def _find_verdict(
+        self, stage: Stage, layers: range, inputs: torch.Tensor, row: Batch, *, is_repeated: bool
+    ) -> Verdict | None:
+        """Compare the passes, and try remedies from the cheapest on. Returns None if a repeated check finds that the
+        present one still suffices. Raises FloatingPointError if fp32 gives nothing to compare with."""
+        is_cut = self._run.fragments > 1 and structure_of(stage.model).has_stages
+        spans = [range(layer, layer + 1) for layer in layers] if is_cut else [layers]
         compute = SpanCompute(self._device, self._hidden_dtype, autocast=self._mode.autocast)
         tolerance = 1.0 if len(layers) == stage.num_blocks else STAGE_LIMIT
         parts: dict[str, int] = {}
@@ -182,6 +235,9 @@ class PrecisionCheck:
             comparison = SpanComparison(stage, spans, compute, inputs, row)
             if not comparison.is_finite_in_fp32():
                 raise FloatingPointError("its loss or gradient is not finite in fp32")
+            # A stage sees a new row each time, and one of many would exceed its lower tolerance by chance.
+            if is_repeated and comparison.overall(self._fp32_parts).size <= 1:
+                return None
             planned = widened = comparison.overall({})
             if planned.size > tolerance:
                 parts, widened = self._find_parts(stage, comparison, spans, tolerance)
@@ -199,7 +255,7 @@ class PrecisionCheck:
             widened=widened,
             is_right=widened.size <= 1,
         )
-        if home := self._home():
+        if verdict.is_right and (home := self._home()):  # a refusal may be due to a passing fault of the device
             write_verdict(home, self._key(layers), verdict)
         return verdict
 

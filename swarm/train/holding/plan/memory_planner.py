@@ -390,6 +390,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
         averaging_bits=max_bits(run),
         buffers=outer_step.num_buffers(run),
         is_sync=not run.averaging.method.has_inner_steps,
+        has_stages=run.fragments > 1,
         on_gpu=on_gpu,
         masked=run.is_mixture,
         mask_keys=0 if _needs_square_masks(run, whole) else MASK_KEYS,
