@@ -58,4 +58,4 @@ averaging:
   #                          again; 1: never. Symptom: a loss that jumps when many join or leave
 
 # pipeline:  # between peers that hold parts of the model
-#   activation_bits: 8  # the most bits per value between stages; 32 is exact
+#   activation_bits: 8  # the preferred bits per value between stages; 32 is exact

@@ -93,4 +93,4 @@ averaging:
   fine_embeddings: false
 
 # pipeline:
-#   activation_bits: 8  # the most bits per value between stages; 4 can ruin a pretrained model
+#   activation_bits: 8  # the preferred bits per value between stages; 32 is exact

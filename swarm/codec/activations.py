@@ -1,4 +1,4 @@
-"""Quantizes hidden states and their gradients to 4 to 8 bits per value, scales included.
+"""Quantizes hidden states and their gradients to 4 to 12 bits per value, scales included.
 
 In a pretrained model, a few channels and the first token of each text are up to hundreds of times larger than the rest,
 so neighboring values cannot share a scale as in quantise.py. This codec instead:
@@ -41,8 +41,6 @@ MAX_CHANNEL_SHARE = 0.25
 MAX_TOKEN_SCALE = 2048.0
 LEVEL_SPREAD = math.sqrt(6)
 """For unit variance, nearly optimal levels are the quantiles of a normal distribution with variance 3"""
-ERROR_VARIANCE = math.sqrt(3) * math.pi / 2
-"""These levels leave this mean squared error, divided by the square of their number"""
 TINY = 1e-30
 
 _PREFIX = struct.Struct("<f?")
@@ -115,14 +113,6 @@ def decode(data: bytes, shape: tuple[int, ...], bits: int, *, device: torch.devi
     tokens += to_device(header.channel_means, device)
     tokens *= to_device(header.unit * (header.widths > 0), device)[:, None]
     return tokens.view(shape)
-
-
-def error_variance_along(data: bytes, direction: torch.Tensor, bits: int) -> float:
-    """The variance of the dot product of a message's rounding error with `direction`, which has the message's shape."""
-    header = _read_header(data, direction.shape, bits)
-    scaled = direction.reshape(len(header.widths), -1) * to_device(header.channel_scales, direction.device)
-    errors = header.unit * header.token_scales.double() * (header.widths > 0) / header.widths.double().exp2()
-    return ERROR_VARIANCE * float((scaled.norm(dim=1).cpu() * errors).square().sum())
 
 
 def _standardize(tokens: torch.Tensor, norms: torch.Tensor, *, max_bytes: float) -> tuple[torch.Tensor, bytes]:

@@ -29,7 +29,7 @@ class AveragingMethod:
     takes_turns: bool = False
     """fragments are small, so their rounds are staggered on a limiting uplink, even in a run with few rounds"""
     wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
-    """allowed values of `pipeline.activation_bits` -> the most bits of (activations, gradients)"""
+    """allowed values of `pipeline.activation_bits` -> the preferred bits of (activations, gradients)"""
     unsupported_keys: tuple[str, ...] = ()
     """keys of the run config that must have their defaults"""
 

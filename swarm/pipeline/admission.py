@@ -5,20 +5,20 @@ and only for fragments after one that they hold; any peer may request inference 
 joined may not be known here yet. It gets the same refusal as from a full peer, and retries soon. Nothing is trained for
 a peer whose work was found to be wrong (answer_checks.py).
 
-Slots for training and for inference are counted separately, so busy clients fill only the few inference slots,
-and training keeps all of its own. An inference microbatch takes little memory: it has no graph, no gradients, and
-nothing that waits for a verdict. No origin takes all training slots, and a free one goes to the waiting origin that has
-the fewest, so that one with many microbatches cannot starve the others.
+Slots for training, for probes and for inference are counted separately, so busy clients fill only the few inference
+slots, and training keeps all of its own. An inference microbatch takes little memory: it has no graph, no gradients,
+and nothing that waits for a verdict. No origin takes all training slots, and a free one goes to the waiting origin that
+has the fewest, so that one with many microbatches cannot starve the others.
 """
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire.records import PieceLimits
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.downstream import ModelShape
-from swarm.pipeline.messages import BUSY, Bits, MicrobatchRequest
+from swarm.pipeline.messages import BUSY, Encoding, MicrobatchRequest
 
 TRAINING_PER_INFERENCE = 4
 """training slots per inference slot; there is at least one inference slot"""
@@ -60,30 +60,23 @@ class Admission:
     def __init__(
         self,
         *,
-        bits: Bits,
-        back_bits: Bits,
+        encodings: Collection[Encoding],
         first_held: Callable[[str], int | None],
         clock: Callable[[], float],
         is_caught: Callable[[str], bool] = lambda peer_id: False,
-        accepts_rotated: bool = False,
     ) -> None:
-        """`bits`, `back_bits`: those of the run. `first_held(peer_id)`: the first fragment that a live trainer holds;
+        """`encodings`: those that the run allows. `first_held(peer_id)`: the first fragment that a live trainer holds;
         None: that peer is not known as one. `clock`: in seconds. `is_caught(peer_id)`: was its work wrong?"""
-        self._bits, self._back_bits, self._first_held, self._clock = bits, back_bits, first_held, clock
+        self._encodings, self._first_held, self._clock = encodings, first_held, clock
         self._is_caught = is_caught
-        self._accepts_rotated = accepts_rotated
         self._refused_at: dict[str, float] = {}
         """origin -> time at which it found no free slot"""
 
     def check_sender(self, request: MicrobatchRequest, asker: str) -> None:
         """Raises PeerRefused if `asker` may not send this microbatch now, and BadMessage if it is invalid."""
-        if request.rotated:
-            is_allowed = self._accepts_rotated and request.bits <= self._bits
-        else:
-            is_allowed = (request.bits, request.back_bits) == (self._bits, self._back_bits)
-        if not is_allowed:
+        if request.encoding not in self._encodings:
             raise BadMessage(f"values in {request.bits} and {request.back_bits} bits", why="the run has others")
-        if not request.train:
+        if not (request.train or request.is_probe):
             return
         if self._is_caught(asker):
             raise PeerRefused("your work has failed this peer's verification")
@@ -104,7 +97,8 @@ class Admission:
         """`here`: the microbatches at this peer, with its own; `max_in_flight`: training microbatches that there is
         memory for, unless `pieces` allows more and smaller ones. Raises PeerRefused."""
         # also those that wait for the processor, for a version or for a verdict: each has bytes or gradients in memory
-        places = Counter(other.origin for other in here if other.train == request.train)
+        kind = request.train, request.is_probe
+        places = Counter(other.origin for other in here if (other.train, other.is_probe) == kind)
         if not request.train:
             if places.total() >= max(1, max_in_flight // TRAINING_PER_INFERENCE):
                 raise PeerRefused(BUSY)

@@ -23,12 +23,14 @@ from swarm.model.compute.autocast import hidden_dtype
 from swarm.model.compute.loss_scale import unscale
 from swarm.model.compute.segment_attention import Segments
 from swarm.model.fragments import FragmentSpec
+from swarm.model.loss import evaluating
 from swarm.model.objectives.training_loss import CROSS_ENTROPY, TrainingLoss, prepare_for_loss
 from swarm.model.stage import Stage
 from swarm.pipeline.gradients import MicrobatchGradients
 from swarm.pipeline.graph_store import GraphStore
 from swarm.pipeline.graphs import BackwardResult, MicrobatchGraph, RandomState, all_finite
 from swarm.pipeline.oom_splitter import sequence_slices
+from swarm.pipeline.probes.sampled_passes import SampledPasses, squares
 from swarm.pipeline.span import Graph, Microbatch, Span, SpanCompute, sum_gradients_in_fp32
 
 
@@ -155,6 +157,37 @@ class StageCompute:
         """Discard the state of a microbatch that other peers have completed, or whose origin is gone."""
         self.gradients.forget(key)
         self.graphs.discard(key)
+
+    # -- probes (probes/codec_check.py) -----------------------------------------------------------------------------
+
+    def probe_forward(self, row: Batch, inputs: torch.Tensor, *, start: int, end: int) -> torch.Tensor:
+        """The fp32 outputs [2, length, hidden] for both variants of the inputs. Nothing is kept."""
+        passes, compute = self._sampled_passes(row, inputs, start, end)
+        with evaluating(self.stage.model):
+            return torch.cat([passes.outputs(compute, one)[-1] for one in inputs.chunk(2)]).float()
+
+    def probe_backward(
+        self, row: Batch, inputs: torch.Tensor, gradients: torch.Tensor | None, *, start: int, end: int
+    ) -> tuple[float, float, torch.Tensor | None]:
+        """The `squares` of the weights' gradient in the second variant, and the gradients of both inputs unless
+        these are token ids. `gradients` are those of the outputs, or None in the last stage."""
+        passes, compute = self._sampled_passes(row, inputs, start, end)
+        received = [None, None] if gradients is None else gradients.chunk(2)
+        with evaluating(self.stage.model):
+            exact, rounded = (
+                passes.through_all(compute, *pair) for pair in zip(inputs.chunk(2), received, strict=True)
+            )
+        returned = [one[0].input_gradient for one in (exact, rounded) if one[0].input_gradient is not None]
+        return *squares(rounded, exact), torch.cat(returned).float() if returned else None
+
+    def _sampled_passes(
+        self, row: Batch, inputs: torch.Tensor, start: int, end: int
+    ) -> tuple[SampledPasses, SpanCompute]:
+        """With a `SpanCompute` of their own, so that they take no part in the trials of compilation."""
+        graph = self._graph(start, end, self._microbatch(inputs[:1], row.tokens, row.segments, trains=False), tokens=0)
+        layers = range(graph.fragments[start].blocks[0], graph.fragments[end - 1].blocks[1])
+        compute = SpanCompute(self.device, self.spans.dtype, autocast=self.spans.precision.is_enabled)
+        return SampledPasses(self.stage, [range(layer, layer + 1) for layer in layers], row), compute
 
     # -- a stage that changes ---------------------------------------------------------------------------------------
 

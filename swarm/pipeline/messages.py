@@ -22,6 +22,8 @@ MAX_POSITIONS = 1024
 """positions whose logits may be asked for at once; their bytes are limited as well (admission.py)"""
 MAX_LOSS = 1e6
 """nats per token; a larger loss counts as not finite, which it is about to become"""
+PROBE_TOKENS = 128
+MAX_SQUARES = 1e60
 BUSY = "too many microbatches here"
 FULL = 1e6
 """The value of `crowded` for a microbatch that had to be sent again, because no holder of a stage had a free slot"""
@@ -29,11 +31,11 @@ FULL = 1e6
 Number = Annotated[int, Field(ge=0, le=2**53)]
 FragmentIndex = Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
 FragmentEnd = Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
-Bits = Literal[4, 5, 6, 7, 8, 32]
+Bits = Literal[4, 5, 6, 7, 8, 12, 32]
 Seconds = Annotated[float, Field(ge=0, le=1e6)]
 
 BLOCK_BITS: tuple[Bits, ...] = (4, 8, 32)
-ROTATED_BITS: tuple[Bits, ...] = (4, 5, 6, 7, 8)
+ROTATED_BITS: tuple[Bits, ...] = (4, 5, 6, 7, 8, 12)
 
 
 class Encoding(NamedTuple):
@@ -42,6 +44,30 @@ class Encoding(NamedTuple):
     bits: Bits
     back_bits: Bits
     rotated: bool = False
+
+
+BLOCKS = Encoding(8, 8)
+LEVELS = (
+    Encoding(4, 4, rotated=True),
+    Encoding(5, 4, rotated=True),
+    Encoding(6, 6, rotated=True),
+    Encoding(7, 7, rotated=True),
+    Encoding(8, 8, rotated=True),
+    Encoding(12, 8, rotated=True),
+    Encoding(32, 8),
+    Encoding(32, 32),
+)
+"""From the coarsest on. The backward pass is linear, so it tolerates more error than the forward pass"""
+
+
+class BitLimits(NamedTuple):
+    """The encodings that keep a gradient right. `MicrobatchRequest` describes the fields."""
+
+    least_level: int
+    allows_blocks: bool
+
+
+EXACT_LIMITS = BitLimits(len(LEVELS) - 1, allows_blocks=False)
 
 
 class Hop(Strict):
@@ -69,6 +95,12 @@ class MicrobatchRequest(Strict):
     """whether both use codec/activations.py instead of the blocks of codec/quantise.py"""
     train: bool = True
     """False: only the loss or logits are wanted; nothing is trained and nothing kept"""
+    is_probe: bool = False
+    """Without `train`: one row crosses each boundary both exactly and in this encoding (probes/codec_check.py)"""
+    least_level: Annotated[int, Field(ge=0, lt=len(LEVELS))] = EXACT_LIMITS.least_level
+    """the first of the `LEVELS` in which it may cross a boundary, if it trains"""
+    allows_blocks: bool = False
+    """whether it may also cross one in `BLOCKS`"""
     logits: Annotated[int, Field(ge=0, le=MAX_POSITIONS)] = 0
     """number of last positions of each sequence whose logits are wanted, in place of the loss"""
     segments: Annotated[int, Field(ge=0, le=MAX_SEQUENCES * MAX_LENGTH)] = 0
@@ -96,6 +128,8 @@ class MicrobatchRequest(Strict):
             raise ValueError("the codec does not support these bits")
         if self.logits and self.train:
             raise ValueError("logits are not trained on")
+        if self.is_probe and (self.train or self.logits or self.sequences > 1 or self.length > PROBE_TOKENS):
+            raise ValueError("a probe is one short row, which is not trained on")
         if not self.logits and self.length < 2:
             raise ValueError("a sequence needs at least 2 tokens")
         if self.segments and not self.sequences <= self.segments <= self.tokens:
@@ -109,6 +143,10 @@ class MicrobatchRequest(Strict):
     @property
     def encoding(self) -> Encoding:
         return Encoding(self.bits, self.back_bits, self.rotated)
+
+    @property
+    def limits(self) -> BitLimits:
+        return BitLimits(self.least_level, self.allows_blocks)
 
     @property
     def tokens(self) -> int:
@@ -126,6 +164,10 @@ class MicrobatchAnswer(Strict):
     finite: bool = True
     """False: somewhere on the path the loss, hidden states or a gradient were not finite. Other peers would most likely
     find the same, so the microbatch is dropped. There is no body then, and the path may end where this was found"""
+    squared_error: Annotated[float, Field(ge=0, le=MAX_SQUARES)] = 0.0
+    """of a probe: the squared distance between its two gradients of the weights, summed over the path"""
+    squared_norm: Annotated[float, Field(ge=0, le=MAX_SQUARES)] = 0.0
+    """the same for the length of the exact one"""
     inside_s: Seconds = 0.0
     """from the arrival of the request until the answer was ready; the rest of the caller's wait is transfer"""
     service_s: Seconds = 0.0

@@ -1,8 +1,10 @@
-"""Encodes microbatches: segments and token ids, then hidden states or their gradient, in 4 to 8 bits or as fp32.
+"""Encodes microbatches: segments and token ids, then hidden states or their gradient, in 4 to 12 bits or as fp32.
 
     body = segments (prefix and length, 4 bytes each, signed; row after row, whose ends follow from the lengths)
          | token ids (2 bytes each, 4 if the vocabulary is larger) | encoded values (none at fragment 0)
     answer = encoded gradient, or logits as fp32
+
+The values and the gradient of a probe are a pair: its row as fp32, and then its variant in the request's encoding.
 
 Segments are sent because each stage makes its own attention mask, and token ids because the last stage needs the
 targets; together they take a thousandth of the bytes of the hidden states. Values are either `rotated`
@@ -99,6 +101,20 @@ def decode_values(
     return quantise.dequantise_values(data, -(-numel // BLOCK_VALUES), 0, bits, device=device)[:numel].view(shape)
 
 
+def encode_pair(values: torch.Tensor, bits: int, *, rotated: bool) -> bytes:
+    """The two variants of a probe, [2, length, hidden]. Raises NotFinite."""
+    return encode_values(values[:1], 32) + encode_values(values[1:], bits, rotated=rotated)
+
+
+def decode_pair(
+    data: bytes, shape: tuple[int, ...], bits: int, *, rotated: bool, device: torch.device = CPU_DEVICE
+) -> torch.Tensor:
+    """`shape` is that of one variant. Raises BadMessage."""
+    size = values_bytes(shape, 32)
+    exact = decode_values(data[:size], shape, 32, device=device)
+    return torch.cat([exact, decode_values(data[size:], shape, bits, rotated=rotated, device=device)])
+
+
 def values_bytes(shape: tuple[int, ...], bits: int, *, rotated: bool = False) -> int:
     """The exact size. That of blocks is an upper bound for both codecs with at most these bits."""
     if rotated:
@@ -124,7 +140,8 @@ def decode_microbatch(
     batch = Batch(tokens, decode_segments(body[:ids], size) if ids else None)
     if microbatch.start:
         shape = (size[0] * (2 if has_reference and microbatch.train else 1), size[1], hidden)
-        return batch, decode_values(body[values:], shape, microbatch.bits, rotated=microbatch.rotated, device=device)
+        decode = decode_pair if microbatch.is_probe else decode_values
+        return batch, decode(body[values:], shape, microbatch.bits, rotated=microbatch.rotated, device=device)
     if len(body) > values:
         raise BadMessage("hidden states before the first fragment")
     return batch, None
@@ -135,7 +152,8 @@ def decode_gradient(
 ) -> torch.Tensor:
     """The gradient in the answer to a request. Raises BadMessage."""
     shape = (microbatch.sequences, microbatch.length, hidden)
-    return decode_values(data, shape, microbatch.back_bits, rotated=microbatch.rotated, device=device)
+    decode = decode_pair if microbatch.is_probe else decode_values
+    return decode(data, shape, microbatch.back_bits, rotated=microbatch.rotated, device=device)
 
 
 def transcode_gradient(data: bytes, microbatch: MicrobatchRequest, wanted: Encoding, *, hidden: int) -> bytes:
@@ -144,10 +162,13 @@ def transcode_gradient(data: bytes, microbatch: MicrobatchRequest, wanted: Encod
 
 def answer_bytes(microbatch: MicrobatchRequest, *, vocabulary: int, hidden: int) -> int:
     """The size of the answer's body."""
-    if microbatch.train:
-        shape = (microbatch.sequences, microbatch.length, hidden)
-        return values_bytes(shape, microbatch.back_bits, rotated=microbatch.rotated) if microbatch.start else 0
-    return logits_bytes(microbatch, vocabulary=vocabulary)
+    if not (microbatch.train or microbatch.is_probe):
+        return logits_bytes(microbatch, vocabulary=vocabulary)
+    if not microbatch.start:
+        return 0
+    shape = (microbatch.sequences, microbatch.length, hidden)
+    exact = values_bytes(shape, 32) if microbatch.is_probe else 0
+    return exact + values_bytes(shape, microbatch.back_bits, rotated=microbatch.rotated)
 
 
 def logits_bytes(microbatch: MicrobatchRequest, *, vocabulary: int) -> int:

@@ -36,7 +36,6 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from swarm.codec import activations
 from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, PeerRefused
 from swarm.network.transport.incoming_requests import Answer
@@ -48,7 +47,17 @@ from swarm.pipeline.admission import Admission, FinishedMicrobatches, check_size
 from swarm.pipeline.bit_tuner import BitTuner
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import MICROBATCH_TIMEOUT_S, WORKING_S, DownstreamClient, ModelShape, PeerTransport
-from swarm.pipeline.messages import Bits, Encoding, Hop, MicrobatchAnswer, MicrobatchNotice, MicrobatchRequest, Verdict
+from swarm.pipeline.messages import (
+    EXACT_LIMITS,
+    BitLimits,
+    Bits,
+    Encoding,
+    Hop,
+    MicrobatchAnswer,
+    MicrobatchNotice,
+    MicrobatchRequest,
+    Verdict,
+)
 from swarm.pipeline.routing import Router, StagePeer
 from swarm.pipeline.stage_runner import ReadMicrobatch, StageRunner
 from swarm.pipeline.work_queue import VERDICT, TrainingThreadExecutor
@@ -104,7 +113,6 @@ class MicrobatchHandler:
         bits: Bits = 8,
         back_bits: Bits = 8,
         adapts_bits: bool = False,
-        warn: Callable[[str], None] = lambda text: None,
         is_ready: Callable[[int, int, int], bool] = lambda start, end, version: True,
         is_caught: Callable[[str], bool] = lambda peer_id: False,
         max_in_flight: int = 64,
@@ -114,7 +122,7 @@ class MicrobatchHandler:
         live trainer holds; None: that peer is not known as one. `is_ready(start, end, version)`: do these fragments
         have that version here (`sync` runs)? `is_caught(peer_id)`: was that peer's work wrong, so that this one does
         not work with it? `max_in_flight`: microbatches that there is memory for. `adapts_bits`: `bits` and `back_bits`
-        are upper limits (bit_tuner.py).
+        are only preferred (bit_tuner.py).
 
         `first`, `end` and `max_in_flight` may be assigned between two messages. They apply to microbatches that begin
         afterwards."""
@@ -122,20 +130,20 @@ class MicrobatchHandler:
         self.shape, self.first, self.end = shape, first, end
         self._holders, self._is_caught, self._bits, self._back_bits = holders, is_caught, bits, back_bits
         self._is_alive, self.max_in_flight = is_alive, max_in_flight
+        self.overflow = 0
+        """Those of `max_in_flight` for which only the memory of their messages is planned, with the run's bits"""
         self.piece_limits: records.PieceLimits | None = None
         self.own_route: list[str] = []
         """`MicrobatchRequest.through` of this peer's own rows"""
         self._entries: dict[tuple[str, int, int], _Entry] = {}
         self._done = FinishedMicrobatches()
-        may_rotate = adapts_bits and bits != 32 and activations.supports(shape.hidden)
-        self.bit_tuner = BitTuner(Encoding(bits, back_bits, may_rotate), hidden=shape.hidden, warn=warn)
+        of_run = Encoding(bits, back_bits)
+        self.bit_tuner = BitTuner(of_run, hidden=shape.hidden, adapts=adapts_bits)
         self._admission = Admission(
-            bits=bits,
-            back_bits=back_bits,
+            encodings={of_run, *self.bit_tuner.encodings},
             first_held=first_held,
             clock=asyncio.get_running_loop().time,
             is_caught=is_caught,
-            accepts_rotated=may_rotate,
         )
         self._background = BackgroundTasks()
         self.downstream = DownstreamClient(
@@ -273,44 +281,42 @@ class MicrobatchHandler:
     # -- this peer's own microbatches -------------------------------------------------------------------------------
 
     async def run_own(
-        self, number: int, batch: Batch, *, version: int = 0, step: int = 0, counted_tokens: int = 0
+        self,
+        number: int,
+        batch: Batch,
+        *,
+        version: int = 0,
+        step: int = 0,
+        counted_tokens: int = 0,
+        limits: BitLimits = EXACT_LIMITS,
     ) -> MicrobatchAnswer:
         """The answer to a microbatch that this peer has drawn. Raises PeerRefused if no peer can continue with it; a
         second call continues from there."""
-        request = MicrobatchRequest(
-            origin=self._me,
-            number=number,
-            start=0,
-            sequences=len(batch),
-            length=batch.tokens.shape[1],
-            bits=self._bits,
-            back_bits=self._back_bits,
-            version=version,
-            step=step,
-            counted_tokens=counted_tokens,
-            segments=batch.num_segments,
-            through=self.own_route,
-        )
+        fields = {"version": version, "step": step, "counted_tokens": counted_tokens, **limits._asdict()}
+        request = self._own_request(number, batch, **fields)
         entry = self._entries.get(request.key) or self._begin(request, lambda: (batch, None), is_own=True)
         header, _ = await shield(entry.task)
         return records.parse(MicrobatchAnswer, header)
 
-    async def infer_own(self, number: int, batch: Batch) -> MicrobatchAnswer:
-        """The loss of a batch of this peer, on which nothing is trained. Raises NetworkError."""
-        request = MicrobatchRequest(
+    async def infer_own(self, number: int, batch: Batch, **fields: Any) -> MicrobatchAnswer:
+        """The loss of a batch of this peer, on which nothing is trained. `fields` are further ones of its request.
+        Raises NetworkError."""
+        request = self._own_request(number, batch, train=False, **fields)
+        header, _ = await self._begin(request, lambda: (batch, None), is_own=True).task
+        return records.parse(MicrobatchAnswer, header)
+
+    def _own_request(self, number: int, batch: Batch, **fields: Any) -> MicrobatchRequest:
+        fields = {"bits": self._bits, "back_bits": self._back_bits, **fields}
+        return MicrobatchRequest(
             origin=self._me,
             number=number,
             start=0,
             sequences=len(batch),
             length=batch.tokens.shape[1],
-            bits=self._bits,
-            back_bits=self._back_bits,
-            train=False,
             segments=batch.num_segments,
             through=self.own_route,
+            **fields,
         )
-        header, _ = await self._begin(request, lambda: (batch, None), is_own=True).task
-        return records.parse(MicrobatchAnswer, header)
 
     async def abandon(self, numbers: Collection[int]) -> dict[str, list[Verdict]]:
         """Forget own microbatches that will not be finished. Returns the known peers to notify, and the verdicts for
@@ -351,7 +357,9 @@ class MicrobatchHandler:
         check_size(request, self.shape)
         if not is_own:  # the number of own microbatches is limited by their `Origin`
             here = [entry.request for entry in self._entries.values()]
-            self._admission.check_room(request, here, max_in_flight=self.max_in_flight, pieces=self.piece_limits)
+            fewer = self.overflow - self.overflow * max(self._bits, self._back_bits) // request.bits
+            slots = self.max_in_flight - max(0, fewer)
+            self._admission.check_room(request, here, max_in_flight=slots, pieces=self.piece_limits)
         end, path, askers = self._choose_end(request), list[Hop](), set[str]()
         task = asyncio.ensure_future(self.stage_runner.run(request, read, end=end, path=path, askers=askers))
         entry = _Entry(request, end, path, askers, task, last_activity_at=asyncio.get_running_loop().time())

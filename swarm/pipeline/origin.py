@@ -26,9 +26,10 @@ from swarm.model.objectives.training_loss import TrainingLoss
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import PieceLimits
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, PeerTransport
-from swarm.pipeline.messages import FULL, MicrobatchAnswer, Verdict, Verdicts
+from swarm.pipeline.messages import EXACT_LIMITS, FULL, Encoding, Hop, MicrobatchAnswer, Verdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.pieces import Piece, cut, in_pipeline_order, padded
+from swarm.pipeline.probes.codec_check import CodecCheck
 
 VERDICT_S = 5.0
 VERDICT_TRIES = 6
@@ -158,6 +159,7 @@ class Origin:
         """numbers of the microbatches under way"""
         self._tuner, self._step, self._stages = PieceTuner(), 0, 1
         self._warn = warn
+        self.codec_check = CodecCheck(self._probe, handler.bit_tuner.encodings) if handler.bit_tuner.adapts else None
         self.on_skipped: Callable[[], None] = lambda: None
         """called for a microbatch of `run`, or a whole `step_in_pieces`, that is not finite"""
         self._left_out, self._warned_at = 0, float("-inf")
@@ -236,6 +238,7 @@ class Origin:
     async def _one(self, piece: Piece, *, version: int = 0) -> float | None:
         """The loss of one microbatch, once it is done. It is tried until that succeeds. None: its values are not
         finite, and nothing of it counts."""
+        limits = await self.codec_check.limits_for(piece.batch) if self.codec_check else EXACT_LIMITS
         number = self._last_number = next(self._numbers)
         self._unjudged.add(number)
         while True:
@@ -243,7 +246,7 @@ class Origin:
             counted = piece.counted_tokens if self._step else 0  # 0: it is not cut, so all its tokens count
             try:
                 answer = await self._handler.run_own(
-                    number, batch, version=version, step=self._step, counted_tokens=counted
+                    number, batch, version=version, step=self._step, counted_tokens=counted, limits=limits
                 )
                 break
             except NetworkError as error:
@@ -251,6 +254,8 @@ class Origin:
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
         if answer.finite:
             self._stages = len(answer.path)
+            if self.codec_check:
+                self.codec_check.record_path(answer.path)
             self.in_flight_limit.adapt(answer.crowded, number=number, following=self._last_number + 1)
         else:
             self._leave_out()
@@ -267,6 +272,10 @@ class Origin:
         if version:
             await asyncio.gather(*telling)
         return answer.loss if answer.finite else None
+
+    async def _probe(self, row: Batch, encoding: Encoding, path: Sequence[Hop]) -> MicrobatchAnswer:
+        fields = {"is_probe": True, "known": list(path), **encoding._asdict()}
+        return await self._handler.infer_own(next(self._numbers), row, **fields)
 
     def _leave_out(self) -> None:
         self._left_out += 1
@@ -300,6 +309,8 @@ class Origin:
         """Abandon unfinished microbatches and notify their peers. In a peer with room for few microbatches, those that
         wait for a verdict would otherwise keep all others out for two minutes."""
         await cancel_and_wait([*self._running, *self._telling])
+        if self.codec_check:
+            await self.codec_check.stop()
         told = await self._handler.abandon(self._unjudged)
         self._unjudged.clear()
         await asyncio.gather(

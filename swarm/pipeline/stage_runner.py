@@ -12,7 +12,6 @@ from statistics import fmean
 
 import torch
 
-from swarm.codec import activations
 from swarm.codec.transfer import read_in_background
 from swarm.data.base.batch import Batch
 from swarm.errors import PeerRefused
@@ -22,7 +21,7 @@ from swarm.pipeline import downstream, microbatch_codec
 from swarm.pipeline.bit_tuner import BitTuner
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, DownstreamClient, ModelShape
-from swarm.pipeline.messages import FULL, MAX_LOSS, Encoding, Hop, MicrobatchAnswer, MicrobatchRequest
+from swarm.pipeline.messages import FULL, MAX_LOSS, MAX_SQUARES, Encoding, Hop, MicrobatchAnswer, MicrobatchRequest
 from swarm.pipeline.microbatch_codec import NotFinite
 from swarm.pipeline.work_queue import BACKWARD, FORWARD, INFERENCE, OWN, REPAIR, TrainingThreadExecutor
 
@@ -46,6 +45,8 @@ class _StageResult:
     """the peers that did the rest"""
     crowded: float = 0.0
     finite: bool = True
+    squared_error: float = 0.0
+    squared_norm: float = 0.0
 
 
 class StageRunner:
@@ -90,7 +91,9 @@ class StageRunner:
                 raise PeerRefused(f"version {request.version} did not arrive within {downstream.HOLDER_WAIT_S:.0f} s")
             await asyncio.sleep(DOWNSTREAM_RETRY_S / 10)
         try:
-            if end == self._shape.num_fragments:
+            if request.is_probe:
+                result = await self._run_probe(request, read, end, path)
+            elif end == self._shape.num_fragments:
                 result = await self._run_last_stage(request, read)
             else:
                 result = await self._run_middle_stage(request, read, end, path)
@@ -107,6 +110,8 @@ class StageRunner:
             loss=result.loss,
             path=[Hop(peer_id=self._me, start=request.start, end=end), *result.path],
             finite=result.finite,
+            squared_error=result.squared_error,
+            squared_norm=result.squared_norm,
             inside_s=clock() - began,
             service_s=result.service_s,
             waited_s=result.waited_s,
@@ -150,7 +155,7 @@ class StageRunner:
     ) -> _StageResult:
         encoding = self._choose_encoding(request, end)
 
-        def forward() -> tuple[Batch, Future[bytes] | None]:
+        def forward() -> Future[bytes] | None:
             batch, hidden = read()
             outputs = self._compute.forward(
                 request.key,
@@ -163,11 +168,10 @@ class StageRunner:
                 ids=batch.tokens,
             )
             prefix = microbatch_codec.encode_batch(batch, vocabulary=self._shape.vocabulary)
-            return batch, _begin_encoding(outputs, encoding.bits, rotated=encoding.rotated, prefix=prefix)
+            return _begin_encoding(outputs, encoding.bits, rotated=encoding.rotated, prefix=prefix)
 
         there = await self._work(forward, urgency=self._urgency(request), origin=request.origin)
-        batch, pending = there.value
-        sent = await _encoded(pending)
+        sent = await _encoded(there.value)
         onward = request.model_copy(update=encoding._asdict())
         answer, body = await self._downstream.call_with_failover(onward, sent, start=end, path=path)
         if not answer.finite:
@@ -176,37 +180,66 @@ class StageRunner:
         if not request.train:
             return result
 
-        def backward() -> tuple[float | None, Future[bytes] | None]:
+        def backward() -> Future[bytes] | None:
             received = microbatch_codec.decode_gradient(
                 body, onward, hidden=self._shape.hidden, device=self._compute.device
             )
-            variance = self._error_variance(sent, received, encoding)
             gradient = self._compute.backward(request.key, received)
-            return variance, _begin_encoding(gradient, request.back_bits, rotated=request.rotated)
+            return _begin_encoding(gradient, request.back_bits, rotated=request.rotated)
 
         back = await self._work(backward, urgency=BACKWARD, origin=request.origin)
-        variance, pending = back.value
-        result.body = await _encoded(pending)
+        result.body = await _encoded(back.value)
         result.service_s, result.waited_s = there.service_s + back.service_s, there.waited_s + back.waited_s
         computing_s = max(result.service_s, answer.service_s)
         self._bit_tuner.record_transfer(end, encoding, transfer_s=answer.transfer_s, computing_s=computing_s)
-        if variance is not None:
-            self._bit_tuner.record_error(
-                end, encoding.bits, variance=variance, loss=answer.loss, targets=batch.num_targets
+        return result
+
+    async def _run_probe(
+        self, request: MicrobatchRequest, read: ReadMicrobatch, end: int, path: list[Hop]
+    ) -> _StageResult:
+        """Compare the gradients of a row that crosses the boundaries exactly and in the request's encoding."""
+        result = _StageResult(0.0, b"", service_s=0.0, waited_s=0.0, path=[])
+
+        def variants() -> tuple[Batch, torch.Tensor]:
+            row, hidden = read()
+            return row, row.tokens.expand(2, -1) if hidden is None else hidden
+
+        def forward() -> bytes:
+            row, inputs = variants()
+            outputs = self._compute.probe_forward(row, inputs, start=request.start, end=end)
+            prefix = microbatch_codec.encode_batch(row, vocabulary=self._shape.vocabulary)
+            return prefix + microbatch_codec.encode_pair(outputs, request.bits, rotated=request.rotated)
+
+        received = None
+        if end < self._shape.num_fragments:
+            there = await self._work(forward, urgency=INFERENCE, origin=request.origin)
+            answer, body = await self._downstream.call_with_failover(request, there.value, start=end, path=path)
+            if not answer.finite:
+                raise NotFinite("further down")
+            result.path = answer.path
+            result.squared_error, result.squared_norm = answer.squared_error, answer.squared_norm
+            received = await asyncio.to_thread(
+                microbatch_codec.decode_gradient, body, request, hidden=self._shape.hidden
             )
+
+        def backward() -> None:
+            error, norm, gradients = self._compute.probe_backward(*variants(), received, start=request.start, end=end)
+            result.squared_error += error
+            result.squared_norm += norm
+            if not result.squared_error + result.squared_norm <= MAX_SQUARES:  # true for NaN too
+                raise NotFinite("a gradient that is not finite")
+            if gradients is not None:
+                result.body = microbatch_codec.encode_pair(gradients, request.back_bits, rotated=request.rotated)
+
+        await self._work(backward, urgency=INFERENCE, origin=request.origin)
         return result
 
     def _choose_encoding(self, request: MicrobatchRequest, end: int) -> Encoding:
         if not request.train:
             return self._bit_tuner.default
-        return self._bit_tuner.choose(end, share=(end - request.start) / self._shape.num_fragments)
-
-    def _error_variance(self, sent: bytes, gradient: torch.Tensor, encoding: Encoding) -> float | None:
-        """None if the tuner cannot use it. Its estimate holds only for the cross-entropy, so DPO keeps its bits."""
-        if not (encoding.rotated and isinstance(self._compute.training_loss, CrossEntropyLoss)):
-            return None
-        size = activations.encoded_bytes(gradient.shape, encoding.bits)
-        return activations.error_variance_along(sent[-size:], gradient, encoding.bits)
+        # A probe has the cross-entropy. DPO learns from a small difference of two such sums, so it keeps 8 bits.
+        may_save = isinstance(self._compute.training_loss, CrossEntropyLoss)
+        return self._bit_tuner.choose(end, request.limits, may_save=may_save)
 
     def _urgency(self, request: MicrobatchRequest) -> int:
         if not request.train:

@@ -139,7 +139,6 @@ def check_activation_codec(device):
     assert decoded.device.type == device
     assert (decoded.cpu() - values).norm() < 0.01 * values.norm()
     assert torch.allclose(decoded.cpu(), activations.decode(data, values.shape, 7), atol=1e-2)
-    assert activations.error_variance_along(data, decoded, 7) > 0
 
 
 def check_second_moment_floor(device):

@@ -1,13 +1,15 @@
 """`stage-bits`: what the codec between stages does to the loss and the gradient of a pretrained model.
 
-One process computes packed rows, and encodes the values at each boundary as peers do. In the case "slow line", the
-product's tuner first chooses the bits on other rows. The cosine is that of each row's gradient of all matrices in the
-layers with the exact one. Nothing is trained.
+One process computes packed rows, and encodes the values at each boundary as peers do. For the cases "slow line" and
+"fast line", the product's check first sends its probes of other rows through the stages, and its tuner chooses the
+bits. The cosine is that of each row's gradient of all matrices in the layers with the exact one. Nothing is trained.
 """
 
 import argparse
+import asyncio
 import itertools
 import math
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -20,18 +22,23 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benches import table as tables
 from benches.public_tasks import TASKS, Pair, prompt_of, task_folder
-from swarm.codec.activations import error_variance_along
 from swarm.data.base.batch import Batch, Segment
 from swarm.model.compute.segment_attention import model_inputs, targets_of
+from swarm.model.fragments import FragmentSpec
+from swarm.model.stage import Stage
+from swarm.model.structure import Structure, assume_structure
 from swarm.pipeline.bit_tuner import MIN_SAMPLES, BitTuner
-from swarm.pipeline.messages import Encoding
-from swarm.pipeline.microbatch_codec import decode_values, encode_values
+from swarm.pipeline.compute import StageCompute
+from swarm.pipeline.messages import BLOCKS, Encoding, Hop, MicrobatchAnswer
+from swarm.pipeline.microbatch_codec import decode_pair, decode_values, encode_pair, encode_values
+from swarm.pipeline.probes.codec_check import KEPT_CHECKS, CodecCheck
 
 NAME = "stage-bits"
 HELP = "loss and gradient of pretrained models with the bits that stages choose"
 MODELS = ("HuggingFaceTB/SmolLM2-135M-Instruct", "distilbert/distilgpt2", "EleutherAI/pythia-14m")
 ROW_TOKENS = 256
-MOST_BITS = Encoding(8, 8, rotated=True)
+TRANSFER_S = {"slow line": 10.0, "fast line": 0.0}
+"""For one second of computing"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -40,6 +47,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--task", default="snips", choices=list(TASKS))
     parser.add_argument("--stages", type=int, default=4)
     parser.add_argument("--rows", type=int, default=6, help=f"of {ROW_TOKENS} tokens")
+    parser.add_argument("--blocks", action="store_true", help="also measure plain blocks, without the check")
 
 
 @dataclass
@@ -48,7 +56,6 @@ class Boundary:
 
     encoding: Encoding
     bits_per_value: float = 0.0
-    variance: float = 0.0
 
     def __call__(self, layer: torch.nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
         bits, back_bits, rotated = self.encoding
@@ -59,8 +66,6 @@ class Boundary:
             answer = encode_values(gradient, back_bits, rotated=rotated)
             gradient = decode_values(answer, gradient.shape, back_bits, rotated=rotated)
             self.bits_per_value = 8 * (len(sent) + len(answer)) / gradient.numel()
-            if rotated:
-                self.variance = error_variance_along(sent, gradient, bits)
             return gradient
 
         received = decode_values(sent, hidden.shape, bits, rotated=rotated) + (hidden - hidden.detach())
@@ -102,54 +107,85 @@ def cosine(left: Sequence[torch.Tensor], right: Sequence[torch.Tensor]) -> float
     return dot(left, right) / math.sqrt(dot(left, left) * dot(right, right))
 
 
-def tune_for_slow_line(model: Any, rows: Sequence[Batch], stages: int) -> list[Encoding]:
-    tuner = BitTuner(MOST_BITS, hidden=model.config.hidden_size)
-    boundaries = [Boundary(MOST_BITS) for _ in range(stages - 1)]
+def answer_to_probe(compute: StageCompute, row: Batch, encoding: Encoding, inputs: torch.Tensor, start: int = 0) -> Any:
+    """What the stages from `start` on answer to a probe: the sums of squares, and the gradients of the inputs."""
+
+    def sent(pair: torch.Tensor, bits: int) -> torch.Tensor:
+        data = encode_pair(pair, bits, rotated=encoding.rotated)
+        return decode_pair(data, pair[:1].shape, bits, rotated=encoding.rotated)
+
+    later_error, later_norm, gradients = 0.0, 0.0, None
+    if start + 1 < len(compute.fragments):
+        outputs = compute.probe_forward(row, inputs, start=start, end=start + 1)
+        outputs = sent(outputs, encoding.bits)
+        later_error, later_norm, gradients = answer_to_probe(compute, row, encoding, outputs, start + 1)
+        gradients = sent(gradients, encoding.back_bits)
+    error, norm, gradients = compute.probe_backward(row, inputs, gradients, start=start, end=start + 1)
+    return error + later_error, norm + later_norm, gradients
+
+
+def chosen_encodings(model: Any, rows: Sequence[Batch], stages: int) -> dict[str, Encoding]:
+    """By line, after a check of each row."""
+    assume_structure(model, Structure())
+    stage = Stage.whole(model)
+    cuts = [stage.num_blocks * index // stages for index in range(stages + 1)]
+    fragments = {index: FragmentSpec(index, blocks, ()) for index, blocks in enumerate(itertools.pairwise(cuts))}
+    compute = StageCompute(stage, fragments, dict(model.named_parameters()))
+
+    async def probe(row: Batch, encoding: Encoding, path: Sequence[Hop]) -> MicrobatchAnswer:
+        error, norm, _ = answer_to_probe(compute, row, encoding, row.tokens.expand(2, -1))
+        print(f"probe in {encoding}: {100 * math.sqrt(error / norm):.0f} %", file=sys.stderr)
+        return MicrobatchAnswer.model_construct(loss=0.0, path=[], squared_error=error, squared_norm=norm)
+
+    tuner = BitTuner(BLOCKS, hidden=model.config.hidden_size)
+    check = CodecCheck(probe, tuner.encodings)
     for row in rows:
-        loss, _ = loss_and_gradient(model, row, boundaries)
-        for index, boundary in enumerate(boundaries):
-            tuner.record_transfer(index, MOST_BITS, transfer_s=10.0, computing_s=1.0)
-            tuner.record_error(index, MOST_BITS.bits, variance=boundary.variance, loss=loss, targets=row.num_targets)
-    return [tuner.choose(index, share=1 / stages) for index in range(stages - 1)]
+        asyncio.run(check.check(row))
+    chosen = {}
+    for boundary, (line, transfer_s) in enumerate(TRANSFER_S.items()):
+        for _ in range(MIN_SAMPLES):
+            tuner.record_transfer(boundary, BLOCKS, transfer_s=transfer_s, computing_s=1.0)
+        chosen[line] = tuner.choose(boundary, check.limits)
+    return chosen
 
 
-def measure_model(model: Any, rows: Sequence[Batch], stages: int) -> dict[str, Any]:
-    """The first `MIN_SAMPLES` rows only serve the tuner."""
-    encodings = {
-        "slow line": tune_for_slow_line(model, rows[:MIN_SAMPLES], stages),
-        "blocks, 8 bits": [Encoding(8, 8)] * (stages - 1),
-        "blocks, 4 bits": [Encoding(4, 8)] * (stages - 1),
-    }
-    cases = {case: [Boundary(encoding) for encoding in chosen] for case, chosen in encodings.items()}
+def measure_model(model: Any, rows: Sequence[Batch], stages: int, *, with_blocks: bool) -> dict[str, Any]:
+    """The first `KEPT_CHECKS` rows only serve the check."""
+    encodings = chosen_encodings(model, rows[:KEPT_CHECKS], stages)
+    if with_blocks:
+        encodings |= {"blocks, 8 bits": BLOCKS, "blocks, 4 bits": Encoding(4, 8)}
+    boundaries = {encoding: [Boundary(encoding) for _ in range(stages - 1)] for encoding in encodings.values()}
     exact_nats = 0.0
-    nats = dict.fromkeys(cases, 0.0)
-    cosines: dict[str, list[float]] = {case: [] for case in cases}
-    for row in rows[MIN_SAMPLES:]:
+    nats = dict.fromkeys(boundaries, 0.0)
+    cosines: dict[Encoding, list[float]] = {encoding: [] for encoding in boundaries}
+    for row in rows[KEPT_CHECKS:]:
         exact_loss, exact = loss_and_gradient(model, row, [])
         exact_nats += exact_loss * row.num_targets
-        for case, boundaries in cases.items():
-            loss, gradient = loss_and_gradient(model, row, boundaries)
-            nats[case] += loss * row.num_targets
-            cosines[case].append(cosine(gradient, exact))
+        for encoding, hooks in boundaries.items():
+            loss, gradient = loss_and_gradient(model, row, hooks)
+            nats[encoding] += loss * row.num_targets
+            cosines[encoding].append(cosine(gradient, exact))
     return {
         case: {
-            "bits": [f"{encoding.bits}+{encoding.back_bits}" for encoding in encodings[case]],
-            "bits_per_value": fmean(boundary.bits_per_value for boundary in boundaries),
-            "loss_rise": nats[case] / exact_nats - 1,
-            "cosines": cosines[case],
+            "bits": f"{encoding.bits}+{encoding.back_bits}",
+            "bits_per_value": fmean(boundary.bits_per_value for boundary in boundaries[encoding]),
+            "loss_rise": nats[encoding] / exact_nats - 1,
+            "cosines": cosines[encoding],
         }
-        for case, boundaries in cases.items()
+        for case, encoding in encodings.items()
     }
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     pairs = TASKS[options.task](task_folder(options.data, options.task)).test
-    num_rows = MIN_SAMPLES + (1 if options.quick else options.rows)
+    num_rows = KEPT_CHECKS + (1 if options.quick else options.rows)
     result = {}
     for name in options.models[-1:] if options.quick else options.models:
         model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32).eval()
+        model.get_input_embeddings().requires_grad_(False)
+        model.get_output_embeddings().requires_grad_(False)
         rows = list(itertools.islice(packed_rows(pairs, AutoTokenizer.from_pretrained(name)), num_rows))
-        result[name] = measure_model(model, rows, options.stages)
+        result[name] = measure_model(model, rows, options.stages, with_blocks=options.blocks)
     return result
 
 
@@ -158,7 +194,7 @@ def table(result: Mapping[str, Any]) -> str:
         [
             model,
             case,
-            ", ".join(figures["bits"]),
+            figures["bits"],
             f"{figures['bits_per_value']:.2f}",
             f"{100 * figures['loss_rise']:+.2f} %",
             f"{fmean(figures['cosines']):.3f}",

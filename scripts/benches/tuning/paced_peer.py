@@ -97,7 +97,7 @@ def pace_training(pace: Pace) -> None:
 
 def log_stages() -> None:
     """Write the bits and pieces that a stage chooses, and its time account, to standard error."""
-    for module in ("bit_tuner", "origin", "time_account"):
+    for module in ("bit_tuner", "probes.codec_check", "origin", "time_account"):
         logger = logging.getLogger(f"swarm.pipeline.{module}")
         logger.setLevel(logging.DEBUG)
         logger.addHandler(logging.StreamHandler())

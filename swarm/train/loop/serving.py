@@ -16,6 +16,7 @@ from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.events import Warning
 from swarm.model.architecture import max_positions
+from swarm.model.structure import structure_of
 from swarm.network.network import Network
 from swarm.pipeline import transport
 from swarm.pipeline.answer_checks import AnswerChecks
@@ -60,6 +61,7 @@ class PipelineService:
         overflow = planner.overflow(held, whole)
         self.compute.graphs.budget = planner.graph_budget(held, whole) if overflow else None
         self.chain.max_in_flight = whole + overflow
+        self.chain.overflow = overflow
         self.chain.piece_limits = planner.piece_limits(held, whole, overflow)
 
     def run_pending_work(self, *, is_idle: bool = False) -> None:
@@ -94,7 +96,7 @@ async def start_pipeline_service(
         mode, lambda: compute.stage.model, step.fragments, may_offload_inputs=offloaded.fits
     )
     if plan.precision is not None:
-        plan.precision.control(step.compute)
+        plan.precision.control(step.compute, compute.graphs)
         compute.before_pass = plan.precision.before_pass
     averager.context.watch_writes(compute.before_write)
     link_calls = transport.LinkTransport(network.endpoint)
@@ -110,6 +112,8 @@ async def start_pipeline_service(
     size = OwnStep(run, config.hidden_size, most_rows=mode.step_sequences)
     steps = steps_class(run)(run, updates, compute, averager, size)
     router, reputation = Router(clock=asyncio.get_running_loop().time, rng=random.Random()), averager.context.reputation
+    # A stored run may have several fragments although only the whole model computes the right result.
+    may_hand_over = structure_of(step.stage.model).has_stages
     chain = MicrobatchHandler(
         network.peer_id,
         link_calls,
@@ -121,11 +125,10 @@ async def start_pipeline_service(
         ),
         first=first,
         end=end,
-        holders=lambda: transport.stage_peers(network.directory.alive()),
+        holders=lambda: transport.stage_peers(network.directory.alive()) if may_hand_over else [],
         bits=bits,
         back_bits=back_bits,
         adapts_bits=not run.averaging.method.is_exact,
-        warn=warn,
         is_ready=steps.is_ready,
         is_alive=lambda peer_id: peer_id in network.directory.alive(),
         first_held=lambda peer_id: transport.first_held(network.directory, peer_id),

@@ -11,7 +11,7 @@ from swarm.network.wire.records import Status, Tip
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.admission import BUSY, WAITING_S, Admission, check_size
 from swarm.pipeline.downstream import ModelShape
-from swarm.pipeline.messages import MicrobatchRequest
+from swarm.pipeline.messages import BLOCKS, MicrobatchRequest
 from swarm.pipeline.transport import first_held
 
 SHAPE = ModelShape(4, 8, 1000, max_tokens=64, sequence_length=8, max_length=16)
@@ -30,7 +30,7 @@ class Clock:
 
 
 def admission(clock: Clock | None = None) -> Admission:
-    return Admission(bits=8, back_bits=8, first_held=HELD.get, clock=clock or Clock())
+    return Admission(encodings=[BLOCKS], first_held=HELD.get, clock=clock or Clock())
 
 
 def room(made: Admission, asked: MicrobatchRequest, here: list[MicrobatchRequest], *, places: int = 8) -> bool:

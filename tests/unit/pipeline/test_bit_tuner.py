@@ -1,16 +1,18 @@
 """Stages use fewer bits only on a line that limits them, and only for a model that tolerates it."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 import torch
 
 from simulators.simulated_swarm import play
-from swarm.errors import BadMessage
+from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire import records
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.bit_tuner import KEPT_SAMPLES, BitTuner
-from swarm.pipeline.messages import Encoding, MicrobatchRequest
+from swarm.pipeline.messages import BLOCKS, BitLimits, Encoding, MicrobatchRequest
+from swarm.pipeline.probes.codec_check import CodecCheck
 from tests.unit.pipeline import chains, test_answer_checks, toy
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.test_answer_checks import Liar, check_answers
@@ -18,46 +20,38 @@ from tests.unit.pipeline.toy import LENGTH, VOCABULARY, in_one_process, microbat
 
 HIDDEN = 64
 MOST = Encoding(8, 8, rotated=True)
+ANY = BitLimits(0, allows_blocks=True)
 
 
-def record(tuner, *, transfer_s, rise, computing_s=1.0):
-    """`transfer_s` is that of 8 bits, and `rise` that of 4."""
+def record(tuner, *, transfer_s, computing_s=1.0):
+    """`transfer_s` is that of 8 bits."""
     for _ in range(KEPT_SAMPLES):
         tuner.record_transfer(1, MOST, transfer_s=transfer_s, computing_s=computing_s)
-        tuner.record_error(1, 8, variance=2 * rise * 3.0 / 100 / 4**4, loss=3.0, targets=100)
 
 
 @pytest.mark.parametrize(
-    ("transfer_s", "computing_s", "rise", "expected"),
+    ("transfer_s", "computing_s", "least_level", "expected"),
     [
-        (0.4, 1.0, 0.001, (8, 8)),
-        (0.03, 0.001, 0.001, (8, 8)),
-        (0.6, 1.0, 0.001, (6, 6)),
-        (5.0, 1.0, 0.003, (4, 4)),
-        (5.0, 1.0, 0.006, (5, 4)),
-        (5.0, 1.0, 0.02, (7, 7)),
-        (5.0, 1.0, 0.07, (8, 8)),
-        (5.0, 1.0, float("nan"), (8, 8)),
+        (0.4, 1.0, 0, (8, 8)),
+        (0.03, 0.001, 0, (8, 8)),
+        (0.6, 1.0, 0, (6, 6)),
+        (5.0, 1.0, 0, (4, 4)),
+        (5.0, 1.0, 1, (5, 4)),
+        (5.0, 1.0, 3, (7, 7)),
+        (0.4, 1.0, 5, (12, 8)),
     ],
 )
-def test_bits_follow_the_line_and_the_model(transfer_s, computing_s, rise, expected):
-    tuner = BitTuner(MOST, hidden=576)
-    record(tuner, transfer_s=5.0, rise=0.0)  # outdated by the next samples
-    record(tuner, transfer_s=transfer_s, computing_s=computing_s, rise=rise)
-    assert tuner.choose(1, share=0.25) == (*expected, True)
-    assert tuner.choose(2, share=0.25) == tuner.default == MOST
+def test_bits_follow_the_line_and_the_model(transfer_s, computing_s, least_level, expected):
+    tuner = BitTuner(BLOCKS, hidden=576)
+    record(tuner, transfer_s=5.0)  # outdated by the next samples
+    record(tuner, transfer_s=transfer_s, computing_s=computing_s)
+    assert tuner.choose(1, BitLimits(least_level, allows_blocks=False)) == (*expected, True)
+    assert tuner.choose(1, ANY, may_save=False) == tuner.choose(2, ANY) == tuner.default == MOST
 
 
-@pytest.mark.parametrize(
-    ("most", "rise", "num_warnings"),
-    [(Encoding(4, 8), 0.0, 1), (Encoding(4, 8, True), 0.003, 0), (Encoding(4, 8, True), 0.07, 1), (MOST, 0.07, 0)],
-)
-def test_forced_four_bits_are_used_with_a_warning_where_they_harm(most, rise, num_warnings):
-    warnings = []
-    tuner = BitTuner(most, hidden=128, warn=warnings.append)
-    record(tuner, transfer_s=5.0, rise=rise)
-    assert len(warnings) == num_warnings
-    assert tuner.choose(1, share=0.25).bits == most.bits
+def test_validation_has_eight_bits_although_the_run_prefers_four():
+    tuner = BitTuner(Encoding(4, 8), hidden=576)
+    assert tuner.default == MOST and tuner.choose(1, ANY).bits == 4
 
 
 @pytest.fixture
@@ -65,6 +59,7 @@ def wide_toy(monkeypatch):
     for module in toy, chains, test_answer_checks:
         monkeypatch.setattr(module, "HIDDEN", HIDDEN)
     monkeypatch.setattr(toy, "WEIGHT_STD", 0.1)
+    monkeypatch.setattr(CodecCheck, "limits_for", mock.AsyncMock(return_value=ANY))  # probes need a real model
 
 
 def slow_world(num_fragments, *, bits=8, adapts_bits=True, bytes_per_s=1000, delay_s=0.02):
@@ -76,19 +71,16 @@ def slow_world(num_fragments, *, bits=8, adapts_bits=True, bytes_per_s=1000, del
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize(
-    ("options", "weight_std", "expected", "error"),
+    ("options", "expected", "error"),
     [
-        ({}, 0.1, (4, 4, True), 0.15),
-        ({}, 2.0, (8, 8, True), 0.7),
-        ({"bytes_per_s": 1e9, "delay_s": 0.1}, 0.1, (8, 8, False), 0.02),
-        ({"adapts_bits": False}, 0.1, (8, 8, False), 0.02),
-        ({"bits": 32}, 0.1, (32, 32, False), 1e-5),
+        ({}, (4, 4, True), 0.15),
+        ({"bytes_per_s": 1e9, "delay_s": 0.1}, (8, 8, False), 0.02),
+        ({"adapts_bits": False}, (8, 8, False), 0.02),
+        ({"bits": 32}, (32, 32, False), 1e-5),
     ],
-    ids=["slow line", "sensitive model", "distant fast line", "older format", "exact run"],
+    ids=["slow line", "distant fast line", "fixed bits", "exact run"],
 )
-def test_stages_choose_their_bits(wide_toy, monkeypatch, options, weight_std, expected, error):
-    monkeypatch.setattr(toy, "WEIGHT_STD", weight_std)
-
+def test_stages_choose_their_bits(wide_toy, options, expected, error):
     async def scenario():
         world = slow_world(3, **options)
         first, middle, _ = (Peer(world, name, index, index + 1) for index, name in enumerate("abc"))
@@ -107,13 +99,28 @@ def test_spot_checks_catch_only_the_liar_with_four_bits(wide_toy):
     async def scenario():
         world = slow_world(2)
         origin = Peer(world, "origin", 0, 1)
-        record(origin.chain.bit_tuner, transfer_s=5.0, rise=0.0)
+        record(origin.chain.bit_tuner, transfer_s=5.0)
         liar = Liar(world, "cheat", 1, 2)
         for name in "ab":
             Peer(world, name, 1, 2)
         check_answers(origin)
         await finish([origin.origin(microbatches(40, seed=1))])
         assert origin.reputation.caught() == [liar.id]
+
+    play(scenario())
+
+
+@pytest.mark.parametrize(("encoding", "admitted"), [(BLOCKS, 9), (Encoding(32, 8), 3)])
+def test_wider_messages_get_fewer_of_the_slots_that_are_planned_for_messages(wide_toy, encoding, admitted):
+    async def scenario():
+        world = slow_world(2)
+        origin, last = Peer(world, "origin", 0, 1), Peer(world, "b", 1, 2)
+        last.chain.max_in_flight, last.chain.overflow = 10, 9
+        request, body = request_with(encoding, origin)
+        with pytest.raises(PeerRefused, match="too many"):
+            for number in range(10):
+                await last.chain.run_or_join(request.model_copy(update={"number": number}), body, asker=origin.id)
+        assert last.compute.in_flight == admitted
 
     play(scenario())
 
