@@ -45,6 +45,7 @@ from swarm.participant.entry.run_choice import choose_run
 from swarm.participant.entry.run_folder import RunChoice, noted_files
 from swarm.participant.peer_text import PeerText
 from swarm.participant.phase import PeerPhase
+from swarm.participant.result.answering import Answerer, compute_for_answers
 from swarm.participant.roles import (
     Collecting,
     Connecting,
@@ -386,6 +387,8 @@ class Participant(BaseParticipant):
             fields["time_shares"] = self.trainer.time_shares if self._is_training() else None
         if self._is_training():
             fields["serving"] = span
+        elif self.handover is not None and self.handover.answerer is not None:
+            fields["serving"] = self.handover.answerer.span
         if self._recovery is not None:
             fields["health"] = self._recovery.health
         text = self._peer_text()
@@ -450,6 +453,17 @@ class Participant(BaseParticipant):
         for text in self.shared_text, self.text_balance:
             if text is not None and not self.is_complete():
                 text.warn_before_leaving()
+
+    def keep_serving(self) -> None:
+        """With `--stay`, a peer that holds a part of the model also answers with it."""
+        super().keep_serving()
+        if not (self.config.stay and self.handover is not None and isinstance(self.role, Holding)):
+            return
+        if self.trainer is not None:
+            compute = self.trainer.serving.compute
+        else:
+            compute = compute_for_answers(self.role.plan, self.role.held_tensors, self._device)
+        self.handover.answer_with(Answerer(self.run, compute, self.network))
 
     def close(self) -> None:
         if self.shared_text is not None:

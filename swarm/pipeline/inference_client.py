@@ -102,7 +102,8 @@ class InferenceClient:
                 raise StateError(
                     f"no peer holds fragment {', '.join(map(str, missing))}",
                     why="without it the model cannot answer",
-                    do="start a peer with it (--fragments A:B); swarm monitor lists each peer's fragments",
+                    do="start a peer with it (--fragments A:B); swarm monitor lists each peer's fragments. Once the run"
+                    " is complete, only peers with --stay answer, and `swarm export DIR --initial-peers` gets it",
                 )
             await asyncio.sleep(DOWNSTREAM_RETRY_S)
         if not answer.finite:

@@ -1,9 +1,11 @@
 """Real peers end with one result, and it reaches those who were away."""
 
+import json
 import random
 
 import pytest
 
+from swarm.cli import evaluate
 from swarm.cli.run import main as swarm_run
 from swarm.host.store.run_store import RunStore
 from swarm.inference.global_weights import from_home
@@ -27,6 +29,16 @@ def exported(peer, say=print):
 
 def digests(peer):
     return [state.digest for state in exported(peer).states]
+
+
+def live_and_stored_loss(peer, capsys):
+    losses = []
+    text = ["--data", str(peer.home.parent / "text.txt")]
+    for target in (["--initial-peers", *peer.last("ready", "maddrs")], [str(peer.home)]):
+        capsys.readouterr()
+        assert evaluate.main([*text, "--sequences", "4", "--json", *target]) == 0
+        losses.append(json.loads(capsys.readouterr().out)["nats_per_token"])
+    return losses
 
 
 def start(swarm, number, *arguments):
@@ -128,7 +140,22 @@ def test_each_stage_ends_with_the_whole_model(tmp_path):
     assert digests(peers[0]) == digests(peers[1]) and exported(peers[0]).tokens >= 3_000
 
 
-def test_a_late_friend_exports_the_owners_best_checkpoint(tmp_path):
+def test_stages_that_stay_answer_with_the_result_also_after_a_restart(tmp_path, capsys):
+    run = write_run(tmp_path, train={"total_tokens": 3_000}, averaging=QUICK, pipeline={"activation_bits": 32})
+    first, second = (("--fragments", span, "--stay", "--no-validation") for span in ("0:1", "1:2"))
+    with Swarm(tmp_path) as swarm:
+        owner, friend = start_together(swarm, run, owner=first, friend=second)
+        wait_for(swarm, lambda: "complete" in owner.newest and "complete" in friend.newest)
+        live, stored = live_and_stored_loss(owner, capsys)
+        assert live == pytest.approx(stored, abs=1e-4)
+        friend.process.terminate()
+        wait_for_exit(swarm, friend)
+        friend = start(swarm, 1, *second)
+        wait_for(swarm, lambda: "complete" in friend.newest)
+        assert live_and_stored_loss(owner, capsys)[0] == pytest.approx(stored, abs=1e-4)
+
+
+def test_a_late_friend_and_a_question_get_the_owners_best_checkpoint(tmp_path, capsys):
     rng = random.Random(0)  # random letters can only be memorized
     (tmp_path / "text.txt").write_text("".join(f"{''.join(rng.choices('abcdefgh', k=30))}\n" for _ in range(40)))
     run = write_run(
@@ -143,4 +170,6 @@ def test_a_late_friend_exports_the_owners_best_checkpoint(tmp_path):
         wait_for(swarm, lambda: "complete" in owner.newest)
         friend = swarm.start_peer("--initial-peers", *owner.last("ready", "maddrs"))
         wait_for_exit(swarm, friend)
+        live, stored = live_and_stored_loss(owner, capsys)
+        assert live == pytest.approx(stored, abs=1e-4)
     assert exported(friend).is_best and exported(friend).tokens < 25_000 and digests(friend) == digests(owner)

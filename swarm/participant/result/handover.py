@@ -4,6 +4,7 @@ import contextlib
 import math
 import time
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from swarm.averaging.catch_up.download import DownloadTarget, download
 from swarm.averaging.commits.context import Context
@@ -24,6 +25,9 @@ from swarm.train.storage.checkpoint import Checkpoint, all_checkpoints
 from swarm.train.storage.left_histories import export_command
 from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.result_file import RunResult, load_result, save_result
+
+if TYPE_CHECKING:  # it imports transformers, which a training script does not need
+    from swarm.participant.result.answering import Answerer
 
 RECONNECT_S = 60.0
 """How long a peer whose link has broken during a large download still counts as present"""
@@ -69,6 +73,7 @@ class Handover:
         self._patience = Patience()
         self._problem = ""
         self._owner_has_weights = False
+        self.answerer: Answerer | None = None
 
     def start(self) -> None:
         """Take over the requests of the peer's averager, and offer the result."""
@@ -128,6 +133,21 @@ class Handover:
                     break
         self._look_at_owner()
 
+    def answer_with(self, answerer: Answerer) -> None:
+        """From now on, `wait` answers questions to the model."""
+        self.answerer = answerer
+        self._load_answerer()
+
+    def wait(self, seconds: float) -> None:
+        if self.answerer is None:
+            time.sleep(seconds)
+        else:
+            self.answerer.answer_for(seconds)
+
+    def _load_answerer(self) -> None:
+        if self.answerer is not None:
+            self.answerer.load(self._weights.find(self.result.best or self.result.final).states)
+
     def sign(self) -> None:
         with self._warning_of_full_disk():
             self._take(self.result.signed_by(self._context.keypair, self._run))
@@ -174,6 +194,7 @@ class Handover:
             self._progress_at = time.monotonic()
         if result.weights != before.weights or wanted != self.server.held():
             self.server.serve(*self._stored(result))
+            self._load_answerer()
         self._exchange.own = self.result
         if before.is_whole and result.weights != before.weights:
             which = "the best checkpoint" if result.best else "the model"

@@ -1,7 +1,5 @@
 """Performs the actions of an ending (participant/result/ending.py) that all real peers have in common."""
 
-import time
-
 from swarm.participant.result.ending import Action, EndingEffects, EndingView
 from swarm.peer.participant_views import ResultHolder
 from swarm.peer.taking_turns import deposit_work
@@ -39,9 +37,9 @@ class PeerEffects(EndingEffects):
             case Action.SERVE:
                 self._is_serving = True
                 self._peer.keep_serving()
-            case Action.WAIT if view.agreement:
+            case Action.WAIT if handover and view.agreement:
                 is_idle = self._is_serving and not view.agreement.awaited_peers()
-                time.sleep(IDLE_EXCHANGE_INTERVAL_S if is_idle else EXCHANGE_INTERVAL_S)
+                handover.wait(IDLE_EXCHANGE_INTERVAL_S if is_idle else EXCHANGE_INTERVAL_S)
 
     def _name(self, peer_id: str | None) -> str:
         _, names = self._peer.contributors()
