@@ -22,6 +22,9 @@ class LoraConfig:
     blocks"""
     base: str = "nf4"
     """Format of the frozen matrices: `nf4` (4.25 bits per weight), `bf16` or `fp32`"""
+    correction_rank: int | None = None
+    """Rank of a frozen correction beside each matrix, which keeps an earlier training on a rounded base; 0: none.
+    Default: the peer that starts the run chooses it, and takes a wider `base` if rounding would undo a training"""
     expert_rank: int | None = None
     """Rank of the adapter of each expert in a mixture of experts; 0: none. Default: the peer that
     starts the run fills in `rank` divided by the number of experts that a token uses"""
@@ -46,6 +49,7 @@ class LoraConfig:
         need(named, "model.lora.targets must be names of layers, such as q_proj", f"got {short_repr(self.targets)}")
         need(len(set(self.targets)) == len(self.targets), "model.lora.targets has a duplicate name")
         need(0 <= (self.expert_rank or 0) <= 1024, "model.lora.expert_rank must be 0 to 1024")
+        need(0 <= (self.correction_rank or 0) <= 1024, "model.lora.correction_rank must be 0 to 1024")
         tokens = self.tokens or []
         are_ids = len(set(tokens)) == len(tokens) and all(token >= 0 for token in tokens)
         need(are_ids, "model.lora.tokens must be token ids, each once", f"got {short_repr(tokens)}")

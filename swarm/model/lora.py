@@ -110,7 +110,7 @@ def is_adapted(model: nn.Module) -> bool:
 
 def is_frozen_matrix_name(name: str) -> bool:
     """Whether a frozen tensor is part of a matrix in the compact format of the run."""
-    return name.rpartition(".")[2] in ("base", "base_scales")
+    return name.rpartition(".")[2] in ("base", "base_scales", "base_up", "base_down")
 
 
 def largest_matrix(model: nn.Module) -> int:

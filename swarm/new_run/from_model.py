@@ -178,7 +178,7 @@ def run_from_model(
     )
     if not any(key in ("model.lora", "model.lora.base") for key in given_settings(config)):
         run = with_fitting_base(run, config, say)
-        run = with_exact_base(run, config, say) if merged else run
+        run = with_exact_base(run, config) if merged else run
     return _for_peers(run, config), size
 
 

@@ -37,6 +37,8 @@ from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
 from swarm.host.hardware.device import release_cached_memory
 from swarm.host.presets import run_file
 from swarm.host.program import runnable
+from swarm.model.fragments import frozen_counts
+from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.post_training import format_groups, format_pairs
@@ -45,12 +47,13 @@ from swarm.new_run.recipe_notes import recipe_notes
 from swarm.new_run.settings import USUAL_SWARM
 from swarm.new_run.source_samples import first_rows, sample_rows, source_sizes
 from swarm.new_run.start_notes import describe_access
+from swarm.participant.entry.base_rounding import is_rounded, with_needed_correction, with_training_kept
 from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.training_text import vocabulary_of
 from swarm.train.holding.checks.device_check import check_for_forecast
 from swarm.train.holding.checks.precision_check import PrecisionCheck
-from swarm.train.holding.model_details import previewed_run
+from swarm.train.holding.model_details import previewed_folder, previewed_run
 from swarm.train.holding.model_growth import with_grown_model
 from swarm.train.holding.plan.disk_needs import disk_needs, disk_shortage, free_disk_bytes, without_cached
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan, planner_of
@@ -107,13 +110,28 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
         yield from _item("model", note)
     text_tokens = {name: size.tokens for name, size in sizes.items()}
     advice = list(plan_warnings(run, config, text_tokens))
+    folder = previewed_folder(run, config)
     run = previewed_run(run, config, given_file, files=files, emit=events.append)
+    run = _with_judged_base(run, config, folder, files, events.append)
     for event in events:
         yield from _item("warning" if isinstance(event, Warning) else event.name, event.text)
     yield from _item("method", _describe_method(run))
     yield from _needs(run, config, sample, max(passes_by_source(run, text_tokens).values(), default=1.0))
     for warning in advice:
         yield from _item("warning", runnable(warning))
+
+
+def _with_judged_base(
+    run: RunConfig, config: PeerConfig, folder: str | None, files: LocalFiles, emit: Callable[[Check], object]
+) -> RunConfig:
+    """The base that a start would choose, unless that takes a download or minutes."""
+    if not is_rounded(run):
+        return run
+    if folder is None or sum(frozen_counts(build_skeleton(run)).values()) > LARGEST_LOADED_MODEL:
+        emit(Check("model", "the start tries the rounded base on your rows, and keeps more bits if it needs them", 0.0))
+        return run if folder is None else with_needed_correction(run, folder)
+    device, _, config = check_for_forecast(config)
+    return with_training_kept(run, config, device, folder=folder, files=files, cache=None, emit=emit)
 
 
 def _has_several_parts(run: RunConfig) -> bool:

@@ -58,8 +58,8 @@ from swarm.new_run.post_training import (
 )
 from swarm.new_run.pretraining_config import fit_for_pretraining, with_config_values, with_context
 from swarm.train.holding.model_growth import with_enough_rows
-from swarm.train.holding.plan.memory_planner import DoesNotFit, planner_of
-from swarm.train.holding.plan.planner import plan_chain, plan_holding
+from swarm.train.holding.plan.memory_planner import planner_of
+from swarm.train.holding.plan.planner import machines_needed
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.units import format_bytes
 
@@ -420,29 +420,18 @@ def with_fitting_base(run: RunConfig, config: PeerConfig, say: Callable[[str], o
     return quantized
 
 
-def with_exact_base(run: RunConfig, config: PeerConfig, say: Callable[[str], object]) -> RunConfig:
+def with_exact_base(run: RunConfig, config: PeerConfig) -> RunConfig:
     """For a base with a merged adapter, whose changes are often below the resolution of bfloat16: fp32 if that fits."""
     if (lora := run.model.lora) is None:
         return run
     exact = replace(run, model=replace(run.model, lora=replace(lora, base="fp32")))
-    if with_fitting_base(exact, config, lambda text: None) is exact:
-        return exact
-    say(f"a base in {lora.base} rounds away a part of the merged adapter. To keep all: --set model.lora.base=fp32")
-    return run
+    return exact if with_fitting_base(exact, config, lambda text: None) is exact else run
 
 
 def _saves_machines(run: RunConfig, quantized: RunConfig, config: PeerConfig) -> bool:
     device, _ = choose_device("cuda" if config.device == "all" else config.device, config.threads)
-    needed = _machines_needed(run, config, device)
-    return needed > 1 and _machines_needed(quantized, config, device) < needed
-
-
-def _machines_needed(run: RunConfig, config: PeerConfig, device: torch.device) -> float:
-    try:
-        plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
-    except DoesNotFit:
-        return math.inf
-    return len(plan_chain(plan, config, device)) or math.inf
+    needed = machines_needed(run, config, device)
+    return needed > 1 and machines_needed(quantized, config, device) < needed
 
 
 def with_random_weights(run: RunConfig, given: Mapping[str, Any] | None = None) -> RunConfig:

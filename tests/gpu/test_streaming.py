@@ -23,9 +23,8 @@ MIXTRAL = {**LLAMA, "model_type": "mixtral", "num_local_experts": 2}
 
 def prepared(streamed_layers, *, config=LLAMA, base="nf4", tokens=()):
     run = tiny_run(lora=True, config={**config, "num_hidden_layers": 4})
-    lora = dataclasses.replace(
-        run.model.lora, base=base, tokens=list(tokens), expert_rank=2 if config is MIXTRAL else None
-    )
+    ranks = {"expert_rank": 2, "correction_rank": 8} if config is MIXTRAL else {}
+    lora = dataclasses.replace(run.model.lora, base=base, tokens=list(tokens), **ranks)
     run = dataclasses.replace(run, model=dataclasses.replace(run.model, lora=lora))
     mode = next(mode for mode in memory_modes(run, PeerConfig(), GPU, round_bytes=0) if mode.recompute)
     held = build_held_model(run, device=GPU, streamed_layers=streamed_layers)

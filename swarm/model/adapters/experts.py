@@ -14,7 +14,7 @@ from torch import nn
 
 from swarm.config import LoraConfig
 from swarm.model.adapters.linear import FrozenLayer, adapted_linear
-from swarm.model.base import frozen_matrix
+from swarm.model.base.correction import corrected_matrix
 from swarm.model.base.frozen_matrix import Matrix
 
 Factors = Sequence[tuple[torch.Tensor | None, torch.Tensor | None]]
@@ -26,11 +26,9 @@ class LoraStack(FrozenLayer):
 
     def __init__(self, weight: torch.Tensor, lora: LoraConfig, *, rank: int, is_transposed: bool) -> None:
         matrices = weight.detach().mT if is_transposed else weight.detach()
-        values, scales = _freeze(matrices, lora.base)
-        count, rows, columns = matrices.shape
-        super().__init__(
-            values, scales, (count, rows, columns), rank=rank, scale=lora.alpha / lora.rank, is_transposed=is_transposed
-        )
+        # an expert's correction is as much smaller than that of other layers as its adapter is
+        stored = _freeze(matrices, lora.base, (lora.correction_rank or 0) * (lora.expert_rank or 0) // lora.rank)
+        super().__init__(stored, len(matrices), rank=rank, scale=lora.alpha / lora.rank, is_transposed=is_transposed)
 
     def matrix(self, expert: int) -> Matrix:
         return self._matrix(expert)
@@ -107,15 +105,20 @@ def _project(module: Any, key: str, inputs: torch.Tensor, counts: list[int]) -> 
     )
 
 
-def _freeze(matrices: torch.Tensor, kind: str) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """Freeze a stack of matrices. Returns (values, scales), each with one entry per matrix."""
-    first = frozen_matrix.freeze_matrix(matrices[0].contiguous(), kind)
-    if first.scales is None:
+def _freeze(matrices: torch.Tensor, kind: str, correction_rank: int) -> Matrix:
+    """Freeze a stack of matrices. Each tensor of the result has one entry per matrix."""
+    first = corrected_matrix(matrices[0].contiguous(), kind, correction_rank)
+    if first.scales is None and first.correction is None:
         same = matrices.to(first.values.dtype)
-        return same.contiguous() if same.stride(0) else same, None  # a trial step shares one matrix between all experts
-    values, scales = (like.new_empty(len(matrices), *like.shape) for like in (first.values, first.scales))
+        return first._replace(values=same.contiguous() if same.stride(0) else same)  # a trial shares one matrix
+
+    def tensors_of(matrix: Matrix) -> list[torch.Tensor]:
+        return [matrix.values, *(matrix.correction or ()), *([] if matrix.scales is None else [matrix.scales])]
+
+    stacks = [like.new_empty(len(matrices), *like.shape) for like in tensors_of(first)]
     for expert, matrix in enumerate([] if matrices.is_meta else matrices):
-        frozen = frozen_matrix.freeze_matrix(matrix.contiguous(), kind)
-        assert frozen.scales is not None
-        values[expert], scales[expert] = frozen.values, frozen.scales
-    return values, scales
+        frozen = corrected_matrix(matrix.contiguous(), kind, correction_rank)
+        for stack, tensor in zip(stacks, tensors_of(frozen), strict=True):
+            stack[expert] = tensor
+    correction = None if first.correction is None else (stacks[1], stacks[2])
+    return Matrix(stacks[0], None if first.scales is None else stacks[-1], first.shape, correction=correction)

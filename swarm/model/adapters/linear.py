@@ -9,6 +9,7 @@ from transformers.pytorch_utils import Conv1D
 
 from swarm.config import LoraConfig
 from swarm.model.base import frozen_matrix
+from swarm.model.base.correction import corrected_matrix
 from swarm.model.base.frozen_matrix import Matrix
 from swarm.model.base.streaming import StreamableModule, fetcher_of
 from swarm.model.compute.autocast import product_dtype
@@ -85,26 +86,23 @@ class FrozenLayer(StreamableModule):
 
     base: torch.Tensor
     base_scales: torch.Tensor | None
+    base_up: torch.Tensor | None
+    base_down: torch.Tensor | None
 
-    def __init__(
-        self,
-        values: torch.Tensor,
-        scales: torch.Tensor | None,
-        shape: tuple[int, int, int],
-        *,
-        rank: int,
-        scale: float,
-        is_transposed: bool,
-    ) -> None:
-        """`shape`: (matrices, out_features, in_features). `is_transposed`: the model stores them as [in, out]."""
+    def __init__(self, stored: Matrix, count: int, *, rank: int, scale: float, is_transposed: bool) -> None:
+        """The tensors of `stored` are those of one matrix, or have a further dimension for `count` experts.
+        `is_transposed`: the model stores the matrices as [in, out]."""
         super().__init__()
-        self.num_matrices, self.out_features, self.in_features = shape
+        self.num_matrices, (self.out_features, self.in_features) = count, stored.shape
         self.scale, self.is_transposed, self.is_enabled = scale if rank else 0.0, is_transposed, True
-        self.register_buffer("base", values)
-        self.register_buffer("base_scales", scales)
-        width = rank * self.num_matrices
-        self.lora_a = nn.Parameter(torch.zeros(width, self.in_features, device=values.device)) if rank else None
-        self.lora_b = nn.Parameter(torch.zeros(self.out_features, width, device=values.device)) if rank else None
+        up, down = stored.correction or (None, None)
+        self.register_buffer("base", stored.values)
+        self.register_buffer("base_scales", stored.scales)
+        self.register_buffer("base_up", up)
+        self.register_buffer("base_down", down)
+        width, device = rank * self.num_matrices, stored.values.device
+        self.lora_a = nn.Parameter(torch.zeros(width, self.in_features, device=device)) if rank else None
+        self.lora_b = nn.Parameter(torch.zeros(self.out_features, width, device=device)) if rank else None
 
     @property
     def num_frozen(self) -> int:
@@ -135,10 +133,13 @@ class FrozenLayer(StreamableModule):
             return Matrix(values, scales, (self.out_features, self.in_features))
 
         stored, fetch = select(self.base, self.base_scales), fetcher_of(self.base)
+        if self.base_up is not None and self.base_down is not None:
+            up, down = self.base_up, self.base_down
+            stored = stored._replace(correction=(up, down) if expert is None else (up[expert], down[expert]))
         return stored if fetch is None else stored._replace(fetch=lambda: select(*fetch()))
 
     def _merged(self, matrix: Matrix, a: torch.Tensor | None, b: torch.Tensor | None) -> torch.Tensor:
-        values = frozen_matrix.values_of(matrix, torch.float32).to("cpu")
+        values = frozen_matrix.with_correction(frozen_matrix.values_of(matrix, torch.float32).to("cpu"), matrix)
         if a is not None and b is not None:
             a, b = (factor.detach().to("cpu", torch.float32) for factor in (a, b))
             values = values + (b @ a) * self.scale
@@ -154,15 +155,9 @@ class LoraLinear(FrozenLayer):
     def __init__(self, layer: Any, lora: LoraConfig, *, rank: int) -> None:
         """`rank` 0: no adapter. Call `draw_adapter` to set the initial values of an adapter."""
         is_transposed = isinstance(layer, Conv1D)
-        matrix = frozen_matrix.freeze_matrix(layer.weight.T.contiguous() if is_transposed else layer.weight, lora.base)
-        super().__init__(
-            matrix.values,
-            matrix.scales,
-            (1, *matrix.shape),
-            rank=rank,
-            scale=lora.alpha / lora.rank,
-            is_transposed=is_transposed,
-        )
+        weight = layer.weight.T.contiguous() if is_transposed else layer.weight
+        matrix = corrected_matrix(weight, lora.base, lora.correction_rank or 0)
+        super().__init__(matrix, 1, rank=rank, scale=lora.alpha / lora.rank, is_transposed=is_transposed)
         self.bias = layer.bias
 
     @property
@@ -179,6 +174,7 @@ class LoraLinear(FrozenLayer):
             values = frozen_matrix.values_of(matrix, dtype)
         else:  # a graph may keep the values for longer than their slot does
             values = frozen_matrix.values_of(matrix.fetch(), dtype).clone()
+        values = frozen_matrix.with_correction(values, matrix)
         if self.is_enabled and self.lora_a is not None and self.lora_b is not None:
             values = values + (self.lora_b @ self.lora_a) * self.scale
         return values.T if self.is_transposed else values

@@ -53,6 +53,8 @@ class Matrix(NamedTuple):
     shape: tuple[int, int]
     fetch: Callable[[], Matrix] | None = None
     """for a matrix that is streamed from main memory: returns it on the GPU, for immediate use (`base/streaming.py`)"""
+    correction: tuple[torch.Tensor, torch.Tensor] | None = None
+    """bfloat16 [rows, rank] and [rank, columns], whose product is added to the values (`base/correction.py`)"""
 
     @property
     def num_bytes(self) -> int:
@@ -84,7 +86,7 @@ def freeze_matrix(weight: torch.Tensor, kind: str) -> Matrix:
 
 def values_of(matrix: Matrix, dtype: torch.dtype) -> torch.Tensor:
     """[rows, columns] on the matrix's device: each value is rounded once, from fp32. Not a copy if the matrix has this
-    type."""
+    type. The correction is left out."""
     if matrix.scales is None:
         return matrix.values if matrix.values.dtype == dtype else matrix.values.to(dtype)
     numel = matrix.shape[0] * matrix.shape[1]
@@ -102,6 +104,31 @@ def linear(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None) -> t
 
 def product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None = None) -> torch.Tensor:
     """`inputs @ matrix.T + bias` in the type of `inputs`, for use outside of autograd."""
+    outputs = _stored_product(inputs, matrix, bias)
+    if matrix.correction is None:
+        return outputs
+    up, down = (factor.to(inputs.dtype) for factor in matrix.correction)
+    return outputs.add_(inputs @ down.T @ up.T)
+
+
+def input_gradient(gradient: torch.Tensor, matrix: Matrix) -> torch.Tensor:
+    """`gradient @ matrix` in the type of `gradient`: the backward pass of `product`."""
+    found = _stored_input_gradient(gradient, matrix)
+    if matrix.correction is None:
+        return found
+    up, down = (factor.to(gradient.dtype) for factor in matrix.correction)
+    return found.add_(gradient @ up @ down)
+
+
+def with_correction(values: torch.Tensor, matrix: Matrix) -> torch.Tensor:
+    """`values` of the matrix, on any device, plus its correction."""
+    if matrix.correction is None:
+        return values
+    up, down = (factor.to(values) for factor in matrix.correction)
+    return values.addmm(up, down)
+
+
+def _stored_product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None) -> torch.Tensor:
     bias = None if bias is None else bias.to(inputs)
     matrix = matrix if matrix.fetch is None else matrix.fetch()
     if inputs.dtype == torch.float32 and inputs.dim() > 1 and (slices := panels_of(matrix.values)):
@@ -122,8 +149,7 @@ def product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None = No
     return outputs
 
 
-def input_gradient(gradient: torch.Tensor, matrix: Matrix) -> torch.Tensor:
-    """`gradient @ matrix` in the type of `gradient`: the backward pass of `product`."""
+def _stored_input_gradient(gradient: torch.Tensor, matrix: Matrix) -> torch.Tensor:
     matrix = matrix if matrix.fetch is None else matrix.fetch()
     if gradient.dtype == torch.float32 and gradient.dim() > 1 and len(slices := panels_of(matrix.values)) == 1:
         return slices[0].input_gradient(gradient)

@@ -25,12 +25,14 @@ CHAT_PROMPT, TEXT_PROMPT = "What can you help me with?", "Once upon a time"
 MERGE_COST = {
     "nf4": "The base has 4 bits per weight, as in training, so its matrices differ from the original's by about 9 %"
     " (root mean square). `swarm export --adapter` writes adapters for the original base.",
+    "corrected": "The base is rounded as in training, with a correction that keeps what it had learned before.",
     "bf16": "The base is rounded to bfloat16, as in training.",
     "fp32": "That is exact.",
 }
 ADAPTER_COST = {
     "nf4": "On the original base the model answers slightly differently than in training, where the base had 4 bits per"
     " weight.",
+    "corrected": "They were trained on the rounded base, with a correction that keeps what it had learned before.",
     "bf16": "They were trained on the base in bfloat16.",
     "fp32": "On the original base the model computes what was trained.",
 }
@@ -305,9 +307,10 @@ def _adapters(facts: ModelCardFacts) -> list[str]:
     trained = f"Adapters of rank {lora.rank} on a frozen base ({lora.base})"
     if lora.token_ids:
         trained += f", with the rows of {len(lora.token_ids):,} of its tokens"
+    kind = "corrected" if lora.base != "fp32" and lora.correction_rank else lora.base
     if facts.is_adapter:
-        return [f"{trained}. {ADAPTER_COST[lora.base]}", *([TOKEN_ROWS] if lora.token_ids else [])]
-    cost = "" if lora.base == "fp32" and facts.dtype != "float32" else f"{MERGE_COST[lora.base]} "
+        return [f"{trained}. {ADAPTER_COST[kind]}", *([TOKEN_ROWS] if lora.token_ids else [])]
+    cost = "" if lora.base == "fp32" and facts.dtype != "float32" else f"{MERGE_COST[kind]} "
     return [f"{trained}, merged into it here. {cost}Only the adapters were trained, and the digests refer to them:"]
 
 

@@ -39,6 +39,7 @@ from swarm.model.source_config import with_file_config
 from swarm.model.weights.initial_weights import is_sliceable
 from swarm.model.weights.safetensors_reader import check_has_safetensors
 from swarm.participant.collector import is_needed_owner
+from swarm.participant.entry.base_rounding import with_training_kept
 from swarm.participant.entry.disk_check import check_disk
 from swarm.participant.entry.first_part import plan_part
 from swarm.participant.entry.hub_revisions import with_hub_revisions
@@ -115,7 +116,7 @@ def choose_run(
     if draft is not None and home.run_store(draft.run.run_id).has_checkpoints():
         choice, others = RunChoice(draft.run, draft.base_folder), list[GlobalState]()
     else:
-        draft = draft or _new_draft(config, peer_id, emit)
+        draft = draft or _new_draft(config, home, device, peer_id, emit)
         choice, others = _begin(draft, config, home, device, peer_id, emit)
     assert choice.run is not None
     plan, held = choice.plan, choice.held
@@ -176,7 +177,9 @@ def _has_same_model(draft: RunDraft, written: RunConfig, home: Path, emit: Calla
     return False
 
 
-def _new_draft(config: PeerConfig, peer_id: str, emit: Callable[[Event], None]) -> RunDraft:
+def _new_draft(
+    config: PeerConfig, home: Home, device: torch.device, peer_id: str, emit: Callable[[Event], None]
+) -> RunDraft:
     """A new run has a nonce of its own. Without one, a peer that comes back from an earlier run of the same file would
     replace the new model."""
     draft = draft_run(config.run, config.base, is_pinned=True, emit=emit)
@@ -185,6 +188,8 @@ def _new_draft(config: PeerConfig, peer_id: str, emit: Callable[[Event], None]) 
     check_split(run, files)
     run = with_longest_examples(run, files, draft.base_folder)
     run = dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8), initial_digests=[], base_digests=[])
+    cache = BaseCache(home.path)
+    run = with_training_kept(run, config, device, folder=draft.weights_from, files=files, cache=cache, emit=emit)
     return dataclasses.replace(draft, run=with_owner(run, peer_id))
 
 

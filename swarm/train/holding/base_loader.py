@@ -61,7 +61,8 @@ class BaseLoader:
         self._embedding: torch.Tensor | None = None
         self._cache, self._streamed_layers = cache, streamed_layers
         self._streamed = streamed_names(skeleton, streamed_layers)
-        is_slow = run.model.lora.base == "nf4" and sum(self._counts.values()) >= MIN_CACHED_WEIGHTS
+        is_slow = run.model.lora.base == "nf4" or bool(run.model.lora.correction_rank)
+        is_slow &= sum(self._counts.values()) >= MIN_CACHED_WEIGHTS
         # only the training thread may use Apple's GPU, so newcomers get the base from a file (model_sharing.py)
         self._stores = is_slow or (is_single_threaded(device) and run.model.source is None)
         self.digests: dict[int, str] = {}

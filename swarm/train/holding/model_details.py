@@ -17,7 +17,7 @@ from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.model.adapters.experts import fused_names
 from swarm.model.adapters.peft_folder import find_adapter
-from swarm.model.architecture import architecture, from_values, match_folder, read_config
+from swarm.model.architecture import architecture, from_values, is_folder, match_folder, read_config
 from swarm.model.fragments import embedding_rows, find_blocks
 from swarm.model.lora import target_names
 from swarm.model.model_builder import CausalModel, embed_local_config
@@ -70,10 +70,14 @@ def previewed_run(
     emit: Callable[[Check | Warning], object],
 ) -> RunConfig:
     """`run_to_start` for a run as its file has it, whose model may be a folder."""
-    embedded = embed_local_config(run)
-    folder = config.base if config.base and Path(config.base).expanduser().is_dir() else None
-    folder = folder or (run.model.source if embedded.model.source is None else None)
-    return run_to_start(embedded, file, folder=folder, files=files, emit=emit)
+    return run_to_start(embed_local_config(run), file, folder=previewed_folder(run, config), files=files, emit=emit)
+
+
+def previewed_folder(run: RunConfig, config: PeerConfig) -> str | None:
+    """The folder with the weights of such a run; None if they are on the hub or random."""
+    if config.base and Path(config.base).expanduser().is_dir():
+        return config.base
+    return run.model.source if run.model.source is not None and is_folder(run.model.source) else None
 
 
 def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles, say: Note) -> RunConfig:

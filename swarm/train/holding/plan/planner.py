@@ -12,6 +12,7 @@ has held within that limit, since the run would wait for a friend.
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -145,6 +146,15 @@ def plan_chain(first: HoldingPlan, config: PeerConfig, device: torch.device) -> 
         plans.append(_choose_plan(modes, snapshot, friend, speed))
         if not gaps[slice(*plans[-1].fragment_span)].any():
             return []
+
+
+def machines_needed(run: RunConfig, config: PeerConfig, device: torch.device) -> float:
+    """How many machines like this one hold the whole model; infinite if a fragment fits into none."""
+    try:
+        plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
+    except DoesNotFit:
+        return math.inf
+    return len(plan_chain(plan, config, device)) or math.inf
 
 
 def _check_max_fragments(run: RunConfig, config: PeerConfig) -> None:
