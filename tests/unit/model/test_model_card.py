@@ -178,4 +178,4 @@ def test_missing_or_foreign_card_is_refused(tmp_path: Path) -> None:
 
 def test_the_name_of_a_base_stays_text() -> None:
     run = RunConfig(name="a", model=ModelConfig(source="m`\n# x"), data=DataConfig(stdlib=True), fragments=2)
-    assert "LoRA adapters for `m? # x` of" in render_model_card(facts(run=run, is_adapter=True))
+    assert "parameters for `m? # x`" in render_model_card(facts(run=run, is_adapter=True))
