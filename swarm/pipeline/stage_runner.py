@@ -197,7 +197,8 @@ class StageRunner:
     async def _run_probe(
         self, request: MicrobatchRequest, read: ReadMicrobatch, end: int, path: list[Hop]
     ) -> _StageResult:
-        """Compare the gradients of a row that crosses the boundaries exactly and in the request's encoding."""
+        """Compare the gradients of a row that crosses the boundaries exactly and in the request's encoding. It is as
+        urgent as a microbatch that trains, since its origin may wait for it."""
         result = _StageResult(0.0, b"", service_s=0.0, waited_s=0.0, path=[])
 
         def variants() -> tuple[Batch, torch.Tensor]:
@@ -212,7 +213,7 @@ class StageRunner:
 
         received = None
         if end < self._shape.num_fragments:
-            there = await self._work(forward, urgency=INFERENCE, origin=request.origin)
+            there = await self._work(forward, urgency=FORWARD, origin=request.origin)
             answer, body = await self._downstream.call_with_failover(request, there.value, start=end, path=path)
             if not answer.finite:
                 raise NotFinite("further down")
@@ -231,7 +232,7 @@ class StageRunner:
             if gradients is not None:
                 result.body = microbatch_codec.encode_pair(gradients, request.back_bits, rotated=request.rotated)
 
-        await self._work(backward, urgency=INFERENCE, origin=request.origin)
+        await self._work(backward, urgency=FORWARD, origin=request.origin)
         return result
 
     def _choose_encoding(self, request: MicrobatchRequest, end: int) -> Encoding:

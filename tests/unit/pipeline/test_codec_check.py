@@ -16,6 +16,7 @@ from swarm.network.wire import records
 from swarm.pipeline.bit_tuner import BitTuner
 from swarm.pipeline.messages import BLOCKS, EXACT_LIMITS, LEVELS, PROBE_TOKENS, Hop, MicrobatchAnswer, MicrobatchRequest
 from swarm.pipeline.probes.codec_check import KEPT_CHECKS, LONGEST_INTERVAL_TOKENS, CodecCheck, probe_row
+from swarm.pipeline.work_queue import FORWARD
 from tests.unit.pipeline import chains
 from tests.unit.pipeline.chains import Peer, Visitor, World, finish, sums
 
@@ -83,6 +84,7 @@ def test_a_probe_sees_no_dropout_and_trains_nothing(monkeypatch):
         peers = pipeline(monkeypatch, lambda: tiny_model(dropout=0.5))
         answer = await peers[0].chain.infer_own(1, ROW, is_probe=True, **BLOCKS._asdict())
         assert 0 < answer.squared_error < 0.05**2 * answer.squared_norm and len(answer.path) == STAGES
+        assert all(peer.work.urgencies == {FORWARD} for peer in peers)
         assert not any(peer.compute.in_flight or not peer.stage.model.training for peer in peers)
         assert all(weight.grad is None for weight in peers[1].stage.model.base_model.layers.parameters())
 
