@@ -138,8 +138,8 @@ class PipelineConfig:
     """How microbatches travel between peers that hold parts of the model."""
 
     activation_bits: int = 8
-    """The most bits per value of the activations that are sent. With 8, stages use fewer on a slow line if the model
-    tolerates it. 4 skips that check, and can ruin a pretrained model. 32 is exact, and `mode: sync` always uses it"""
+    """The preferred bits per value of the activations that are sent. With 8, stages use as few as 4 on a slow line, and
+    with 4 on any line. In both cases they use more if the gradient needs it. 32 is exact, as `mode: sync` always is"""
 
 
 @dataclass(frozen=True)
