@@ -59,7 +59,7 @@ def _has_settings(stored: RunConfig, written: RunConfig, file: Path) -> bool:
 
     def may_differ(key: str, value: Any, stored_value: Any) -> bool:
         if key.startswith(("train.", "averaging.")):
-            return given is not None and key not in given
+            return key == "train.default_rate" or (given is not None and key not in given)
         if key == "model.source" or (key == "model.config" and is_from_folder):
             return is_from_folder
         if key == "model.config" and written.model.source is not None:  # it is merged with the model's own

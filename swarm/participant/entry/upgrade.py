@@ -44,7 +44,7 @@ def is_confirmed(stored: RunConfig, file: Path) -> bool:
     named, pinned = written.model.revision, stored.model.revision
     if pinned and named not in (None, "main", pinned) and with_model_commits(written).model.revision != pinned:
         return False
-    settings = stored.fragments, stored.train, stored.averaging
+    settings = stored.fragments, replace(stored.train, default_rate=written.train.default_rate), stored.averaging
     if _stored_format(stored) < 9 or settings == (written.fragments, written.train, written.averaging):
         return True  # earlier releases had other defaults, and cut other models
     today = planned_run(replace(written, model=stored.model), file, lambda note: None)
