@@ -264,8 +264,9 @@ class Observer:
         on_progress: Callable[[int, int], None] = lambda done, total: None,
         spool: Spool | None = None,
         with_buffers: bool = True,
+        digest: str = "",
     ) -> GlobalState:
-        """Download a fragment's newest attested state and check it against its digest. Raises StateError.
+        """Download a fragment's newest attested state, or the one with this `digest`, and verify it. Raises StateError.
 
         `numel`, `num_buffers`: the shape of the state, which follows from the run config. With a `spool`, the state is
         in its files instead of memory, which may raise OSError. Such a download outlasts a broken link, and a later
@@ -278,7 +279,7 @@ class Observer:
             on_progress(done, total)
 
         async def attempt() -> GlobalState:
-            return await self._fetch(DownloadTarget(fragment, "", numel, num_buffers), count, spool, with_buffers)
+            return await self._fetch(DownloadTarget(fragment, digest, numel, num_buffers), count, spool, with_buffers)
 
         return self._network.run(self._patience.repeat(attempt))
 
@@ -290,12 +291,12 @@ class Observer:
         problem: StateError | None = None
         for _ in range(TRIES):
             tip, donors = await self._choose(target.fragment)
-            earlier = None if spool is None else StateOnDisk.find(spool, target.shape)
+            earlier = None if spool is None or target.digest else StateOnDisk.find(spool, target.shape)
             try:
                 if earlier is not None and await self._may_continue(target.fragment, earlier.tip, tip, donors):
                     with contextlib.suppress(StateGone):
                         return await fetch(replace(target, digest=earlier.tip.digest), donors)
-                return await fetch(replace(target, digest=tip.digest), donors)
+                return await fetch(replace(target, digest=target.digest or tip.digest), donors)
             except StateError as error:  # the swarm replaced this version before the download: take the next one
                 problem = error
                 await self._ask(set(donors), ASK_S)

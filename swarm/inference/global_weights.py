@@ -242,19 +242,25 @@ def from_swarm(
     with Observer(initial_peers, run_id=run_id, join_timeout_s=join_timeout_s, home=home) as observer:
         observer.ask_everybody()
         base = fetch_model(observer, base, with_base=with_base, say=say, home=home)
-        served = {index for status in observer.network.directory.alive().values() for index in status.held()}
+        network = observer.network
+        holders = [status for status in network.directory.alive().values() if status.held()]
+        tips = [tip for status in holders for tip in status.held().values()]
+        has_ended = bool(holders) and all(status.leaving for status in holders)
+        card = network.run(_ask_scorecard(observer)) if has_ended and which == "auto" else None
+        best = card.digests if card is not None and all(card.tokens < tip.tokens for tip in tips) else []
+        if best:
+            say("the best checkpoint did better on held-out text than the last one; --newest gives the last one")
         held = _unloaded(observer.run, base, with_base=with_base)
-        states = fetch_weights(observer, {index: one.numel for index, one in held.layouts.items()}, home, say)
+        states = fetch_weights(observer, {index: one.numel for index, one in held.layouts.items()}, home, say, best)
         for note in observer.notes:
             say(note)
-        if len(served) < observer.run.fragments:  # the others are spare copies
+        if len({index for status in holders for index in status.held()}) < len(states):  # the others are spare copies
             _check_ages(states, which, say)
         chosen_names = {seen.peer_id: seen.status.name for seen in observer.seen()}
-        network = observer.network
         provenance = network.run(ask_provenance(observer.run, network, map(peer_id_of, initial_peers)))
         progress = _progress_of(observer.run, None, states)
-        _say_if_incomplete(progress, say)
-        card = network.run(_ask_scorecard(observer)) if progress.is_complete else None
+        if not best:
+            _say_if_incomplete(progress, say)
         return GlobalWeights(
             observer.run,
             held,
@@ -262,8 +268,9 @@ def from_swarm(
             given_names(observer),
             chosen_names,
             base=base,
-            missing_tokens=progress.missing_tokens,
-            is_complete=progress.is_complete,
+            is_best=bool(best),
+            missing_tokens=0 if best else progress.missing_tokens,
+            is_complete=bool(best) or progress.is_complete,
             provenance=provenance or Provenance(),
             harm=_harm_in(card),
         )
@@ -277,7 +284,8 @@ async def _ask_scorecard(observer: Observer) -> Scorecard | None:
             _, body = await network.endpoint.call(
                 peer_id, "scorecard", deadline_s=CALL_S, max_answer=MAX_SCORECARD_BYTES
             )
-            return Scorecard.model_validate_json(body)
+            if len((card := Scorecard.model_validate_json(body)).digests) == observer.run.fragments:
+                return card
     return None
 
 

@@ -6,7 +6,7 @@ import contextlib
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from filelock import FileLock
@@ -44,9 +44,13 @@ def keeping_downloads() -> Iterator[None]:
 
 
 def fetch_weights(
-    observer: Observer, numels: Mapping[int, int], home: Path | None, say: Callable[[str], None]
+    observer: Observer,
+    numels: Mapping[int, int],
+    home: Path | None,
+    say: Callable[[str], None],
+    digests: Sequence[str] = (),
 ) -> list[GlobalState]:
-    """The states of these fragments without their momentum. Raises SwarmError."""
+    """The states of these fragments without their momentum: by default the newest ones. Raises SwarmError."""
     num_bytes = 4 * sum(numels.values())
     num_buffers = outer_step.num_buffers(observer.run)
     states = []
@@ -57,7 +61,12 @@ def fetch_weights(
         spool = _spool_in(folder, num_bytes)
         for index, numel in numels.items():
             say(f"fragment {index + 1} of {len(numels)}")
-            states.append(observer.fetch(index, numel=numel, num_buffers=num_buffers, spool=spool, with_buffers=False))
+            digest = digests[index] if digests else ""
+            states.append(
+                observer.fetch(
+                    index, numel=numel, num_buffers=num_buffers, spool=spool, with_buffers=False, digest=digest
+                )
+            )
     return states
 
 
