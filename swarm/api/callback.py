@@ -6,6 +6,7 @@ import threading
 import time
 import traceback
 from functools import partial, update_wrapper
+from types import FrameType
 from typing import Any
 
 import torch
@@ -13,6 +14,7 @@ import transformers
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
+from swarm.api.loop.data_evidence import rows_digest
 from swarm.api.loop.loop_peer import LoopPeer, peer_config
 from swarm.api.optimizer import Optimizer
 from swarm.errors import ConfigError
@@ -55,11 +57,15 @@ class TrainerCallback(transformers.TrainerCallback):
         counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
         options = {"steps": state.max_steps, "scheduler": scheduler if counts_steps else None, **self._options}
         peer = self._peer = Optimizer(parts["model"], optimizer, start_step=state.global_step, **options)._peer
+        loop = _trainer_frame()
+        if loop is not None:
+            _check_rows(peer, loop.f_locals["self"])
         # in place of two callbacks around the step, between which an exception would leave the weights locked
         step = getattr(optimizer.step, "local_step", optimizer.step)  # an earlier train() may have wrapped it
         optimizer.step = update_wrapper(partial(peer.step, step), step)  # with the scheduler's mark on it
         optimizer.step.local_step = step
-        _close_after_training(peer)
+        if loop is not None:
+            _close_after_training(peer, loop)
         if peer.seed is not None and not _reseed(parts["train_dataloader"], peer.seed):
             text = "this peer cannot shuffle its data differently from the others; give each peer other data or order"
             peer.participant.bus.emit(Warning(text))
@@ -104,12 +110,27 @@ def _reseed(loader: Any, seed: int) -> bool:
     return True
 
 
-def _close_after_training(peer: LoopPeer) -> None:
-    """A trainer does not tell its callbacks of an exception. So a thread waits until the trainer's method that has
-    called this one has returned, and then releases what is left."""
-    trainer_thread = threading.get_ident()
+def _check_rows(peer: LoopPeer, trainer: transformers.Trainer) -> None:
+    """Raises ConfigError if the run was trained on other rows. A script without a seed may split them anew."""
+    trained, held_out = rows_digest(trainer.train_dataset), rows_digest(trainer.eval_dataset)
+    try:
+        if trained is not None:
+            peer.participant.evidence.check_rows([trained, trained + (held_out or 0)])
+    except ConfigError:
+        peer.close()
+        raise
+
+
+def _trainer_frame() -> FrameType | None:
+    """That of the trainer's method that has called the callback."""
     callers = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    loop = next((frame for frame in callers if isinstance(frame.f_locals.get("self"), transformers.Trainer)), None)
+    return next((frame for frame in callers if isinstance(frame.f_locals.get("self"), transformers.Trainer)), None)
+
+
+def _close_after_training(peer: LoopPeer, loop: FrameType) -> None:
+    """A trainer does not tell its callbacks of an exception. So a thread waits until the trainer's method with the
+    frame `loop` has returned, and then releases what is left."""
+    trainer_thread = threading.get_ident()
 
     def is_training() -> bool:
         top = sys._current_frames().get(trainer_thread)
@@ -125,5 +146,4 @@ def _close_after_training(peer: LoopPeer) -> None:
             time.sleep(WATCH_S)
         peer.close()
 
-    if loop is not None:
-        threading.Thread(target=watch, name="trainer-watch", daemon=True).start()
+    threading.Thread(target=watch, name="trainer-watch", daemon=True).start()

@@ -89,7 +89,8 @@ class Optimizer(torch.optim.Optimizer):
             loss: The loss of this step, for `swarm monitor` and `swarm status`.
 
         Raises:
-            SwarmError: The run cannot share this step, the owner has removed this peer, or its daemon has ended.
+            SwarmError: The script has other data than the run that it resumes, the run cannot share this step, the
+                owner has removed this peer, or its daemon has ended.
         """
         peer = self._peer
         optimizer = self.optimizer

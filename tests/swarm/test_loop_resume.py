@@ -1,10 +1,14 @@
 """Which run a training script continues and from where, and what it is refused while it trains."""
 
+import itertools
+
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import swarm
+from swarm.config.loop import DRAWN_SEED
 from swarm.errors import ConfigError
 from tests.swarm.loop_support import INPUTS, LOOPBACK, STEPS, TARGETS, Loop, Recipe, assert_same_weights
 
@@ -137,3 +141,97 @@ def test_an_assigned_attribute_reaches_the_optimizer_that_steps(name, folder):
         value = getattr(wrapped, name).copy()
         setattr(optimizer, name, value)
         assert getattr(wrapped, name) is value and getattr(optimizer, name) is value
+
+
+POINTS = torch.randn(2, 512, 8, generator=torch.Generator().manual_seed(0))
+CLASSES = POINTS[..., :4].argmax(dim=-1)
+
+
+def classify(folder, until, *, points=POINTS[0], classes=CLASSES[0], seed=0, order="drawn", head=False, **options):
+    """A script of 200 steps that is stopped after `until`. Returns its optimizer."""
+    torch.manual_seed(DRAWN_SEED + seed if order == "unseeded" else 0)
+    model = nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 4))
+    own = torch.Generator().manual_seed(seed) if order == "own generator" else None
+    loader = DataLoader(TensorDataset(points, classes), 32, shuffle=order != "sequential", generator=own)
+    inner = torch.optim.AdamW(model.parameters(), 0.01)
+    with swarm.Optimizer(model, inner, steps=200, home=folder, listen=LOOPBACK, **options) as optimizer:
+        for inputs, labels in itertools.islice((batch for _ in range(99) for batch in loader), until):
+            optimizer.zero_grad()
+            scale = model[2].weight.norm() if head else 1
+            nn.functional.cross_entropy(scale * model(inputs), labels).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step()
+    assert not model._forward_hooks and not model[2].weight._post_accumulate_grad_hooks
+    return optimizer
+
+
+FEW_WRONG = torch.where(torch.arange(512) % 8 == 0, (CLASSES[0] + 1) % 4, CLASSES[0])
+NOISE = CLASSES[1]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "why"),
+    [
+        ({"classes": FEW_WRONG}, {}, "other targets"),
+        ({"classes": NOISE, "order": "sequential"}, {"order": "sequential"}, "other targets"),
+        ({"order": "unseeded"}, {"order": "unseeded", "seed": 1, "classes": 3 - CLASSES[0]}, "far worse"),
+        ({}, {"points": -POINTS[0]}, "far worse"),
+    ],
+)
+def test_a_script_with_other_data_is_refused_and_its_run_is_kept(folder, before, after, why):
+    stopped = classify(folder, 150, **before)
+    with pytest.raises(ConfigError, match=f"(?s){why}.*run_name"):
+        classify(folder, 20, **after)
+    assert classify(folder, 0, **before).digest == stopped.digest
+    assert classify(folder, 20, run_id=stopped._peer.participant.run.run_id, **after).position == 170
+
+
+@pytest.mark.parametrize("script", [{}, {"order": "unseeded"}, {"order": "own generator"}, {"head": True}])
+def test_a_script_with_the_same_data_resumes_in_any_order(folder, script):
+    classify(folder, 150, **script)
+    assert [classify(folder, 15, seed=seed, **script).position for seed in (1, 2)] == [165, 180]
+
+
+def test_a_stored_run_without_evidence_resumes(folder):
+    classify(folder, 150)
+    next(folder.glob("runs/*/data-evidence.safetensors")).unlink()
+    assert classify(folder, 15).position == 165
+
+
+def test_a_complete_run_does_not_pass_for_the_result_of_other_data(folder, monkeypatch):
+    classify(folder, 200, classes=FEW_WRONG)
+    monkeypatch.setattr("swarm.api.loop.loop_peer._COMPLETED", set())  # as in a new process
+    with pytest.raises(ConfigError, match="other targets"):
+        classify(folder, 1)
+
+
+def test_a_loader_that_was_stopped_in_its_first_epoch_gets_another_order(folder):
+    classify(folder, 10)
+    assert not classify(folder, 0)._peer.participant.evidence.needs_first_draw
+    classify(folder, 20)
+    assert classify(folder, 0)._peer.participant.evidence.needs_first_draw
+
+
+def test_a_trainer_resumes_on_a_new_split_of_its_rows_but_not_on_other_rows(folder):
+    import datasets
+    import transformers
+
+    class Model(nn.Linear):
+        def forward(self, inputs, labels):
+            return {"loss": nn.functional.cross_entropy(super().forward(inputs), labels)}
+
+    class Stop(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **parts):
+            control.should_training_stop = state.global_step == 10
+
+    def train(classes, seed):
+        rows = datasets.Dataset.from_dict({"inputs": POINTS[0], "labels": classes}).train_test_split(0.1, seed=seed)
+        settings = transformers.TrainingArguments(folder / "out", max_steps=STEPS, use_cpu=True, disable_tqdm=True)
+        callback = swarm.TrainerCallback(home=folder / "home", listen=LOOPBACK)
+        parts = {"train_dataset": rows["train"], "eval_dataset": rows["test"], "callbacks": [Stop(), callback]}
+        transformers.Trainer(Model(8, 4), settings, **parts).train()
+        return callback._peer.position
+
+    assert [train(FEW_WRONG, seed) for seed in (0, 1)] == [10, 20]
+    with pytest.raises(ConfigError, match="the trainer has other rows"):
+        train(CLASSES[0], 0)

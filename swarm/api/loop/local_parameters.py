@@ -49,6 +49,10 @@ class LocalParameters:
             self._bus.emit(Warning(f"{text}; {_HOW_TO_SHARE}"))
             self.save()
 
+    @property
+    def has_changed(self) -> bool:
+        return bool(self._changed)
+
     def serve(self, network: Network) -> None:
         """Answer `check_shared`, also before `load`."""
         with contextlib.suppress(FileNotFoundError), self._open() as file:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 
+from swarm.api.loop.data_evidence import DataEvidence
 from swarm.api.loop.frozen_sample import check_and_share
 from swarm.api.loop.local_parameters import LocalParameters, check_shared
 from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY, check_same_model, new_run, stored_run
@@ -121,6 +122,7 @@ class LoopParticipant(BaseParticipant):
         assert self.run.loop is not None and self.run.access is not None
         self.local = LocalParameters(tensors, self.entry.store, self.bus)
         self.local.serve(self.network)
+        self.evidence = DataEvidence(self.entry.store, is_resumed=self.is_resumed)
         check_shared(self.network, self.run.access.owner or "")
         is_restored = self._optimizer.param_groups[0].get(RUN_KEY) == self.run.run_id
         if not (is_restored and self.local.file.exists()):  # else its checkpoint has changed frozen parameters
@@ -139,11 +141,14 @@ class LoopParticipant(BaseParticipant):
         self._begin_training(self.meter)
         self.rounds.context.watch_writes(self._before_write)
         tensors.write_model()
+        self.evidence.note_position(self.trained_steps(), tolerance=self.run.averaging.tokens_per_round)
         self.start_averaging()
 
     def continue_from(self, step: int, *, was_loaded: bool) -> bool:
         """Reconcile the run with a script that has restored `step`: the one that is further provides the weights.
         Returns whether that is the script. `was_loaded`: it has overwritten the weights that it got from the run."""
+        if step:
+            self.evidence.accept()
         if was_loaded:
             self._tensors.read_model()
             self.script_weights = list(self._tensors.initial_states().values())
@@ -173,8 +178,13 @@ class LoopParticipant(BaseParticipant):
             yield
             self._tensors.read_model()
             self.rounds.trained(1)
+        self.check_data(is_last=self.awaits_last_round())
         self.meter.count(1)
         self.apply_rounds()
+
+    def check_data(self, *, is_last: bool) -> None:
+        """Raises ConfigError if the gradients of this step show that the script has other data than its run."""
+        self.evidence.check_step(is_last=is_last, has_local_weights=self.local.has_changed)
 
     @contextlib.contextmanager
     def _scaled_rate(self) -> Iterator[None]:
@@ -237,8 +247,12 @@ class LoopParticipant(BaseParticipant):
                 )
 
     def write_checkpoint(self, *, is_regular: bool = False) -> None:
-        self.boundary.submit(self.local.save)
+        self.boundary.submit(self._save_local_state)
         super().write_checkpoint(is_regular=is_regular)
+
+    def _save_local_state(self) -> None:
+        self.local.save()
+        self.evidence.save(self.trained_steps())
 
     def _before_write(self, fragment: int) -> None:
         self._copies = self._copies or WeightCopies(self._optimizer)

@@ -138,6 +138,7 @@ class LoopPeer:
         self._closing = threading.RLock()
         self._steps = draft.train.total_tokens
         self._is_asked_to_stop = False
+        self._is_seed_due = True
         self._polled_at = -math.inf
         self._checked_at = -math.inf
         self._start_step = start_step
@@ -160,7 +161,10 @@ class LoopPeer:
             self.participant = self._open(self._config, self._draft)
             self._dashboard.watch(self.participant)
             leads = self._reconcile(was_loaded=False)
-            self.seed = None if leads and self.participant.config.new_swarm else self._reseed()
+            self.seed = None if leads and self.participant.config.new_swarm else self._own_seed()
+            evidence = self.participant.evidence
+            if not evidence.needs_first_draw:
+                self._reseed()
             if self.participant.is_complete():
                 if self.participant.is_resumed and self.participant.run.run_id in _COMPLETED:
                     self._refusal = complete_error(self.participant.run.run_id)
@@ -168,6 +172,8 @@ class LoopPeer:
                 self.finish()
             elif self.participant.is_resumed and self._group.get(RUN_KEY) != self.participant.run.run_id:
                 self._messages.resumed(self.participant.run.run_id)
+            evidence.watch(self._tensors.model)  # also after a complete run, which may have been for other data
+            self._stack.callback(evidence.close)
         except BaseException:
             self.close()
             raise
@@ -206,17 +212,20 @@ class LoopPeer:
         self._writes = self._tensors.num_writes()
         return leads
 
-    def _reseed(self) -> int:
+    def _own_seed(self) -> int:
         """Peers that run the same script with the same seed would draw the same batches, and a peer that resumes
         without a checkpoint of its own would repeat its first ones."""
         seed = int.from_bytes(
             hashlib.sha256(f"{self.participant.network.peer_id} {self.digest}".encode()).digest()[:4], "big"
         )
-        seed |= DRAWN_SEED
-        torch.manual_seed(seed)
-        np.random.seed(seed)
-        random.seed(seed)
-        return seed
+        return seed | DRAWN_SEED
+
+    def _reseed(self) -> None:
+        if self._is_seed_due and self.seed is not None:
+            torch.manual_seed(self.seed)
+            np.random.seed(self.seed)
+            random.seed(self.seed)
+        self._is_seed_due = False
 
     @property
     def digest(self) -> str:
@@ -242,6 +251,8 @@ class LoopPeer:
         if self.schedule is not None:
             self.schedule.move_to(min(self.position, self._steps - 1))
         if self.is_finished:
+            self.participant.check_data(is_last=True)
+            self.close()
             self._messages.step_after_end()
             return None
         try:
@@ -259,6 +270,8 @@ class LoopPeer:
         was_loaded = self._tensors.num_writes() != self._writes
         if was_loaded or self._tensors.optimizer.param_groups[0] is not self._group:
             self._reconcile(was_loaded=was_loaded)
+        else:  # a checkpoint may have restored the generators
+            self._reseed()
         self.participant.script_weights.clear()
 
     def _after_step(self, loss: torch.Tensor | float | None) -> None:
@@ -297,6 +310,7 @@ class LoopPeer:
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave, and load the swarm's newest weights into the model."""
         if self.is_finished:
+            self.participant.evidence.close()
             return
         participant = self.participant
         was_edited = self._tensors.num_writes() != self._writes

@@ -27,7 +27,7 @@ class SharedTensors:
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         """Raises ConfigError if this model cannot be averaged."""
-        self._model = model = _unwrapped(model)
+        self.model = model = _unwrapped(model)
         _check_model(model, optimizer)
         self.optimizer = optimizer
         trained = {name: one for name, one in model.named_parameters() if one.requires_grad and one.numel()}
@@ -69,7 +69,7 @@ class SharedTensors:
 
     def changed_unshared(self) -> list[str]:
         """The unshared parameters whose sample has changed. Raises ConfigError if the model has a new parameter."""
-        for name, parameter in self._model.named_parameters():
+        for name, parameter in self.model.named_parameters():
             if parameter.requires_grad:
                 self._name_of(parameter, f"the parameter {name}")
         return list(self.frozen.differing(FrozenSample(self.unshared).content))
@@ -106,7 +106,7 @@ class SharedTensors:
 
     def _tensor(self, name: str) -> torch.Tensor:
         module, _, key = name.rpartition(".")
-        tensor: torch.Tensor = getattr(self._model.get_submodule(module), key)
+        tensor: torch.Tensor = getattr(self.model.get_submodule(module), key)
         return tensor.detach()
 
 
