@@ -24,7 +24,7 @@ _SET_AT_START = re.compile(
     r"|model\.(revision|new_rows)|sources\.[^.]+\.(held_out_by|ignored_marks|cut_prompts|longest_example)"
 )
 _SET_IF_LEFT_OUT = re.compile(
-    r"nonce|model\.lora\.(targets|expert_rank)|sources\.[^.]+\.(revision|commit|files_digest)"
+    r"nonce|model\.lora\.(targets|expert_rank|correction_rank)|sources\.[^.]+\.(revision|commit|files_digest)"
 )
 
 

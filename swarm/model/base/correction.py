@@ -47,10 +47,8 @@ def corrected_matrix(weight: torch.Tensor, kind: str, rank: int) -> Matrix:
             rounded[index] = freeze_matrix(exact - _exact_product(up, down), kind)
             directions += _exact_product(up.T, exact - values_of(rounded[index], torch.float32))
             ups.append(up)
-    values, scales = (
-        torch.cat([one.values for one in rounded]),
-        [one.scales for one in rounded if one.scales is not None],
-    )
+    values = torch.cat([one.values for one in rounded])
+    scales = [one.scales for one in rounded if one.scales is not None]
     return Matrix(values, torch.cat(scales) if scales else None, (rows, columns), correction=(torch.cat(ups), down))
 
 

@@ -90,9 +90,7 @@ def with_training_kept(
     asked, exact = run.model.lora.base, _with_lora(run, base=_exact_base(run))
     chosen, skeleton = with_needed_correction(run, folder), build_skeleton(exact)
     if chosen != run:
-        emit(
-            Check("model", f"it was trained on a base in {asked}, so this base gets a correction that keeps that", 0.0)
-        )
+        emit(Check("model", f"it was trained on a base in {asked}, so its base gets a correction that keeps that", 0.0))
     if not structure_of(skeleton).has_stages:  # it has to be in memory as a whole
         device = CPU
         if 2 * sum(tensor.nbytes for _, tensor in frozen_tensors(skeleton)) > available_bytes():
@@ -156,13 +154,10 @@ class _Comparison:
         base = run.model.lora.base
         values = [row.tokens for row in self.rows]
         for index in operations.each(f"trying the base in {base}", range(run.fragments), "parts"):
-            part = (index, index + 1)
-            stage = build_held_model(
-                run, part=part, weights_from=self.folder, cache=self.cache, with_states=False
-            ).stage
-            stage.to(self.device)
+            held = build_held_model(run, part=(index, index + 1), weights_from=self.folder, cache=self.cache)
+            stage = held.stage.to(self.device)
             values = [self._forward(stage, row, inputs) for row, inputs in zip(self.rows, values, strict=True)]
-            del stage
+            del held, stage
             gc.collect()  # a model has reference cycles
             trim_heaps()
         release_cached_memory()

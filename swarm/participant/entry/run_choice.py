@@ -37,9 +37,9 @@ from swarm.model.model_builder import embed_local_config
 from swarm.model.skeleton import build_skeleton
 from swarm.model.source_config import with_file_config
 from swarm.model.weights.initial_weights import is_sliceable
-from swarm.model.weights.safetensors_reader import check_has_safetensors
+from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, check_has_safetensors
 from swarm.participant.collector import is_needed_owner
-from swarm.participant.entry.base_rounding import with_training_kept
+from swarm.participant.entry.base_rounding import is_rounded, with_training_kept
 from swarm.participant.entry.disk_check import check_disk
 from swarm.participant.entry.first_part import plan_part
 from swarm.participant.entry.hub_revisions import with_hub_revisions
@@ -116,7 +116,7 @@ def choose_run(
     if draft is not None and home.run_store(draft.run.run_id).has_checkpoints():
         choice, others = RunChoice(draft.run, draft.base_folder), list[GlobalState]()
     else:
-        draft = draft or _new_draft(config, home, device, peer_id, emit)
+        draft = draft or _with_judged_base(_new_draft(config, peer_id, emit), config, home, device, peer_id, emit)
         choice, others = _begin(draft, config, home, device, peer_id, emit)
     assert choice.run is not None
     plan, held = choice.plan, choice.held
@@ -177,9 +177,7 @@ def _has_same_model(draft: RunDraft, written: RunConfig, home: Path, emit: Calla
     return False
 
 
-def _new_draft(
-    config: PeerConfig, home: Home, device: torch.device, peer_id: str, emit: Callable[[Event], None]
-) -> RunDraft:
+def _new_draft(config: PeerConfig, peer_id: str, emit: Callable[[Event], None]) -> RunDraft:
     """A new run has a nonce of its own. Without one, a peer that comes back from an earlier run of the same file would
     replace the new model."""
     draft = draft_run(config.run, config.base, is_pinned=True, emit=emit)
@@ -188,9 +186,24 @@ def _new_draft(
     check_split(run, files)
     run = with_longest_examples(run, files, draft.base_folder)
     run = dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8), initial_digests=[], base_digests=[])
-    cache = BaseCache(home.path)
-    run = with_training_kept(run, config, device, folder=draft.weights_from, files=files, cache=cache, emit=emit)
     return dataclasses.replace(draft, run=with_owner(run, peer_id))
+
+
+def _with_judged_base(
+    draft: RunDraft, config: PeerConfig, home: Home, device: torch.device, peer_id: str, emit: Callable[[Event], None]
+) -> RunDraft:
+    """The draft with a base that keeps the model's training. That reads all weights, so a start that lacks the memory
+    or the disk for them is refused first."""
+    run, folder = draft.run, draft.weights_from
+    if not is_rounded(run):
+        return draft
+    config = dataclasses.replace(config, base=draft.base_folder)
+    plan = _checked_plan(run, config, device, peer_id, None, lambda event: None)
+    if folder is None and run.model.source and plan is not None and plan.fragment_span == (0, run.fragments):
+        SafetensorsCheckpoint(run.model.source, revision=run.model.revision).download()
+    files, cache = _text_files(run, config), BaseCache(home.path)
+    run = with_training_kept(run, config, device, folder=folder, files=files, cache=cache, emit=emit)
+    return dataclasses.replace(draft, run=run)
 
 
 def _text_files(run: RunConfig, config: PeerConfig) -> LocalFiles:
@@ -203,9 +216,7 @@ def _begin(
     """The run with its digests and this peer's part of it, and the initial states of other parts that it may keep."""
     config, run, others = dataclasses.replace(config, base=draft.base_folder), draft.run, list[GlobalState]()
     earlier = home.run_store(run.run_id) if run.initial_digests else None
-    plan, held = _plan_start(run, config, device, peer_id, earlier, emit), None
-    if plan is not None or is_needed_owner(run, peer_id):
-        check_disk(run, plan, config, earlier, emit)
+    plan, held = _checked_plan(run, config, device, peer_id, earlier, emit), None
 
     def on_other(state: GlobalState) -> None:
         emit(Check("model", f"checked part {state.fragment + 1} of {run.fragments}, which others will hold", 0.0))
@@ -220,6 +231,21 @@ def _begin(
         mode, part = plan.planner.memory_mode, plan.fragment_span
         run, held = complete_run(draft, part=part, device=device, cache=cache, mode=mode, on_other=on_other)
     return RunChoice(published(run) if earlier is None else draft.run, draft.base_folder, plan, held), others
+
+
+def _checked_plan(
+    run: RunConfig,
+    config: PeerConfig,
+    device: torch.device,
+    peer_id: str,
+    earlier: RunStore | None,
+    emit: Callable[[Event], None],
+) -> HoldingPlan | None:
+    """`_plan_start`, which also raises DiskFull."""
+    plan = _plan_start(run, config, device, peer_id, earlier, emit)
+    if plan is not None or is_needed_owner(run, peer_id):
+        check_disk(run, plan, config, earlier, emit)
+    return plan
 
 
 def _plan_start(

@@ -10,7 +10,7 @@ import torch
 
 from swarm.config import LoraConfig, PeerConfig, load_run
 from swarm.data.files.local_files import LocalFiles
-from swarm.errors import ConfigError
+from swarm.errors import ConfigError, SwarmError
 from swarm.host.home import Home
 from swarm.model.base.frozen_matrix import freeze_matrix, values_of
 from swarm.model.lora import adapt, merge_adapters
@@ -107,6 +107,14 @@ def test_a_model_that_4_bits_would_harm_gets_a_wider_base_if_that_fits(config, m
         start(config)
     choice = start(config)
     assert base_of(choice) == ("bf16", None) and abs(loss_above(model, choice)) < 0.1
+
+
+@pytest.mark.slow
+def test_a_start_that_does_not_fit_is_refused_before_the_base_is_tried(config, monkeypatch):
+    save_model(rounded=False, steps=0)
+    monkeypatch.delattr(base_rounding, "build_stage")
+    with pytest.raises(SwarmError, match="memory"):
+        start(dataclasses.replace(config, max_memory=10**8))
 
 
 @pytest.mark.slow
