@@ -97,6 +97,8 @@ class Mover:
         self._text = text
         self.text_share: Callable[[], float] = lambda: 0.0
         """See `PlacedPeer.text_share`"""
+        self.on_loaded: Callable[[], None] = lambda: None
+        """Called on another thread once all fragments of the target are here, before the last one is served"""
         self._has_declined = False
         self._holder_versions: dict[int, int] = {}
         """The version of each fragment when another peer was last seen holding it"""
@@ -222,6 +224,8 @@ class Mover:
         if index is not None:
             await self._make_room(index, snapshot, me)
             await self._load(index)
+            if self._fragments.keys() >= set(range(*self.target)):
+                await asyncio.to_thread(self.on_loaded)
         await self._serve(stage_to_serve(*self._snapshot_and_self(), self._fragments.keys()))
         old = self._fragments.keys() - set(range(*self.target))
         if index is None and old:

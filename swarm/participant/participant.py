@@ -210,10 +210,14 @@ class Participant(BaseParticipant):
             self._provide(holding, builder)
             if self.phase is PeerPhase.JOINING:
                 self._restore_state(holding, held, builder)
-        is_stage = joining.plan is not None and joining.plan.fragment_span != (0, self.run.fragments)
-        may_return_here = is_stage and self.run.train.default_rate is not None and not self.swarm_tokens()
-        # Initial weights that came from a folder are on no other disk yet, and a harmful rate leads back to them.
-        if config.new_swarm or may_return_here:
+        if config.new_swarm:
+            self.try_checkpoint()  # initial weights that came from a folder are on no other disk yet
+        elif joining.plan is not None and joining.plan.fragment_span != (0, self.run.fragments):
+            self._keep_initial_stage()
+
+    def _keep_initial_stage(self) -> None:
+        """Save a stage's untrained weights, to which the run returns if its default rate does harm."""
+        if self.run.train.default_rate is not None and not self.swarm_tokens():
             self.try_checkpoint()
 
     def _provide(self, role: Providing, builder: PartBuilder) -> None:
@@ -356,6 +360,7 @@ class Participant(BaseParticipant):
         if trainer.is_whole_model:
             return trainer, Training(role.inputs, role.plan, role.held_tensors, role.stream, None)
         mover = role.builder.build_mover(averager, trainer, role.held, role.plan, role.stream)
+        mover.on_loaded = self._keep_initial_stage
         if role.inputs.balance is not None:
             mover.text_share = role.inputs.balance.sole_share
         return trainer, Training(role.inputs, role.plan, mover.tensors, role.stream, mover)

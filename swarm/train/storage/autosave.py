@@ -71,6 +71,8 @@ class Autosave:
         """until then, a peer waits for versions that other holders save too"""
         self.versions: dict[int, int] = {}
         """of each fragment in the newest checkpoint"""
+        self._initial: Path | None = None
+        """the newest checkpoint, if it has only untrained fragments"""
         self._has_failed = False
         self._saved_tokens = tokens
 
@@ -126,6 +128,7 @@ class Autosave:
                 path = checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments, keep=None)
                 for state in states:
                     state_file.rebase(state, path / state_name(state.fragment))
+                self._replace_initial(path, states)
                 _make_room(folder, reserved_bytes)
                 self._written, num_bytes = newest, checkpoint_bytes(path)
                 self.versions = {state.fragment: state.version for state in states}
@@ -147,6 +150,13 @@ class Autosave:
             common.on_saved(interval_s)
             if self._written != newest:
                 raise HomeError(NOT_WRITTEN, why=problem or "", do="free some disk space, and leave the peer running")
+
+    def _replace_initial(self, path: Path, states: Sequence[GlobalState]) -> None:
+        """A stage loads its fragments one by one. The first checkpoint is kept longest, so it should have them all."""
+        is_initial = not any(state.tokens for state in states)
+        if self._initial is not None and is_initial and self.versions.keys() <= {one.fragment for one in states}:
+            remove_folder(self._initial)
+        self._initial = path if is_initial else None
 
 
 def save_position(store: RunStore, states: Sequence[GlobalState], position: dict[str, Any]) -> None:

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from swarm.averaging.decisions.common_versions import CommonVersions
-from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.errors import DiskFull, HomeError
 from swarm.events import Event
 from swarm.host.hardware.write_budget import WriteBudget
@@ -70,6 +70,19 @@ def test_only_what_is_new_is_written(tmp_path: Path) -> None:
     peer.write()
     newest = peer.newest()
     assert newest is not None and newest.states[0].version == 2 and newest.stream == {"position": 7}
+
+
+def test_the_first_checkpoint_of_a_growing_stage_has_all_its_initial_fragments(tmp_path: Path) -> None:
+    peer = Peer(tmp_path)
+    starts = [initial_state(index, torch.ones(256), 1) for index in range(2)]
+    trained = [[replace(one, version=step, tokens=step) for one in starts] for step in range(1, 6)]
+    for states in (starts[:1], starts, *trained):
+        books: Any = peer.books
+        books.states = states.copy
+        peer.saving.write(tmp_path, books, dict, num_fragments=4)
+    first = checkpoint.all_checkpoints(tmp_path)[0]
+    kept = checkpoint.load(first, numels={0: 256, 1: 256}, num_fragments=4, num_buffers=1)
+    assert [state.digest for state in kept.states] == [state.digest for state in starts]
 
 
 def times_of_checkpoints(folder: Path, monkeypatch: pytest.MonkeyPatch, num_bytes: int, days: int) -> list[float]:
