@@ -7,6 +7,7 @@ import tempfile
 import textwrap
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,7 @@ from swarm.new_run.source_samples import first_rows, sample_rows, source_sizes
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.entry.base_rounding import is_rounded, with_needed_correction, with_training_kept
 from swarm.participant.post_training import describe_objective, find_reward
+from swarm.participant.text.long_rows import describe_cut, longest_example, plan_long_rows
 from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.training_text import vocabulary_of
 from swarm.train.holding.checks.device_check import check_for_forecast
@@ -116,7 +118,7 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
     for event in events:
         yield from _item("warning" if isinstance(event, Warning) else event.name, event.text)
     yield from _item("method", _describe_method(run))
-    yield from _needs(run, config, sample, max(passes_by_source(run, text_tokens).values(), default=1.0))
+    yield from _needs(run, config, files, sample, max(passes_by_source(run, text_tokens).values(), default=1.0))
     for warning in advice:
         yield from _item("warning", runnable(warning))
 
@@ -259,7 +261,7 @@ def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) ->
     return empty
 
 
-def _needs(run: RunConfig, config: PeerConfig, sample: Batch, text_passes: float) -> Iterator[str]:
+def _needs(run: RunConfig, config: PeerConfig, files: LocalFiles, sample: Batch, text_passes: float) -> Iterator[str]:
     device, why, config = check_for_forecast(config)
     yield from _item("device", f"{device}: {why}")
     costs = costs_of(run)
@@ -273,7 +275,7 @@ def _needs(run: RunConfig, config: PeerConfig, sample: Batch, text_passes: float
             raise
         yield from _item("memory", "too little to train: this peer would serve the text and collect the result")
     else:
-        yield from _memory(plan)
+        yield from _memory_with_long_rows(plan, files, config, device)
         yield from warnings
         for event in preview_precision(plan, config, device):
             yield from _item("warning" if isinstance(event, Warning) else "compute", runnable(event.text))
@@ -364,6 +366,16 @@ def _plan_with_text(run: RunConfig, config: PeerConfig, device: torch.device) ->
     except NeedsConsent as refusal:
         warnings = _item("warning", f"{refusal.summary}; {refusal.do}")
     return plan, warnings
+
+
+def _memory_with_long_rows(
+    plan: HoldingPlan, files: LocalFiles, config: PeerConfig, device: torch.device
+) -> Iterator[str]:
+    longest = longest_example(plan.planner.run, files, config.base)
+    plan = plan_long_rows(plan, longest, partial(plan_holding, config=config, device=device, statuses={}, peer_id=""))
+    yield from _memory(plan)
+    if longest > plan.longest_row:
+        yield from _item("warning", describe_cut(plan, longest))
 
 
 def _memory(plan: HoldingPlan) -> Iterator[str]:

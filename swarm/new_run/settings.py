@@ -184,7 +184,9 @@ def choose_settings(
         run = _with_inherited_objective(run)
     if design is not None:
         run, planned = design(run)
-        given = {**planned, **given}
+        # Its context follows from its size, so the user has no other model to turn to.
+        cuts = {"data.cut_prompts": True} if any(one.format != "text" for one in run.sources.values()) else {}
+        given = {**planned, **cuts, **given}
     if from_scratch:
         run = with_random_weights(run, given)
         given = {key: value for key, value in given.items() if key != "model.revision"}
@@ -214,15 +216,18 @@ def choose_settings(
         return given.get("train.sequence_length") or fitting_row(needed)
 
     run = run if source is None else with_prompt_rows(run, tokenizer, source, longest_row=longest_row)
-    size = measure_text(run, tokenizer, LocalFiles(), with_hub=True)
+    positions = longest_possible_row(run)
+    size = measure_text(run, tokenizer, LocalFiles(), with_hub=True, longest_row=positions)
     if text.hub is not None and size.tokens >= ONE_EPOCH_TOKENS:
         epochs = epochs or 1.0
     has_examples = any(one.format != "text" for one in run.sources.values())
     run = _with_enough_held_out(run, size.documents) if has_examples else run
     most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
-    if has_examples and size.longest > most:  # such an example gets a row of its own, if the memory allows it
-        own_row = most if given.get("averaging.mode") == "sync" else max(most, fitting_row(size.longest))
-        if own_row < min(size.longest, longest_possible_row(run)):
+    if has_examples and size.longest > min(most, positions):
+        # A longer example gets a row of its own, unless the run's rows become the model's context.
+        has_one_length = from_scratch or given.get("averaging.mode") == "sync"
+        own_row = most if has_one_length else max(most, fitting_row(size.longest))
+        if own_row != positions and size.longest > min(own_row, positions):
             size = measure_text(run, tokenizer, LocalFiles(), with_hub=True, longest_row=own_row)
         _check_examples_fit(size, own_row)
     _check_template_fits(size)

@@ -20,7 +20,6 @@ from swarm.config.describe import is_same_config
 from swarm.config.local_paths import published
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.data.sources.found_format import with_found_formats
-from swarm.data.sources.split_check import check_split
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
@@ -183,7 +182,6 @@ def _new_draft(config: PeerConfig, peer_id: str, emit: Callable[[Event], None]) 
     draft = draft_run(config.run, config.base, is_pinned=True, emit=emit)
     files = _text_files(draft.run, config)
     run = run_to_start(draft.run, run_file(config.run), folder=draft.weights_from, files=files, emit=emit)
-    check_split(run, files)
     run = with_longest_examples(run, files, draft.base_folder)
     run = dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8), initial_digests=[], base_digests=[])
     return dataclasses.replace(draft, run=with_owner(run, peer_id))

@@ -11,6 +11,7 @@ import torch
 
 from swarm.config import LoraConfig, PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.split_check import check_split
 from swarm.data.stream.row_source import check_hub_sources
 from swarm.data.text.cell_values import Note
 from swarm.errors import ConfigError
@@ -52,6 +53,7 @@ def run_to_start(
         run = run.with_default_rate()
     for note in notes:
         emit(Check("model", note, 0.0))
+    check_split(run, files)
     if len(run.phases) > 1:  # a later phase should not fail after days
         check_hub_sources(run, files)
     for warning in (*schedule_warnings(run), *prompt_format_warnings(run, folder)):

@@ -241,5 +241,6 @@ def test_a_new_run_is_refused_if_most_prompts_are_too_long_for_the_model(asked):
     config = with_table(asked, "question,answer", "{} " + "word " * 1000 + ",yes")
     with pytest.raises(ConfigError, match="100 % of the examples are longer than a row"):
         run_from_model(config)
+    assert run_from_model(replace(config, sequence_length=8192))[1].tokens > 60 * 5000
     run, size = run_from_model(replace(config, set=["cut_prompts=true"]))
     assert size.tokens == pytest.approx(60 * run.train.sequence_length, rel=0.05)
