@@ -94,7 +94,7 @@ class StageValidator:
         spans = {peer_id: range(*one.serving) for peer_id, one in peer.alive_statuses.items() if one.serving}
         if not all(any(index in span for span in spans.values()) for index in range(peer.run.fragments)):
             return None
-        rollback = peer.averager.changes().rollback_number if peer.averager is not None else 0
+        rollback = self._newest_rollback()
         if any(one.serving and one.health and one.health.rollback < rollback for one in peer.alive_statuses.values()):
             return None
         first = [peer_id for peer_id, span in spans.items() if 0 in span]
@@ -102,6 +102,10 @@ class StageValidator:
             return peer.network.peer_id
         owner = access.owner if access is not None else None
         return min(first, key=lambda peer_id: (peer_id != owner, peer_id), default=None)
+
+    def _newest_rollback(self) -> int:
+        averager = self._peer.averager
+        return averager.changes().rollback_number if averager is not None else 0
 
     @functools.cached_property
     def _held_out(self) -> ValidationSet:
@@ -121,6 +125,7 @@ class StageValidator:
         """The first result has as many rows as the time allows, and the later ones have the same."""
         held_out, budget, first = self._held_out, self._budget, self._record.first if self._record else None
         subset, measured, began_s = held_out.subset_of(first), Measurement(held_out.dataset), budget.spent_s
+        rollback = self._newest_rollback()
         if first is None:
             self._shared.first = None
         with budget.spending("the model") as on_progress:
@@ -134,6 +139,8 @@ class StageValidator:
                 limit_s = budget.loss_s if budget.tokens_per_s else SHORTEST_LOSS_S
                 if first is None and done + 1 >= FEWEST_SEQUENCES and budget.spent_s - began_s > limit_s:
                     break
+        if self._newest_rollback() != rollback:  # some rows were measured on discarded weights
+            return
         subset = measured.covered(subset)
         result = validation_of(measured, subset)
         result = replace(

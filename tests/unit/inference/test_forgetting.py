@@ -84,3 +84,21 @@ def test_run_in_stages_warns_too(tmp_path, weights):
         validator._measure()
     assert [(one.loss, one.general_loss) for one in events[:2]] == [(1.0, 3.0), (1.0, 4.0)]
     assert events[2].topic == TOPIC
+
+
+def test_a_measurement_in_stages_that_a_rollback_interrupts_is_not_reported(tmp_path, weights):
+    peer = make_peer(tmp_path / "ada", weights, {}, "Ada")
+    events = []
+    peer.bus.listen(events.append)
+    peer.swarm_tokens = lambda: 10_000
+    validator = StageValidator(peer, SimpleNamespace(tokens=0), TimeBudget(peer))
+
+    def loss(row, between):
+        peer.averager.changes = lambda: SimpleNamespace(rollback_number=1)
+        return 3.0
+
+    validator._loss = loss
+    validator._measure()
+    assert not events
+    validator._measure()
+    assert [one.loss for one in events] == [3.0]
