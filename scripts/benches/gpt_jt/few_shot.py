@@ -155,7 +155,7 @@ class Scorer:
         paths = {}
         for right, (_, question) in pairs.items():
             prompt = tree.extend(common or tree.extend([], shown), self._encode(f" {question}\nLabel:"))
-            for position in prompt[1:] if self._has_prefix else ():
+            for position in prompt if self._has_prefix else ():
                 tree.visible[position] = prompt
             for label, answer in answers.items():
                 paths[right, label] = tree.extend(prompt, answer)[len(prompt) - 1 :]

@@ -25,9 +25,6 @@ GROUP_TOKENS, FEWEST_GROUPS = 512, 4
 """in rows of at least this many groups, shorter texts and forks are attended in groups, each under a mask of its own"""
 MASK_KEYS = FEWEST_GROUPS * GROUP_TOKENS
 """the masks of a row without forks have at most this many values for each token, which the memory plan relies on"""
-FIRST_BIAS = -8.0
-later_bias = 0.0
-"""is added to the scores of a prefix's later keys. The trainer raises it from `FIRST_BIAS` to 0 in the first phase"""
 _METADATA = {
     *(getattr(torch.Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device", "requires_grad")),
     torch.Tensor.size,
@@ -202,12 +199,7 @@ def _attend(texts: list[tuple[int, int]], tensors: Sequence[torch.Tensor], optio
 
     def attend(text: Sequence[torch.Tensor], *, is_causal: bool) -> torch.Tensor:
         query, key, value = (one.transpose(0, 1)[None] for one in text)
-        mask = None
-        if not is_causal:
-            mask = query.new_full((query.shape[2], query.shape[2]), later_bias).triu(1)
-            mask[0, 1:] = -torch.inf  # the first token stays an attention sink
-        result = scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=is_causal, **options)
-        return result[0].transpose(0, 1)
+        return scaled_dot_product_attention(query, key, value, is_causal=is_causal, **options)[0].transpose(0, 1)
 
     for (prefix, length), *text in zip(texts, *by_text, strict=True):
         if prefix:

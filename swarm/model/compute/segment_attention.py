@@ -17,7 +17,6 @@ import torch
 
 from swarm.host.hardware.device import copies_async
 from swarm.model.base.tables import activation_dtype
-from swarm.model.compute import packed_mask as packed
 from swarm.model.compute.packed_mask import packed_mask
 
 IGNORED = -100
@@ -83,14 +82,12 @@ def segment_mask(
     positions = _TokenPositions(segments, device)
     length = positions.numbers.shape[1]
     order = torch.arange(length, device=device)
-    is_earlier = (order[None, :] <= order[:, None])[None]
-    sees = is_earlier | (positions.shared[:, None, :] & (positions.offsets > 0)[:, :, None])
+    sees = (order[None, :] <= order[:, None])[None] | positions.shared[:, None, :]
     sees &= positions.numbers[:, :, None] == positions.numbers[:, None, :]
     if has_forks(segments):
         until = torch.tensor([_visible_until(row) for row in segments]).to(device, non_blocking=copies_async(device))
         sees &= order[None, :, None] < until[:, None]
-    mask = torch.zeros(sees.shape, dtype=dtype, device=device).masked_fill_(~is_earlier, packed.later_bias)
-    return mask.masked_fill_(~sees, torch.finfo(dtype).min)[:, None]
+    return torch.zeros(sees.shape, dtype=dtype, device=device).masked_fill_(~sees, torch.finfo(dtype).min)[:, None]
 
 
 def targets_of(tokens: torch.Tensor, segments: Segments | None) -> torch.Tensor:

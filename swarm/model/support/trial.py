@@ -233,7 +233,7 @@ class _Trial:
 
         inputs["attention_mask"] = lazy_mask((2, 2 * LENGTH), mask.dtype, mask.device, build, attend)
         causal, with_prefix = self._logits(self._row.repeat(2, 1), **inputs).reshape(2, 2, LENGTH, -1)
-        sees_prefix = not _is_close(with_prefix[0, 1], causal[0, 1]) and _is_close(with_prefix[1], causal[1])
+        sees_prefix = not _is_close(with_prefix[0, 0], causal[0, 0]) and _is_close(with_prefix[1], causal[1])
         return sees_prefix and _is_close(causal, self._wanted.outputs)
 
     @torch.no_grad()

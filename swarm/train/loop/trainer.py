@@ -26,7 +26,6 @@ from swarm.events import Warning
 from swarm.host import operations
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.stay_awake import stay_awake
-from swarm.model.compute import packed_mask
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.network.network import Network
 from swarm.network.wire.records import PieceLimits, TimeShares
@@ -214,9 +213,6 @@ class Trainer(TrainingMeter):
         if self._precision is not None:
             self._precision.before_pass(stage, range(stage.end), Microbatch(batch, self.step.loss, batch.tokens))
         began = time.monotonic()
-        tokens = self._averager.swarm_tokens() + min(self._averager.pending())
-        progress = min(1.0, tokens / self._run.phase_lengths()[0])
-        packed_mask.later_bias = packed_mask.FIRST_BIAS * (1 - progress)
         self.is_computing = True
         result = steps.updates.train(self.step, batch, scale=steps.size.scale)
         self.is_computing = False
