@@ -29,8 +29,8 @@ from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.units import parse_duration
 
 TEXT_SOURCE = "pile"
-LONG_FORM_TOKENS = 50_000_000
-"""A thousand times the length at which UL2 and prefixes were measured to harm. Where they begin to help is unknown"""
+LONG_FORM_TOKENS = 1_000_000_000
+"""UL2 and prefixes were measured to harm a short run. Their published gains are from runs of over a billion tokens"""
 SHORT_TASK_WEIGHTS = {"p3": 8, "ni": 8, "cot": 1}
 SHORT_TEXT_SHARE = 0.1
 SHORT_CLASSIFICATION_SHARE = 0.8

@@ -12,6 +12,7 @@ from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.host.home import Home
 from swarm.host.presets import run_file
+from swarm.new_run import recipe
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import run_from_model, write_run_file
 from swarm.train.holding.run_warnings import schedule_warnings
@@ -47,9 +48,9 @@ def test_schedule_follows_the_length(tokens, length):
 @pytest.mark.parametrize(
     ("options", "objectives"),
     [
-        ("--set total_tokens=49M", ["answers"]),
-        ("--set total_tokens=50M", ["ul2r", "prefix"]),
-        ("--set total_tokens=50M --recipe-form short", ["answers"]),
+        ("--set total_tokens=999M", ["answers"]),
+        ("--set total_tokens=1B", ["ul2r", "prefix"]),
+        ("--set total_tokens=1B --recipe-form short", ["answers"]),
         ("--set total_tokens=50k --set format=8", ["answers"]),
     ],
 )
@@ -60,6 +61,15 @@ def test_the_length_or_the_option_chooses_the_form(options, objectives):
     if objectives == ["answers"]:
         assert run.phases[0].mixture == {"p3": 90, "pile": 10} and run.train.batch_sequences == 1
         assert not run.model.new_rows, "its export must have the original's shape"
+
+
+def test_a_stored_run_keeps_its_form_if_the_default_has_changed(asked, monkeypatch):
+    with Home.open(Path(asked.home)) as home:
+        with monkeypatch.context() as earlier:
+            earlier.setattr(recipe, "LONG_FORM_TOKENS", 50_000_000)
+            first = write_run_file(parse("--set total_tokens=50M"), home, lambda event: None)
+        again = write_run_file(parse("--set total_tokens=50M"), home, lambda event: None)
+    assert again.run == first.run and load_run(Path(again.run)).objective.has_prefix
 
 
 def test_the_recipe_can_stand_in_a_config_file():
@@ -74,7 +84,7 @@ def test_the_recipe_can_stand_in_a_config_file():
     [
         ("--set total_tokens=3k", r"short form: .* learns about \d+ answers$", []),
         ("--set total_tokens=3k --recipe-form long", "long form: .* answers$", ["make a model answer worse"]),
-        ("--set total_tokens=50M", "long form: .* has not been trained at this length", ["pile is read", "p3 is read"]),
+        ("--set total_tokens=1B", "long form: .* has not been trained at this length", ["pile is read", "p3 is read"]),
     ],
 )
 def test_the_start_names_the_form_its_answers_and_its_risks(asked, options, note, warnings):
