@@ -63,7 +63,7 @@ def test_each_friend_is_scored_on_their_own_rows_which_stay_at_home(tmp_path, ca
     for peer, name, expected in ((owner, "Bo", "yes"), (friend, "Ada", "no")):
         card = peer.last("complete", "result")
         assert card["measured_by"] == name and {sample["expected"] for sample in card["samples"]} == {expected}
-        assert export.main([str(tmp_path / "exports" / name), "--home", str(peer.home)]) == 0
+        assert export.main([str(tmp_path / "exports" / name), "--newest", "--home", str(peer.home)]) == 0
     assert owner.last("member_score", "totals").items() <= friend.newest["validation"].items()
     assert any(line.startswith("  Ada: loss ") for line in owner.last("complete", "summary"))
 

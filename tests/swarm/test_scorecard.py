@@ -78,3 +78,26 @@ def test_all_peers_and_the_model_card_show_one_result(tmp_path, lora, parts):
         assert figures in " ".join(" ".join(peer.last("complete", "summary")).split())
         assert export.main([str(tmp_path / "out"), "--home", str(peer.home)]) == 0
         assert figures in (tmp_path / "out" / "README.md").read_text().replace(" | ", " ")
+
+
+@pytest.mark.slow
+def test_a_worse_model_is_not_exported_from_its_live_swarm_either(tmp_path, capsys):
+    (tmp_path / "letters.txt").write_text("abc " * 2000)
+    (tmp_path / "digits.txt").write_text("0123456789" * 200)
+    run = {
+        "name": "letters",
+        "fragments": 1,
+        "model": {"config": {**LLAMA, "num_hidden_layers": 1, "hidden_size": 32}},
+        "data": {"files": [str(tmp_path / "letters.txt")], "eval_files": [str(tmp_path / "digits.txt")]},
+        "train": {"sequence_length": 64, "batch_sequences": 2, "total_tokens": 6_000, "learning_rate": 0.01},
+        "averaging": {"tokens_per_round": 256, "warm_steps": 0},
+    }
+    (tmp_path / "run.yaml").write_text(yaml.safe_dump(run))
+    with LocalSwarm(tmp_path) as swarm:
+        owner = swarm.start_peer("--new-swarm", "--run", str(tmp_path / "run.yaml"), "--page", "off", "--stay")
+        swarm.wait_for(lambda: "complete" in owner.newest, timeout_s=WAIT_S, what="the end")
+        words = [str(tmp_path / "out"), "--initial-peers", *owner.last("ready", "maddrs")]
+        assert export.main(words) == 1
+        said = " ".join(capsys.readouterr().err.split())
+        assert "the best checkpoint did better" in said and "the original model is better" in said
+        assert export.main([*words, "--newest"]) == 0
