@@ -25,7 +25,7 @@ from swarm.model.architecture import architecture, max_positions
 SAMPLE_CHARS = 1_000_000
 """So many characters from all over the text are tokenized. Their ratio of tokens to bytes is applied to the rest."""
 EXCERPT_CHARS = 1_000
-EXAMPLE_CHARS = 2**17
+EXAMPLE_CHARS = 2**15
 """Of a longer example, only so much is tokenized."""
 LONGEST_ROW = 32_768
 OVERSIZE_BYTES_PER_TOKEN = 8

@@ -63,10 +63,10 @@ def read_segments(value: object) -> list[tuple[str, bool]] | None:
     items = parse_cell(value)
     if not isinstance(items, list) or not all(isinstance(item, dict) and not is_message(item) for item in items):
         return None
-    segments = [(keys.get("text"), pop_mark(keys)) for keys in map(_by_key, items)]
-    if all(mark is None for _, mark in segments) or not all(isinstance(text, str) for text, _ in segments):
+    segments = [(keys.get("text", ""), pop_mark(keys)) for keys in map(_by_key, items)]
+    if all(mark is None for _, mark in segments) or not any(text for text, _ in segments):
         return None
-    return [(str(text), mark is not False) for text, mark in segments]
+    return [(cell_text(text), mark is not False) for text, mark in segments]
 
 
 def read_messages(items: Sequence[object], note: Note) -> list[Message]:

@@ -332,6 +332,11 @@ def test_only_the_marked_segments_of_a_row_are_learnt(read, name, row, wanted):
     assert read([row | {"source": "web"}], "chat", name=name) == [wanted]
 
 
+def test_a_segment_without_a_text_is_empty(read):
+    row = {"segments": [{"label": False, "text": None}, *segments("q ", "A")["segments"]]}
+    assert read([row]) == [{"prompt": "q ", "completion": "A"}]
+
+
 def test_segments_stay_documents_without_marks_and_in_a_stored_run(read):
     assert read([{"segments": [{"start": 0, "text": "a"}, {"start": 1, "text": "b"}]}]) == ["a", "b"]
     assert read([segments("q ", "A")], ignored_marks=["segments"]) == ["q ", "A"]
