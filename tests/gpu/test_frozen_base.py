@@ -116,7 +116,9 @@ def test_a_checkpoint_answers_from_its_compact_base(places):
 
 
 @pytest.mark.parametrize("place", ["home", "full", "export"])
-def test_a_model_that_does_not_fit_runs_on_the_cpu_or_says_why_not(meter, places, place, capsys):
+def test_a_model_that_does_not_fit_runs_on_the_cpu_or_says_why_not(meter, places, place, monkeypatch, capsys):
+    # The self-check needs more memory than this model, and would report the card as full.
+    monkeypatch.setattr("swarm.train.holding.checks.device_check._checked_gpu", lambda *chosen: chosen[:3])
     arguments = [str(places / place), "--prompt", "The", "--max-tokens", "3", "--temperature", "0", "--json"]
     assert chat.main([*arguments, "--device", "cpu"]) == 0
     wanted = json.loads(capsys.readouterr().out)["text"]

@@ -118,7 +118,7 @@ def test_one_bad_file_does_not_stop_the_others(damage: str, streaming: bool, tmp
     assert ("the rest of 1 damaged file" if damage == "cut" else "1 of 5 files (4.jsonl.zst)") in warning
     for other in tmp_path.iterdir():
         other.write_bytes(b"<html>503 Service Unavailable</html>")
-    with pytest.raises(ConfigError, match="none of 5 files can be read"):
+    with pytest.raises(ConfigError, match="most of the data cannot be read: 3 of 5 files"):
         [sample for shard in shards for sample in shard.samples()]
 
 

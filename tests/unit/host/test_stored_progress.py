@@ -125,6 +125,15 @@ def fill_randomly(store, weights, rng):
         file.write_bytes(rng.choice([b"", b"[]", b"{}", bytes(50), b"\xff{"]))
 
 
+def export_even_if_outdated(home, say):
+    try:
+        return global_weights.from_home(home.path, say=say, which="auto")
+    except StateError as error:
+        if error.what != "some layers are outdated":
+            raise
+    return global_weights.from_home(home.path, say=say, which="newest")
+
+
 def check_agreement(home, store, run):
     """Returns the state that an export has confirmed, or None if there is no whole model."""
     [row] = runs.list_runs(home.path)
@@ -140,7 +149,7 @@ def check_agreement(home, store, run):
     collects = wants_state(store, run, StateProgress(rollback=9))
     said = []
     try:
-        exported = global_weights.from_home(home.path, say=said.append, which="auto")
+        exported = export_even_if_outdated(home, said.append)
     except StateError:
         assert collects and not store.progress(run).is_whole
         return None

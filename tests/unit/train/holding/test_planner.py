@@ -257,8 +257,8 @@ def test_fewer_bits_where_only_they_fit(monkeypatch) -> None:
     monkeypatch.setattr("swarm.train.holding.plan.memory_modes.cpu_bf16_slowdown", lambda: 1.0)
     monkeypatch.setattr("swarm.train.holding.plan.planner.available_bytes", lambda: 10**12)
     found = {}
-    for gigabytes in (2, 3, 4, 5, 6, 8, 16):
-        config = {"fragments": "1:3", "max_memory": gigabytes * 1000 * MB}
+    for gigabytes in (2, 3.2, 4, 5, 6, 8, 16):
+        config = {"fragments": "1:3", "max_memory": round(gigabytes * 1000) * MB}
         try:
             settings = place(run=wide, **config).planner.memory_mode
         except ConfigError:
