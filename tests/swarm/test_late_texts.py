@@ -3,6 +3,7 @@
 import pytest
 
 from swarm.cli import invite
+from swarm.errors import ConfigError
 from swarm.participant.text import text_messages
 from tests.swarm.support import GPTJ, Swarm, peers_in_process, write_run
 from tests.swarm.test_collector import joined
@@ -50,13 +51,11 @@ def test_a_run_of_a_chosen_length_offers_the_command_that_continues_it(tmp_path,
         assert list(ada.home.glob("runs/*/late-text"))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fragments", ["0:2", "0:1"])
-def test_longer_examples_are_trained_whole_or_the_owner_is_told(tmp_path, monkeypatch, fragments):
-    monkeypatch.setattr(text_messages, "WARN_S", 0.0)
+def write_run_with_longer_examples(tmp_path, friends_words):
+    """Returns the run file and the friend's rows, whose prompts have these numbers of words."""
     files = {}
-    for name, words in ("own", 1), ("ada", 40):
-        rows = [{"prompt": f"{number:02} {'word ' * words}?", "completion": name} for number in range(50)]
+    for name, lengths in ("own", [1] * 50), ("ada", friends_words):
+        rows = [{"prompt": f"{at:02} {'word ' * words}?", "completion": name} for at, words in enumerate(lengths)]
         files[name] = str(write_jsonl(tmp_path / name / "rows.jsonl", rows))
     file = write_run(
         tmp_path,
@@ -66,9 +65,26 @@ def test_longer_examples_are_trained_whole_or_the_owner_is_told(tmp_path, monkey
         access={"join": "invite"},
         averaging={"adaptive": True, "tokens_per_round": 1024},
     )
+    return file, files["ada"]
+
+
+@pytest.mark.slow
+def test_a_stage_for_which_every_prompt_is_too_long_is_told_why(tmp_path):
+    file, rows = write_run_with_longer_examples(tmp_path, [40] * 50)
     with peers_in_process() as make:
         owner = joined(make, tmp_path / "owner", new_swarm=True, run=str(file))
-        invitation = invitation_of(owner) | {"data": files["ada"]}
+        with pytest.raises(ConfigError, match="every prompt is too long"):
+            joined(make, tmp_path / "friend", **invitation_of(owner) | {"data": rows}, fragments="0:1")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fragments", ["0:2", "0:1"])
+def test_longer_examples_are_trained_whole_or_the_owner_is_told(tmp_path, monkeypatch, fragments):
+    monkeypatch.setattr(text_messages, "WARN_S", 0.0)
+    file, rows = write_run_with_longer_examples(tmp_path, [40, 1] * 25)
+    with peers_in_process() as make:
+        owner = joined(make, tmp_path / "owner", new_swarm=True, run=str(file))
+        invitation = invitation_of(owner) | {"data": rows}
         ada = joined(make, tmp_path / "friend", **invitation, name="ada", fragments=fragments)
         for peer in ada, owner:
             peer.participant.start_training()

@@ -41,7 +41,15 @@ def invalid_position(why: str) -> StateError:
     return StateError("the position in the data is not valid", why=why[:200], do=do)
 
 
-def empty_source(name: str, why: str = "every document is empty or held out") -> ConfigError:
+def empty_source(name: str) -> ConfigError:
     key = name if name == "data" else f"sources.{name}"
     do = f"check the files of {key}, or lower held_out_percent"
-    return ConfigError(f"the source {name!r} has no training data", why=why, do=do)
+    return ConfigError(f"the source {name!r} has no training data", why="every document is empty or held out", do=do)
+
+
+def empty_epoch(name: str) -> ConfigError:
+    return ConfigError(
+        f"the source {name!r} has no training data for this peer",
+        why="a whole epoch yields no row, as when every prompt is too long for this peer's rows",
+        do="hold the whole model with the memory for longer rows, or start a run with a larger --sequence-length",
+    )

@@ -7,7 +7,7 @@ do. A thread loads the current block and those that will probably follow, so a p
 import threading
 from collections.abc import Callable
 
-from swarm.data.base.text_stream import empty_source
+from swarm.data.base.text_stream import empty_epoch
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.shared.division import Division, Place
 from swarm.data.shared.pass_split import Slots
@@ -118,7 +118,7 @@ class DividedFeed(Feed):
         rows = self._source.read_block(self._blocks, *divmod(missing[0], self._blocks.num_blocks))
         self._empty_blocks = 0 if rows else self._empty_blocks + 1
         if self._empty_blocks > EMPTY_PASSES * self._blocks.num_blocks:
-            raise empty_source(self.name, "a whole epoch yields no row")
+            raise empty_epoch(self.name)
         with self._changed:
             self._loaded[missing[0]] = rows
             self._had_rows = self._had_rows or bool(rows)

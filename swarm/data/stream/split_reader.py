@@ -16,7 +16,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config import RunConfig
 from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng
-from swarm.data.base.text_stream import TextClosed, empty_source
+from swarm.data.base.text_stream import TextClosed, empty_epoch
 from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.shared.chunk_store import ChunkStore
@@ -183,7 +183,7 @@ class SplitReader:
                 return count * len(self._source.chunks)
             self.split.mark_read((block * CHUNK_SLOTS, (block + 1) * CHUNK_SLOTS))
             empty += 1
-        raise empty_source(self._source.name, "a whole epoch yields no row")
+        raise empty_epoch(self._source.name)
 
     def is_ready(self) -> bool:
         """Whether `next_row` would not wait for a chunk. If it would, that chunk is asked for."""
