@@ -378,7 +378,7 @@ def test_a_trainer_stays_in_its_run_while_its_data_loader_yields():
             pass
 
         def train(self):
-            _close_after_training(peer)
+            _close_after_training(peer, sys._getframe())
             wait_until(lambda: not stacks or peer.close.called, timeout_s=30, what="a look at each stack")
             time.sleep(0.2)
             assert not peer.close.called

@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+from swarm.errors import HomeError
 from swarm.events import Validation
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
@@ -170,7 +171,8 @@ def test_a_checkpoint_that_cannot_be_written_is_a_warning_and_training_goes_on(t
         folder = run / "checkpoints"
         shutil.rmtree(folder, ignore_errors=True)
         folder.write_text("in the way")
-        peer.participant.write_checkpoint()
+        with pytest.raises(HomeError):
+            peer.participant.write_checkpoint()
         [warning] = texts(peer, "warning")[-1:]
         assert warning.startswith("a checkpoint was not written; training continues: ") and str(folder) in warning
         wait_for_rounds([peer])
@@ -194,7 +196,8 @@ def test_a_full_disk_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
                 while True:
                     file.write(b"0" * 65536)
                     file.flush()
-            peer.participant.write_checkpoint()
+            with pytest.raises(HomeError):
+                peer.participant.write_checkpoint()
             assert [text for text in texts(peer, "warning") if "checkpoint was not written" in text and "full" in text]
             wait_for_rounds([peer])
             filler.unlink()
