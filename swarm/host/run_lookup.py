@@ -21,10 +21,10 @@ from swarm.units import is_path
 
 _SET_AT_START = re.compile(
     r"\w+_digests?|extras_bytes|cuts|towers|invitations_have_key|tokenizer_revision"
-    r"|model\.(revision|new_rows)|sources\.[^.]+\.(held_out_by|ignored_marks)"
+    r"|model\.(revision|new_rows)|sources\.[^.]+\.(held_out_by|ignored_marks|cut_prompts|longest_example)"
 )
 _SET_IF_LEFT_OUT = re.compile(
-    r"nonce|model\.lora\.(targets|expert_rank)|sources\.[^.]+\.(revision|commit|files_digest)"
+    r"nonce|model\.lora\.(targets|expert_rank|correction_rank)|sources\.[^.]+\.(revision|commit|files_digest)"
 )
 
 
@@ -59,7 +59,7 @@ def _has_settings(stored: RunConfig, written: RunConfig, file: Path) -> bool:
 
     def may_differ(key: str, value: Any, stored_value: Any) -> bool:
         if key.startswith(("train.", "averaging.")):
-            return given is not None and key not in given
+            return key == "train.default_rate" or (given is not None and key not in given)
         if key == "model.source" or (key == "model.config" and is_from_folder):
             return is_from_folder
         if key == "model.config" and written.model.source is not None:  # it is merged with the model's own

@@ -1,12 +1,12 @@
 """Downloads a model from a live swarm for a command. What is large goes to a folder in which the same command continues
-after a kill, and which is deleted at the exit once the download is complete."""
+after a kill, and which is deleted at the exit once the download is complete, unless the export has failed."""
 
 import atexit
 import contextlib
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from filelock import FileLock
@@ -28,11 +28,29 @@ from swarm.train.holding.model_sharing import ModelReceiver
 ABANDONED_S = 7 * 86_400
 """An interrupted download is deleted after this time"""
 
+_complete: set[Path] = set()
+"""The downloads that are deleted at the exit"""
+
+
+@contextlib.contextmanager
+def keeping_downloads() -> Iterator[None]:
+    """If the body fails, keep what it has downloaded, so that the next attempt does not take hours again."""
+    earlier = set(_complete)
+    try:
+        yield
+    except BaseException:
+        _complete.intersection_update(earlier)
+        raise
+
 
 def fetch_weights(
-    observer: Observer, numels: Mapping[int, int], home: Path | None, say: Callable[[str], None]
+    observer: Observer,
+    numels: Mapping[int, int],
+    home: Path | None,
+    say: Callable[[str], None],
+    digests: Sequence[str] = (),
 ) -> list[GlobalState]:
-    """The states of these fragments without their momentum. Raises SwarmError."""
+    """The states of these fragments without their momentum: by default the newest ones. Raises SwarmError."""
     num_bytes = 4 * sum(numels.values())
     num_buffers = outer_step.num_buffers(observer.run)
     states = []
@@ -43,7 +61,12 @@ def fetch_weights(
         spool = _spool_in(folder, num_bytes)
         for index, numel in numels.items():
             say(f"fragment {index + 1} of {len(numels)}")
-            states.append(observer.fetch(index, numel=numel, num_buffers=num_buffers, spool=spool, with_buffers=False))
+            digest = digests[index] if digests else ""
+            states.append(
+                observer.fetch(
+                    index, numel=numel, num_buffers=num_buffers, spool=spool, with_buffers=False, digest=digest
+                )
+            )
     return states
 
 
@@ -90,7 +113,13 @@ def _download_folder(name: str, num_bytes: int, home: Path | None) -> Iterator[P
         yield folder
     except OSError as error:
         raise HomeError(f"cannot write the model to {folder}", why=str(error), do="free some disk space") from None
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    _complete.add(folder)
+    atexit.register(_remove_if_used, folder)
+
+
+def _remove_if_used(folder: Path) -> None:
+    if folder in _complete:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _lasting_folder(name: str, home: Path | None) -> Path | None:

@@ -7,6 +7,7 @@ import tempfile
 import textwrap
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,8 @@ from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
 from swarm.host.hardware.device import release_cached_memory
 from swarm.host.presets import run_file
 from swarm.host.program import runnable
+from swarm.model.fragments import frozen_counts
+from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.post_training import format_groups, format_pairs
@@ -45,12 +48,14 @@ from swarm.new_run.recipe_notes import recipe_notes
 from swarm.new_run.settings import USUAL_SWARM
 from swarm.new_run.source_samples import first_rows, sample_rows, source_sizes
 from swarm.new_run.start_notes import describe_access
+from swarm.participant.entry.base_rounding import is_rounded, with_needed_correction, with_training_kept
 from swarm.participant.post_training import describe_objective, find_reward
+from swarm.participant.text.long_rows import describe_cut, longest_example, plan_long_rows
 from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.training_text import vocabulary_of
 from swarm.train.holding.checks.device_check import check_for_forecast
 from swarm.train.holding.checks.precision_check import PrecisionCheck
-from swarm.train.holding.model_details import previewed_run
+from swarm.train.holding.model_details import previewed_folder, previewed_run
 from swarm.train.holding.model_growth import with_grown_model
 from swarm.train.holding.plan.disk_needs import disk_needs, disk_shortage, free_disk_bytes, without_cached
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan, planner_of
@@ -107,13 +112,28 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
         yield from _item("model", note)
     text_tokens = {name: size.tokens for name, size in sizes.items()}
     advice = list(plan_warnings(run, config, text_tokens))
+    folder = previewed_folder(run, config)
     run = previewed_run(run, config, given_file, files=files, emit=events.append)
+    run = _with_judged_base(run, config, folder, files, events.append)
     for event in events:
         yield from _item("warning" if isinstance(event, Warning) else event.name, event.text)
     yield from _item("method", _describe_method(run))
-    yield from _needs(run, config, sample, max(passes_by_source(run, text_tokens).values(), default=1.0))
+    yield from _needs(run, config, files, sample, max(passes_by_source(run, text_tokens).values(), default=1.0))
     for warning in advice:
         yield from _item("warning", runnable(warning))
+
+
+def _with_judged_base(
+    run: RunConfig, config: PeerConfig, folder: str | None, files: LocalFiles, emit: Callable[[Check], object]
+) -> RunConfig:
+    """The base that a start would choose, unless that takes a download or minutes."""
+    if not is_rounded(run):
+        return run
+    if folder is None or sum(frozen_counts(build_skeleton(run)).values()) > LARGEST_LOADED_MODEL:
+        emit(Check("model", "the start tries the rounded base on your rows, and keeps more bits if it needs them", 0.0))
+        return run if folder is None else with_needed_correction(run, folder)
+    device, _, config = check_for_forecast(config)
+    return with_training_kept(run, config, device, folder=folder, files=files, cache=None, emit=emit)
 
 
 def _has_several_parts(run: RunConfig) -> bool:
@@ -241,7 +261,7 @@ def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) ->
     return empty
 
 
-def _needs(run: RunConfig, config: PeerConfig, sample: Batch, text_passes: float) -> Iterator[str]:
+def _needs(run: RunConfig, config: PeerConfig, files: LocalFiles, sample: Batch, text_passes: float) -> Iterator[str]:
     device, why, config = check_for_forecast(config)
     yield from _item("device", f"{device}: {why}")
     costs = costs_of(run)
@@ -255,7 +275,7 @@ def _needs(run: RunConfig, config: PeerConfig, sample: Batch, text_passes: float
             raise
         yield from _item("memory", "too little to train: this peer would serve the text and collect the result")
     else:
-        yield from _memory(plan)
+        yield from _memory_with_long_rows(plan, files, config, device)
         yield from warnings
         for event in preview_precision(plan, config, device):
             yield from _item("warning" if isinstance(event, Warning) else "compute", runnable(event.text))
@@ -348,6 +368,16 @@ def _plan_with_text(run: RunConfig, config: PeerConfig, device: torch.device) ->
     return plan, warnings
 
 
+def _memory_with_long_rows(
+    plan: HoldingPlan, files: LocalFiles, config: PeerConfig, device: torch.device
+) -> Iterator[str]:
+    longest = longest_example(plan.planner.run, files, config.base)
+    plan = plan_long_rows(plan, longest, partial(plan_holding, config=config, device=device, statuses={}, peer_id=""))
+    yield from _memory(plan)
+    if longest > plan.longest_row:
+        yield from _item("warning", describe_cut(plan, longest))
+
+
 def _memory(plan: HoldingPlan) -> Iterator[str]:
     """What this peer needs for its own training, and what it may take beyond that to serve others."""
     most, needed = plan.memory_plan, plan.needed
@@ -373,8 +403,7 @@ def preview_precision(plan: HoldingPlan, config: PeerConfig, device: torch.devic
     run = plan.planner.run
     mode = plan.planner.memory_mode
     events: list[Any] = []
-    options: dict[str, Any] = {"may_widen": config.weights != "bf16", "emit": events.append}
-    check = PrecisionCheck(run, mode, device, **options)
+    check = PrecisionCheck(run, mode, device, emit=events.append)
     if not (check.is_needed and is_pretrained(run)):
         return []
     first, end = (sum(size.num_blocks for size in plan.planner.sizes[:cut]) for cut in plan.fragment_span)
@@ -384,7 +413,7 @@ def preview_precision(plan: HoldingPlan, config: PeerConfig, device: torch.devic
         mode = replace(mode, home=None)
         held = mode.build_model(run, device, part=plan.fragment_span, weights_from=config.base, with_states=False)
         mode.prepare_model(held.model, device)
-        PrecisionCheck(run, mode, device, **options).check_first_stage(held.stage, config.base)
+        PrecisionCheck(run, mode, device, emit=events.append).check_first_stage(held.stage, config.base)
         del held
         gc.collect()  # a model has reference cycles
         release_cached_memory()

@@ -31,7 +31,7 @@ from swarm.config.data import CHAT_FORMATS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.found_format import with_mixed_files
-from swarm.data.sources.text_size import TextSize, measure_text
+from swarm.data.sources.text_size import LONGEST_ROW, TextSize, longest_possible_row, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.data.text.tokenizer_files import read_tokenizer_files
 from swarm.errors import ConfigError
@@ -58,8 +58,8 @@ from swarm.new_run.post_training import (
 )
 from swarm.new_run.pretraining_config import fit_for_pretraining, with_config_values, with_context
 from swarm.train.holding.model_growth import with_enough_rows
-from swarm.train.holding.plan.memory_planner import DoesNotFit, planner_of
-from swarm.train.holding.plan.planner import plan_chain, plan_holding
+from swarm.train.holding.plan.memory_planner import planner_of
+from swarm.train.holding.plan.planner import machines_needed
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.units import format_bytes
 
@@ -82,6 +82,9 @@ USUAL_STEPS, FEWEST_STEPS, LARGEST_STEP_TOKENS = 800, 20, 8192
 """The batch size grows only once a run has the usual number of steps, since many small steps parallelise better than a
 few large ones"""
 WARMUP_SHARE, INNER_RAMP_STEPS = 0.03, 5
+FULL_WARMUP_STEPS, LONGEST_WARMUP_SHARE = 20, 0.25
+"""A short run on all pretrained weights warms up for longer if its rate is a default. Should that be too high, three
+steps would damage the model before any validation could show it"""
 FP32_BASE_PARAMETERS = 200_000_000
 """A smaller base that is not stored in bfloat16 is kept in fp32"""
 BASE_MEMORY_SHARE = 0.5
@@ -99,7 +102,9 @@ UPLOAD_SHARE = 0.2
 """Maximum share of the time for which timer-triggered rounds may saturate a connection"""
 FRIEND_BASE_BYTES = 4_000_000_000
 """The largest base that leaves room for training on an ordinary laptop or GPU with 8 GB"""
-USUAL_LIMIT, HIGHEST_LIMIT = 1024, 32_768
+MOST_LEFT_OUT = 0.5
+"""A new run is refused if a larger share of its examples cannot be trained"""
+USUAL_LIMIT = 1024
 """Rows exceed the usual limit only for examples that need it, since attention gets slower with the length"""
 
 
@@ -179,7 +184,9 @@ def choose_settings(
         run = _with_inherited_objective(run)
     if design is not None:
         run, planned = design(run)
-        given = {**planned, **given}
+        # Its context follows from its size, so the user has no other model to turn to.
+        cuts = {"data.cut_prompts": True} if any(one.format != "text" for one in run.sources.values()) else {}
+        given = {**planned, **cuts, **given}
     if from_scratch:
         run = with_random_weights(run, given)
         given = {key: value for key, value in given.items() if key != "model.revision"}
@@ -200,19 +207,30 @@ def choose_settings(
     )
     run = with_settings(run, given, without=("train", "averaging", "phases"))
 
-    def longest_row(needed: float) -> int:
+    def fitting_row(needed: float) -> int:
         sampled = PROMPTS_PER_STEP * PhaseConfig.group_size if run.objective.samples_answers else 0
         memory = memory_bytes or int(ROW_MEMORY_SHARE * _memory_bytes())
-        chosen: int | None = given.get("train.sequence_length")
-        return chosen or row_limit(run, config, needed, memory_bytes=memory, sampled_at_once=sampled)
+        return row_limit(run, config, needed, memory_bytes=memory, sampled_at_once=sampled)
+
+    def longest_row(needed: float) -> int:
+        return given.get("train.sequence_length") or fitting_row(needed)
 
     run = run if source is None else with_prompt_rows(run, tokenizer, source, longest_row=longest_row)
-    size = measure_text(run, tokenizer, LocalFiles(), with_hub=True)
+    positions = longest_possible_row(run)
+    size = measure_text(run, tokenizer, LocalFiles(), with_hub=True, longest_row=positions)
     if text.hub is not None and size.tokens >= ONE_EPOCH_TOKENS:
         epochs = epochs or 1.0
     has_examples = any(one.format != "text" for one in run.sources.values())
     run = _with_enough_held_out(run, size.documents) if has_examples else run
     most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
+    if has_examples and size.longest > min(most, positions):
+        # A longer example gets a row of its own, unless the run's rows become the model's context.
+        has_one_length = from_scratch or given.get("averaging.mode") == "sync"
+        own_row = most if has_one_length else max(most, fitting_row(size.longest))
+        if own_row != positions and size.longest > min(own_row, positions):
+            size = measure_text(run, tokenizer, LocalFiles(), with_hub=True, longest_row=own_row)
+        _check_examples_fit(size, own_row)
+    _check_template_fits(size)
     others = {key: value for key, value in given.items() if key != "train.total_tokens"}
     train = _steps_for(run, size, most=most, epochs=epochs, given=others)
     has_own_length = given.get("train.total_tokens", train.total_tokens) != train.total_tokens
@@ -221,6 +239,9 @@ def choose_settings(
     has_own_texts = text.hub is None and not run.averaging.method.is_exact
     if has_own_texts and not has_own_length and not given.keys() & {"phases", "phases.tokens"}:
         train = replace(train, epochs=epochs or min(DEFAULT_EPOCHS, round(train.total_tokens / max(1, size.tokens), 1)))
+    if not (lora or from_scratch or learning_rate or "train.learning_rate" in given):
+        gentle = rounded(min(FULL_WARMUP_STEPS * train.step_tokens, LONGEST_WARMUP_SHARE * train.total_tokens))
+        train = replace(train, warmup_tokens=max(train.warmup_tokens, gentle))
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
     rate = float(f"{rate * run.objective.rate_factor:.2g}")
     run = replace(run, train=replace(train, learning_rate=learning_rate or rate))
@@ -231,6 +252,25 @@ def choose_settings(
     run = with_settings(replace(run, averaging=averaging), given)
     chosen_keys = [*given, "train.learning_rate"] if learning_rate else list(given)
     return with_long_run_defaults(run, chosen_keys, is_pretrained=not from_scratch), size
+
+
+def _check_examples_fit(size: TextSize, longest_row: int) -> None:
+    if size.too_long > MOST_LEFT_OUT:
+        raise ConfigError(
+            f"about {100 * size.too_long:.0f} % of the examples are longer than a row ({longest_row:,} tokens)",
+            why="the model's positions or the memory allow no more, and a cut prompt may lack what its answer needs",
+            do="choose a model with more positions, or a larger --sequence-length for stages. To train on the two ends "
+            "of each prompt, add --set cut_prompts=true",
+        )
+
+
+def _check_template_fits(size: TextSize) -> None:
+    """If the template refuses all chats, the reader has a more exact error."""
+    if MOST_LEFT_OUT < size.refused < 1:
+        raise ConfigError(
+            f"the tokenizer's chat template refuses about {100 * size.refused:.0f} % of the chats",
+            do="check their roles and order, or use a tokenizer with another template",
+        )
 
 
 def with_changed_model(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
@@ -385,29 +425,18 @@ def with_fitting_base(run: RunConfig, config: PeerConfig, say: Callable[[str], o
     return quantized
 
 
-def with_exact_base(run: RunConfig, config: PeerConfig, say: Callable[[str], object]) -> RunConfig:
+def with_exact_base(run: RunConfig, config: PeerConfig) -> RunConfig:
     """For a base with a merged adapter, whose changes are often below the resolution of bfloat16: fp32 if that fits."""
     if (lora := run.model.lora) is None:
         return run
     exact = replace(run, model=replace(run.model, lora=replace(lora, base="fp32")))
-    if with_fitting_base(exact, config, lambda text: None) is exact:
-        return exact
-    say(f"a base in {lora.base} rounds away a part of the merged adapter. To keep all: --set model.lora.base=fp32")
-    return run
+    return exact if with_fitting_base(exact, config, lambda text: None) is exact else run
 
 
 def _saves_machines(run: RunConfig, quantized: RunConfig, config: PeerConfig) -> bool:
     device, _ = choose_device("cuda" if config.device == "all" else config.device, config.threads)
-    needed = _machines_needed(run, config, device)
-    return needed > 1 and _machines_needed(quantized, config, device) < needed
-
-
-def _machines_needed(run: RunConfig, config: PeerConfig, device: torch.device) -> float:
-    try:
-        plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
-    except DoesNotFit:
-        return math.inf
-    return len(plan_chain(plan, config, device)) or math.inf
+    needed = machines_needed(run, config, device)
+    return needed > 1 and machines_needed(quantized, config, device) < needed
 
 
 def with_random_weights(run: RunConfig, given: Mapping[str, Any] | None = None) -> RunConfig:
@@ -444,7 +473,7 @@ def with_trained_context(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
 def row_limit(run: RunConfig, config: Any, needed: float, *, memory_bytes: int, sampled_at_once: int = 0) -> int:
     """The usual limit, doubled until a row has `needed` tokens, as far as the model allows and one peer can train all
     of it in `memory_bytes`. `sampled_at_once`: answers whose key-value cache takes memory as well."""
-    highest = min(max_positions(config) or HIGHEST_LIMIT, HIGHEST_LIMIT)
+    highest = min(max_positions(config) or LONGEST_ROW, LONGEST_ROW)
     limit = min(USUAL_LIMIT, highest)
     while limit < min(needed, highest):
         longer = min(2 * limit, highest)

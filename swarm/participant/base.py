@@ -30,7 +30,7 @@ from swarm.averaging.state.roster import is_owner
 from swarm.averaging.state.vectors import SMALL_VALUES
 from swarm.codec.compiled import use_kernels
 from swarm.config import PeerConfig
-from swarm.errors import ConfigError, HomeError, SwarmError
+from swarm.errors import ConfigError, HomeError, StateError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host import operations
 from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
@@ -377,13 +377,13 @@ class BaseParticipant(ABC):
             if self.phase is not PeerPhase.ACTIVE:
                 continue
             if self.company is not None and self.company.asks_for_checkpoint():
-                await asyncio.to_thread(self.write_checkpoint)
+                await asyncio.to_thread(self.try_checkpoint)
             if self._saver.autosave.is_due(self.averager):
-                await asyncio.to_thread(self.write_checkpoint, is_regular=True)
+                await asyncio.to_thread(self.try_checkpoint, is_regular=True)
             if (averager := self.averager) is not None and self.trainer is not None:
                 autosave = self._saver.autosave
                 if await asyncio.to_thread(autosave.lacks_room, self.entry.store.checkpoints, averager.states()):
-                    await asyncio.to_thread(self.write_checkpoint)  # it fails at once, and warns
+                    await asyncio.to_thread(self.try_checkpoint)  # it fails at once, and warns
                 averager.awaits_disk = autosave.keeps_failing() and not self._others_keep(averager.held())
                 noted = await asyncio.to_thread(self._save_position, averager, noted)
 
@@ -438,25 +438,29 @@ class BaseParticipant(ABC):
         for event in self._reporter.events(self, own, others):
             self.bus.emit(event)
 
-    def write_checkpoint(self, *, is_regular: bool = False) -> str | None:
-        """Save the global state as it is now, and after a stop also the work that it lacks. Returns the reason if the
-        state is not saved, as on a full disk."""
+    def write_checkpoint(self, *, is_regular: bool = False) -> None:
+        """Save the global state as it is now, and after a stop also the work that it lacks. Raises HomeError, as on a
+        full disk, and StateError if the state is damaged."""
         averager = self.averager
         self._contributors.save(averager, self.alive_statuses)
         if averager is None or self.phase >= PeerPhase.AGREEING or not self._writes_checkpoints():
-            return None
+            return
         if self.phase is not PeerPhase.STOPPED or self.trainer is None:
-            problem = self._saver.write_checkpoint(averager, is_regular=is_regular)
+            self._saver.write_checkpoint(averager, is_regular=is_regular)
         elif not self._will_resume():
-            problem = self._saver.write_last_checkpoint(averager)
+            self._saver.write_last_checkpoint(averager)
         elif self.is_saved and (self._is_cut_off() or (self._has_saved_last_round and self.others_train())):
-            return None  # it would be of a fork, or be outdated by others' rounds while it is written
+            return  # it would be of a fork, or be outdated by others' rounds while it is written
         else:
             with self.boundary.postponed():
-                problem = self._saver.write_everything(averager, self.trainer.fragment_optimizers())
+                self._saver.write_everything(averager, self.trainer.fragment_optimizers())
         if averager.synchroniser.unsaved:
             self.network.submit(averager.synchroniser.on_checkpoint(self._saver.autosave.versions))
-        return problem
+
+    def try_checkpoint(self, *, is_regular: bool = False) -> None:
+        """`write_checkpoint` for a caller that goes on in any case. A peer that trains has warned of a failure."""
+        with contextlib.suppress(HomeError, StateError):
+            self.write_checkpoint(is_regular=is_regular)
 
     def _writes_checkpoints(self) -> bool:
         return True
@@ -479,7 +483,7 @@ class BaseParticipant(ABC):
         if self.averager is not None and self.trainer is not None:
             # Others would move on meanwhile. A lone round can wait, and would only slow the saving down.
             self.averager.leaving |= bool(self.network.directory.alive()) and not self._is_cut_off()
-            self.write_checkpoint()
+            self.try_checkpoint()
 
     def announce_saved(self) -> None:
         """Tell the user that the rest of leaving may be cut short."""
@@ -499,7 +503,9 @@ class BaseParticipant(ABC):
                 self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))
             if warning := outdated_model_warning(self.averager):
                 self.bus.emit(warning)
-            self._has_saved_last_round = self.write_checkpoint() is None
+            with contextlib.suppress(HomeError, StateError):  # the ending tries again
+                self.write_checkpoint()
+                self._has_saved_last_round = True
         with contextlib.suppress(Exception):
             self._emit_progress()
 
@@ -555,7 +561,7 @@ class BaseParticipant(ABC):
         with self._closing:
             self._stop_training()
             if self.trainer is not None and not self.is_saved:
-                self.write_checkpoint()  # after an error this is what resumes
+                self.try_checkpoint()  # after an error this is what resumes
             if (averager := self.averager) is not None:
                 with contextlib.suppress(Exception):
                     self.network.run(averager.stop(), timeout_s=10)
@@ -563,7 +569,7 @@ class BaseParticipant(ABC):
                     with contextlib.suppress(HomeError, OSError):
                         save_if_newer(self.entry.store, amendment)
                 if self.phase is PeerPhase.STOPPED and self.trainer is not None:
-                    self.write_checkpoint()  # a commit may have arrived since the last one
+                    self.try_checkpoint()  # a commit may have arrived since the last one
                 if self.company is not None:
                     self.company.save()
                 self.averager = None

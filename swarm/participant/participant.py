@@ -26,7 +26,7 @@ from swarm.config.loop import own_loop_error
 from swarm.config.peer import TEXT_TIMEOUT_S
 from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.data.shared.manifest import file_sources
-from swarm.errors import SwarmError
+from swarm.errors import ConfigError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.hardware.device import device_name
 from swarm.host.hardware.retention import MINIMAL_RETENTION
@@ -45,6 +45,7 @@ from swarm.participant.entry.run_choice import choose_run
 from swarm.participant.entry.run_folder import RunChoice, noted_files
 from swarm.participant.peer_text import PeerText
 from swarm.participant.phase import PeerPhase
+from swarm.participant.result.answering import Answerer, compute_for_answers
 from swarm.participant.roles import (
     Collecting,
     Connecting,
@@ -210,7 +211,14 @@ class Participant(BaseParticipant):
             if self.phase is PeerPhase.JOINING:
                 self._restore_state(holding, held, builder)
         if config.new_swarm:
-            self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
+            self.try_checkpoint()  # initial weights that came from a folder are on no other disk yet
+        elif joining.plan is not None and joining.plan.fragment_span != (0, self.run.fragments):
+            self._keep_initial_stage()
+
+    def _keep_initial_stage(self) -> None:
+        """Save a stage's untrained weights, to which the run returns if its default rate does harm."""
+        if self.run.train.default_rate is not None and not self.swarm_tokens():
+            self.try_checkpoint()
 
     def _provide(self, role: Providing, builder: PartBuilder) -> None:
         self.role = role
@@ -268,8 +276,7 @@ class Participant(BaseParticipant):
         position = self.restore(weights, spare_disk=disk, retention=plan.planner.memory_mode.retention)
         if text.shared is not None and self.averager is not None:
             text.shared.follow_additions(self.averager)
-        may_widen = self.config.weights != "bf16"
-        precision = PrecisionCheck(run, plan.planner.memory_mode, self._device, may_widen=may_widen, emit=self.bus.emit)
+        precision = PrecisionCheck(run, plan.planner.memory_mode, self._device, emit=self.bus.emit)
         precision.check_first_stage(held.stage, self.entry.base_folder)
         plan = dataclasses.replace(plan, precision=precision)
         stream = LazyText(lambda: text.open(position, is_whole_model=is_whole, longest_row=plan.longest_row))
@@ -353,6 +360,7 @@ class Participant(BaseParticipant):
         if trainer.is_whole_model:
             return trainer, Training(role.inputs, role.plan, role.held_tensors, role.stream, None)
         mover = role.builder.build_mover(averager, trainer, role.held, role.plan, role.stream)
+        mover.on_loaded = self._keep_initial_stage
         if role.inputs.balance is not None:
             mover.text_share = role.inputs.balance.sole_share
         return trainer, Training(role.inputs, role.plan, mover.tensors, role.stream, mover)
@@ -384,6 +392,8 @@ class Participant(BaseParticipant):
             fields["time_shares"] = self.trainer.time_shares if self._is_training() else None
         if self._is_training():
             fields["serving"] = span
+        elif self.handover is not None and self.handover.answerer is not None:
+            fields["serving"] = self.handover.answerer.span
         if self._recovery is not None:
             fields["health"] = self._recovery.health
         text = self._peer_text()
@@ -429,13 +439,16 @@ class Participant(BaseParticipant):
             if isinstance(error, RewardError):  # the weights are sound, so they go into a last round
                 self.leave()
                 raise error
+            if isinstance(error, ConfigError):  # starting again would not help
+                raise error
             raise SwarmError(
                 "training failed with an error",
                 why=f"{type(error).__name__}: {error}",
                 do="start again: the same command resumes; -v shows where it happened",
             ) from error
-        if self._recovery is not None and self._recovery.error is not None:
-            raise self._recovery.error
+        for watch in (self._recovery, self._device_watch):
+            if watch is not None and watch.error is not None:
+                raise watch.error
         return super().leave_reason()
 
     def leave(self) -> None:
@@ -445,6 +458,17 @@ class Participant(BaseParticipant):
         for text in self.shared_text, self.text_balance:
             if text is not None and not self.is_complete():
                 text.warn_before_leaving()
+
+    def keep_serving(self) -> None:
+        """With `--stay`, a peer that holds a part of the model also answers with it."""
+        super().keep_serving()
+        if not (self.config.stay and self.handover is not None and isinstance(self.role, Holding)):
+            return
+        if self.trainer is not None:
+            compute = self.trainer.serving.compute
+        else:
+            compute = compute_for_answers(self.role.plan, self.role.held_tensors, self._device)
+        self.handover.answer_with(Answerer(self.run, compute, self.network))
 
     def close(self) -> None:
         if self.shared_text is not None:

@@ -527,10 +527,10 @@ class Peer:
         watch.poll(time.monotonic(), Computing.now(has_stepped=participant.trainer.tokens > 0, cpu_s=cpu_s))
         if watch.error is not None:
             self._log.write(f"error: {watch.error}")
-            give_up(watch.error, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
+            give_up(watch.error, save=participant.try_checkpoint, report=lambda error: _report(error, self._config))
 
     def _shut_down(self, participant: Participant, step: Callable[[], None]) -> None:
-        run_or_exit(step, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
+        run_or_exit(step, save=participant.try_checkpoint, report=lambda error: _report(error, self._config))
 
     def _wait_for_monitors(self) -> None:
         if not self._stop.asked:

@@ -16,7 +16,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config import RunConfig
 from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng
-from swarm.data.base.text_stream import TextClosed, empty_source
+from swarm.data.base.text_stream import TextClosed, empty_epoch
 from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.shared.chunk_store import ChunkStore
@@ -60,8 +60,9 @@ _Rows = list[PackedRow] | _Windows
 class ChunkRows:
     """Builds the rows of one chunk of shared text for one epoch.
 
-    The rows depend only on the run, the epoch and the chunk, so all peers build the same ones and can divide them. Each
-    epoch shuffles and packs the samples anew.
+    The rows depend only on the run, the epoch and the chunk, so all peers build the same ones and can divide them. The
+    exception is a peer that lacks the memory for the chunk's longest example. Each epoch shuffles and packs the
+    samples anew.
 
     The rows of one source, or of a part that was added to it, in one phase. Safe from any thread, and simulated peers
     can share one."""
@@ -96,6 +97,7 @@ class ChunkRows:
             warn=warn,
             train_on_inputs=source.train_on_inputs,
             fill_rows=source.fill_rows,
+            cut_prompts=source.cut_prompts,
         )
         self._source = source
         self._order: tuple[int, list[TextChunk]] = -1, []
@@ -181,7 +183,7 @@ class SplitReader:
                 return count * len(self._source.chunks)
             self.split.mark_read((block * CHUNK_SLOTS, (block + 1) * CHUNK_SLOTS))
             empty += 1
-        raise empty_source(self._source.name, "a whole epoch yields no row")
+        raise empty_epoch(self._source.name)
 
     def is_ready(self) -> bool:
         """Whether `next_row` would not wait for a chunk. If it would, that chunk is asked for."""

@@ -20,6 +20,7 @@ from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, overfitting_warning
 from swarm.evaluation.online.measured_peer import ScoringPeer
+from swarm.evaluation.online.rate_watch import RateWatch
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.time_budget import SHORTEST_LOSS_S, TimeBudget, skipped_validation
 from swarm.evaluation.validation_set import ValidationSet
@@ -39,11 +40,14 @@ log = logging.getLogger(__name__)
 class StageValidator:
     """Runs on a thread of its own until `close`. One peer with the first fragment measures, and the others ask it."""
 
-    def __init__(self, peer: ScoringPeer, trainer: Trainer, budget: TimeBudget) -> None:
+    def __init__(
+        self, peer: ScoringPeer, trainer: Trainer, budget: TimeBudget, rate_watch: RateWatch | None = None
+    ) -> None:
         self._peer = peer
         self._trainer = trainer
         self._closed = threading.Event()
         self._budget = budget
+        self._rate_watch = rate_watch
         self._shared = SharedValidation(peer.run, peer.network, peer.entry.store)
         self._own_files = own_validation_files(peer.run, peer.entry.files)
         self._record: ValidationRecord | None = None
@@ -85,16 +89,23 @@ class StageValidator:
 
     def _measurer(self) -> str | None:
         """This peer if it reads its own text, or the owner, or else the peer with the lowest id. None while a stage
-        is missing, since waiting would use up the time budget."""
+        is missing, since waiting would use up the time budget, and while the stages return to earlier weights."""
         peer, access = self._peer, self._peer.run.access
         spans = {peer_id: range(*one.serving) for peer_id, one in peer.alive_statuses.items() if one.serving}
         if not all(any(index in span for span in spans.values()) for index in range(peer.run.fragments)):
+            return None
+        rollback = self._newest_rollback()
+        if any(one.serving and one.health and one.health.rollback < rollback for one in peer.alive_statuses.values()):
             return None
         first = [peer_id for peer_id, span in spans.items() if 0 in span]
         if self._own_files is not None and peer.network.peer_id in first:
             return peer.network.peer_id
         owner = access.owner if access is not None else None
         return min(first, key=lambda peer_id: (peer_id != owner, peer_id), default=None)
+
+    def _newest_rollback(self) -> int:
+        averager = self._peer.averager
+        return averager.changes().rollback_number if averager is not None else 0
 
     @functools.cached_property
     def _held_out(self) -> ValidationSet:
@@ -114,6 +125,7 @@ class StageValidator:
         """The first result has as many rows as the time allows, and the later ones have the same."""
         held_out, budget, first = self._held_out, self._budget, self._record.first if self._record else None
         subset, measured, began_s = held_out.subset_of(first), Measurement(held_out.dataset), budget.spent_s
+        rollback = self._newest_rollback()
         if first is None:
             self._shared.first = None
         with budget.spending("the model") as on_progress:
@@ -127,6 +139,8 @@ class StageValidator:
                 limit_s = budget.loss_s if budget.tokens_per_s else SHORTEST_LOSS_S
                 if first is None and done + 1 >= FEWEST_SEQUENCES and budget.spent_s - began_s > limit_s:
                     break
+        if self._newest_rollback() != rollback:  # some rows were measured on discarded weights
+            return
         subset = measured.covered(subset)
         result = validation_of(measured, subset)
         result = replace(
@@ -160,6 +174,8 @@ class StageValidator:
         self._shared.newest = SharedResult(result=totals, digests=[])
         self._peer.bus.emit(result)
         self._forgetting.check(self._shared.first, result)
+        if self._rate_watch is not None:
+            self._peer.network.run(self._rate_watch.check(self._shared.first, result))
 
     def _watch_for_overfitting(self, result: Validation) -> None:
         record = self._record or ValidationRecord(result.held_out, result, result, result)

@@ -11,20 +11,24 @@ import torch
 
 from swarm.config import LoraConfig, PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.split_check import check_split
 from swarm.data.stream.row_source import check_hub_sources
 from swarm.data.text.cell_values import Note
+from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.model.adapters.experts import fused_names
-from swarm.model.architecture import architecture, from_values, match_folder, read_config
+from swarm.model.adapters.peft_folder import find_adapter
+from swarm.model.architecture import architecture, from_values, is_folder, match_folder, read_config
 from swarm.model.fragments import embedding_rows, find_blocks
 from swarm.model.lora import target_names
 from swarm.model.model_builder import CausalModel, embed_local_config
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.extras import extras_digest, pack_extras
 from swarm.model.support.trial import check_structure, check_wrapper, unused_targets
+from swarm.model.weights.folder_check import check_folder
 from swarm.train.holding.run_warnings import export_limits, prompt_format_warnings, schedule_warnings
 from swarm.train.holding.trained_tokens import with_trained_tokens
-from swarm.train.optim.long_run_defaults import describe_filled, with_file_defaults
+from swarm.train.optim.long_run_defaults import describe_filled, lacks_rate, with_file_defaults
 
 REFUSED_BY_PEFT = dict.fromkeys(("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"), "out_proj")
 """family -> a layer whose adapter PEFT would not load, since fused kernels bypass it"""
@@ -45,8 +49,11 @@ def run_to_start(
     run = as_written if file is None else with_file_defaults(as_written, file)
     if run != as_written:
         notes.extend(describe_filled(as_written, run))
+    if file is not None and lacks_rate(file):
+        run = run.with_default_rate()
     for note in notes:
         emit(Check("model", note, 0.0))
+    check_split(run, files)
     if len(run.phases) > 1:  # a later phase should not fail after days
         check_hub_sources(run, files)
     for warning in (*schedule_warnings(run), *prompt_format_warnings(run, folder)):
@@ -65,10 +72,14 @@ def previewed_run(
     emit: Callable[[Check | Warning], object],
 ) -> RunConfig:
     """`run_to_start` for a run as its file has it, whose model may be a folder."""
-    embedded = embed_local_config(run)
-    folder = config.base if config.base and Path(config.base).expanduser().is_dir() else None
-    folder = folder or (run.model.source if embedded.model.source is None else None)
-    return run_to_start(embedded, file, folder=folder, files=files, emit=emit)
+    return run_to_start(embed_local_config(run), file, folder=previewed_folder(run, config), files=files, emit=emit)
+
+
+def previewed_folder(run: RunConfig, config: PeerConfig) -> str | None:
+    """The folder with the weights of such a run; None if they are on the hub or random."""
+    if config.base and Path(config.base).expanduser().is_dir():
+        return config.base
+    return run.model.source if run.model.source is not None and is_folder(run.model.source) else None
 
 
 def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles, say: Note) -> RunConfig:
@@ -78,6 +89,7 @@ def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles,
     ConfigError for a model that cannot be trained as the run says, and NetworkError."""
     if folder is not None:
         match_folder(folder, architecture(run))
+        _check_weights(folder)
     model = skeleton_from_config(architecture(run)).model
     if run.model.new_rows:
         say(f"the embedding and the head grow by {run.model.new_rows:,} rows, to {embedding_rows(model):,}")
@@ -92,6 +104,16 @@ def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles,
             say(f"PEFT ignores or refuses adapters on {', '.join(named)} of this model: export it merged")
         run = with_trained_tokens(_with_lora(run, lora), folder, files, say)
     return run if folder is None or run.model.source is not None else _with_folder_details(run, folder)
+
+
+def _check_weights(folder: str) -> None:
+    check_folder(Path(folder).expanduser())
+    if find_adapter(folder) is not None:
+        raise ConfigError(
+            f"{folder} has an adapter beside its model",
+            why="a run file would train the model without it",
+            do=f"run `swarm start {folder} DATA`, which merges the two, or move the adapter out of the folder",
+        )
 
 
 def planned_run(run: RunConfig, file: Path, say: Note) -> RunConfig:

@@ -22,7 +22,7 @@ from swarm.averaging.commits.context import DAMAGE_ADVICE
 from swarm.averaging.decisions.common_versions import MOST_INTERVALS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
-from swarm.errors import DiskFull, HomeError
+from swarm.errors import DiskFull, HomeError, StateError
 from swarm.events import Event, Warning
 from swarm.host.files import remove_folder
 from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS
@@ -46,6 +46,7 @@ DISK_SHARE = 0.1
 """Share of the disk space that is free or taken by checkpoints"""
 NEWEST_KEPT = 2
 """The second one stands in if the newest is damaged"""
+NOT_WRITTEN = "a checkpoint was not written"
 
 
 class Autosave:
@@ -73,6 +74,8 @@ class Autosave:
         """until then, a peer waits for versions that other holders save too"""
         self.versions: dict[int, int] = {}
         """of each fragment in the newest checkpoint"""
+        self._initial: Path | None = None
+        """the newest checkpoint, if it has only untrained fragments"""
         self._failing_since: float | None = None
         self._room_check_at = self._next_at
         self._saved_tokens = tokens
@@ -118,10 +121,13 @@ class Autosave:
         num_fragments: int,
         is_regular: bool = False,
         states: list[GlobalState] | None = None,
-    ) -> str | None:
+    ) -> None:
         """Save the global state as it is now, unless the newest checkpoint has it. `position()`: where this peer is in
-        its text; `num_fragments`: of the run. Returns the reason if that fails, and warns while the peer trains.
-        A regular checkpoint has the common versions instead, if they are due. A stopping peer names the `states`."""
+        its text; `num_fragments`: of the run. A regular checkpoint has the common versions instead, if they are due.
+        A stopping peer names the `states`.
+
+        Raises HomeError if it cannot be written, and StateError if the state is damaged, so that no later attempt can
+        succeed. While the peer trains, it also warns."""
         with self._lock:
             began = self._clock()
             common = averager.common_versions
@@ -131,9 +137,12 @@ class Autosave:
             common.on_saved(0.0)
             newest, problem = [state.digest for state in states], None
             self._next_at, self._tokens = began + AUTOSAVE_S, min((state.tokens for state in states), default=0)
-            if not states or newest == self._written or any(state.has_damaged_files for state in states):
+            if not states or newest == self._written:
                 self._latest_at = self._next_at
-                return None
+                return
+            if any(state.has_damaged_files for state in states):
+                self._latest_at = self._next_at
+                raise StateError(NOT_WRITTEN, why="the weights have changed on disk", do=DAMAGE_ADVICE)
             num_bytes = sum(state.num_bytes for state in states)
             reserved_bytes = self._store.reserved_disk_bytes(states)
             has_written = False
@@ -144,6 +153,7 @@ class Autosave:
                 path = checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments, keep=None)
                 for state in states:
                     state_file.rebase(state, path / state_name(state.fragment))
+                self._replace_initial(path, states)
                 _make_room(folder, reserved_bytes)
                 self._written, num_bytes = newest, checkpoint_bytes(path)
                 self.versions = {state.fragment: state.version for state in states}
@@ -153,17 +163,17 @@ class Autosave:
                 problem = error.summary
             except OSError as error:  # an older checkpoint cannot be read
                 problem = str(error)
-            if any(state.has_damaged_files for state in states):  # no amount of waiting would make it succeed
-                self._emit(Warning(f"a checkpoint was not written: {problem}. {DAMAGE_ADVICE}"))
-                return None
+            if any(state.has_damaged_files for state in states):
+                self._emit(Warning(f"{NOT_WRITTEN}: {problem}. {DAMAGE_ADVICE}"))
+                raise StateError(NOT_WRITTEN, why=problem or "", do=DAMAGE_ADVICE)
             if self._written != newest:
                 if self._failing_since is None:
                     self._failing_since = began
                     if not is_stopping and not averager.leaving:
-                        self._emit(Warning(f"a checkpoint was not written: {problem}", FAILURE_TOPIC))
+                        self._emit(Warning(f"{NOT_WRITTEN}: {problem}", FAILURE_TOPIC))
                 wears_disk = has_written and self._budget.steady_interval_s(num_bytes) > MAX_UNSAVED_S
                 self._next_at = self._latest_at = began + (MAX_UNSAVED_S if wears_disk else AUTOSAVE_S)
-                return problem
+                raise HomeError(NOT_WRITTEN, why=problem or "", do="free some disk space, and leave the peer running")
             if self._failing_since is not None and not is_stopping:
                 self._emit(Warning("checkpoints are written again", FAILURE_TOPIC, is_over=True))
             self._failing_since = None
@@ -171,7 +181,13 @@ class Autosave:
             self._next_at = began + interval_s
             self._latest_at = began + MOST_INTERVALS * interval_s
             common.on_saved(interval_s)
-            return None
+
+    def _replace_initial(self, path: Path, states: Sequence[GlobalState]) -> None:
+        """A stage loads its fragments one by one. The first checkpoint is kept longest, so it should have them all."""
+        is_initial = not any(state.tokens for state in states)
+        if self._initial is not None and is_initial and self.versions.keys() <= {one.fragment for one in states}:
+            remove_folder(self._initial)
+        self._initial = path if is_initial else None
 
 
 def save_position(store: RunStore, states: Sequence[GlobalState], position: dict[str, Any]) -> None:

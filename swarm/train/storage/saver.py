@@ -17,7 +17,7 @@ from swarm.train.storage.paused import PausedState
 
 
 class Saver:
-    """Any thread may call any method. Each returns the reason if its checkpoint was not written, as on a full disk."""
+    """Any thread may call any method. Each raises as `Autosave.write` does if its checkpoint was not written."""
 
     def __init__(
         self,
@@ -36,53 +36,46 @@ class Saver:
         self._lock = threading.Lock()
         self._has_warned = False
 
-    def write_checkpoint(self, averager: Averager, *, is_regular: bool = False) -> str | None:
+    def write_checkpoint(self, averager: Averager, *, is_regular: bool = False) -> None:
         with self._lock:
-            return self._write_checkpoint(averager, is_regular=is_regular)
+            self._write_checkpoint(averager, is_regular=is_regular)
 
-    def write_last_checkpoint(self, averager: Averager) -> str | None:
+    def write_last_checkpoint(self, averager: Averager) -> None:
         """For a peer that has stopped, and will not resume its drift."""
         with self._lock:
             has_pending_work = any(averager.pending())
-            problem = self._write_checkpoint(averager)
-            if self.paused is not None:  # only now, since the last round may have completed the run
-                averager.context.note_contribution = None
-                self.paused.delete()
-            self.is_saved = self.autosave.has_saved(averager.states()) and not has_pending_work
-            return problem
+            try:
+                self._write_checkpoint(averager)
+            finally:
+                if self.paused is not None:  # only now, since the last round may have completed the run
+                    averager.context.note_contribution = None
+                    self.paused.delete()
+                self.is_saved = self.autosave.has_saved(averager.states()) and not has_pending_work
 
-    def write_everything(self, averager: Averager, optimizers: Mapping[int, FragmentOptimizer]) -> str | None:
+    def write_everything(self, averager: Averager, optimizers: Mapping[int, FragmentOptimizer]) -> None:
         """Write a checkpoint, and the drift and the optimizers that belong to it. Rounds may go on, but nothing may
         write to the working weights meanwhile."""
         assert self.paused is not None
         with self._lock:
             averager.context.note_contribution = self._note_contribution
-            try:
-                snapshot = self.paused.take_snapshot(averager.ledgers())
-            except HomeError as error:
-                return error.summary
-            problem = self._write(averager, snapshot.states)
+            snapshot = self.paused.take_snapshot(averager.ledgers())
+            self._write(averager, snapshot.states)
             if self.autosave.has_saved(snapshot.states):
                 try:
                     self.paused.save(snapshot, optimizers, self._position())
                     self.is_saved = True
                 except HomeError as error:
                     self._warn(averager, error)
-            return problem
 
-    def _write_checkpoint(self, averager: Averager, *, is_regular: bool = False) -> str | None:
+    def _write_checkpoint(self, averager: Averager, *, is_regular: bool = False) -> None:
         if self.paused is None or not self.paused.is_stored:
-            return self._write(averager, is_regular=is_regular)
-        try:
-            return self._write(averager, self.paused.take_snapshot(averager.ledgers()).states)
-        except HomeError as error:
-            return error.summary
+            self._write(averager, is_regular=is_regular)
+        else:
+            self._write(averager, self.paused.take_snapshot(averager.ledgers()).states)
 
-    def _write(
-        self, averager: Averager, states: list[GlobalState] | None = None, *, is_regular: bool = False
-    ) -> str | None:
+    def _write(self, averager: Averager, states: list[GlobalState] | None = None, *, is_regular: bool = False) -> None:
         fragments = averager.context.run.fragments
-        return self.autosave.write(
+        self.autosave.write(
             self._folder, averager, self._position, num_fragments=fragments, is_regular=is_regular, states=states
         )
 

@@ -20,7 +20,7 @@ def no_waiting(monkeypatch):
 def save(*, failures, asked_to_stop=False, is_saved=False):
     """Returns the peer and its events."""
     peer, bus, stop, events = mock.Mock(), Bus(), Stop(), []
-    peer.write_checkpoint.side_effect = ["the disk is full"] * failures + [None]
+    peer.write_checkpoint.side_effect = [HomeError("not written", why="the disk is full")] * failures + [None]
     peer.is_saved = is_saved
     peer.is_complete.return_value = not is_saved
     peer.status().held.return_value = {0: "a tip"}

@@ -1,6 +1,7 @@
 """Checkpoints are written one at a time, when something has changed, and seldom where they are large."""
 
 import bisect
+import contextlib
 import itertools
 import os
 import threading
@@ -13,8 +14,8 @@ import pytest
 import torch
 
 from swarm.averaging.decisions.common_versions import CommonVersions
-from swarm.averaging.state.global_state import GlobalState
-from swarm.errors import DiskFull
+from swarm.averaging.state.global_state import GlobalState, initial_state
+from swarm.errors import DiskFull, HomeError
 from swarm.events import Event
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.train.storage import autosave, checkpoint
@@ -70,6 +71,19 @@ def test_only_what_is_new_is_written(tmp_path: Path) -> None:
     peer.write()
     newest = peer.newest()
     assert newest is not None and newest.states[0].version == 2 and newest.stream == {"position": 7}
+
+
+def test_the_first_checkpoint_of_a_growing_stage_has_all_its_initial_fragments(tmp_path: Path) -> None:
+    peer = Peer(tmp_path)
+    starts = [initial_state(index, torch.ones(256), 1) for index in range(2)]
+    trained = [[replace(one, version=step, tokens=step) for one in starts] for step in range(1, 6)]
+    for states in (starts[:1], starts, *trained):
+        books: Any = peer.books
+        books.states = states.copy
+        peer.saving.write(tmp_path, books, dict, num_fragments=4)
+    first = checkpoint.all_checkpoints(tmp_path)[0]
+    kept = checkpoint.load(first, numels={0: 256, 1: 256}, num_fragments=4, num_buffers=1)
+    assert [state.digest for state in kept.states] == [state.digest for state in starts]
 
 
 def times_of_checkpoints(folder: Path, monkeypatch: pytest.MonkeyPatch, num_bytes: int, days: int) -> list[float]:
@@ -182,7 +196,8 @@ def test_a_full_disk_is_a_warning_and_tried_again(tmp_path: Path, monkeypatch: p
     peer = Peer(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(checkpoint, "atomic_write", lambda *_: (_ for _ in ()).throw(DiskFull("full", why="no space")))
-        peer.write()
+        with pytest.raises(HomeError, match="was not written"):
+            peer.write()
     assert len(peer.events) == 1 and "full (no space)" in str(peer.events[0]) and peer.newest() is None
     peer.write()
     assert peer.newest() is not None
@@ -227,7 +242,8 @@ def test_failing_checkpoints_are_noticed_and_retried_within_minutes(tmp_path, mo
             peer.now += 60
             peer.goes_on()
             if peer.saving.is_due() or peer.saving.lacks_room(tmp_path, peer.books.states()):
-                peer.write()
+                with contextlib.suppress(HomeError):
+                    peer.write()
 
     peer = Peer(tmp_path)
     monkeypatch.setattr(WriteBudget, "steady_interval_s", lambda *_: 6 * 3600)
