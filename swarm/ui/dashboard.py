@@ -157,13 +157,13 @@ class Dashboard:
             status, curve, peer, recalled = self._status, list(self._curve.points), self._peer, self._recalled
         # `complete` waits for the swarm, where the owner may have extended the run. The page keeps the result meanwhile
         ending = recalled.ending if recalled.ending and (peer is None or peer.is_complete()) else None
+        if peer is None and status.activity.state == "paused":
+            status = dataclasses.replace(status, warned=(*recalled.view.warned, *status.warned))
         if last is not None:
             activity = Activity("complete") if last.state == "stopped" and (status.complete or ending) else last
             progress = status.progress and at_rest(status.progress)
             status = dataclasses.replace(status, activity=activity, progress=progress, operations=Operations([]))
         if peer is None:
-            if status.activity.state == "paused":
-                status = dataclasses.replace(status, warned=(*recalled.view.warned, *status.warned))
             # a scorecard has the credit for the whole model, and a stage's checkpoint only for its layers
             rows = [] if status.complete and status.complete.result else recalled.contributors
             found = page_data(status, curve, {}, rows, blocks=recalled.view.blocks, recalled=recalled)
