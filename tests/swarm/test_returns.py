@@ -33,7 +33,7 @@ def ended(swarm, peer):
     """Its exit code. The swarm would take one other than 0 for a failure of the test."""
     code = peer.process.wait(WAIT_S)
     swarm.peers.remove(peer)
-    while swarm.pump() and "failed" not in peer.newest:
+    while swarm.pump() and "error" not in peer.newest:
         pass
     return code
 
@@ -51,7 +51,7 @@ def test_friend_who_was_killed_first_trains_only_with_the_owner_or_if_told_to(tm
         swarm.finish()
 
         ada = ready(swarm, "--join-timeout-s", "4", number=1)
-        assert ended(swarm, ada) == 1 and "for olga" in ada.last("failed", "what")
+        assert ended(swarm, ada) == 1 and "for olga" in ada.last("error", "what")
         assert "--alone" in ada.warnings[0] and not ada.last("progress", "tokens") and not ada.tips
         assert export.main([str(tmp_path / "model"), "--home", str(ada.home)]) == 0
         assert "not the result of the run: olga may have completed it" in capsys.readouterr().err
@@ -78,7 +78,7 @@ def impatient_peer(trigger, arguments):
     """Its backward passes hang once the file `trigger` exists."""
     hang_watch.STUCK_S = 5.0
     hang_watch.BUSY_WEIGHT = 1.0
-    operations.STALL_S = 40.0
+    operations.STALL_S = 25.0
     network.DAEMON_WARNING_S = 3.0
     network.DAEMON_HUNG_S = 6.0
     backward = torch.autograd.backward
@@ -110,7 +110,7 @@ def test_stage_whose_pass_hangs_is_named_and_replaced_and_exits(tmp_path):
             assert cy.last("progress", "fragments") == [0, 1] and "has stood still" in " ".join(ada.warnings)
         finally:
             swarm.peers.append(ada)
-        assert ended(swarm, ada) == 1 and "hangs" in ada.last("failed", "what")
+        assert ended(swarm, ada) == 1 and "hangs" in ada.last("error", "what")
 
 
 def test_peer_whose_daemon_hangs_warns_and_exits(tmp_path):
@@ -119,6 +119,6 @@ def test_peer_whose_daemon_hangs_warns_and_exits(tmp_path):
         peer = ready(swarm, "--new-swarm", "--run", str(write_run(tmp_path)))
         [daemon] = [one for one in psutil.Process(peer.process.pid).children(recursive=True) if one.name() == "p2pd"]
         daemon.suspend()
-        assert ended(swarm, peer) == 1 and peer.last("failed", "what") == "the libp2p daemon hangs"
+        assert ended(swarm, peer) == 1 and peer.last("error", "what") == "the libp2p daemon hangs"
         assert "daemon stands still" in peer.warnings[0]
         wait_until(lambda: not daemon.is_running(), timeout_s=WAIT_S, what="the daemon's end")
