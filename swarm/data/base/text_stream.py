@@ -51,5 +51,6 @@ def empty_epoch(name: str) -> ConfigError:
     return ConfigError(
         f"the source {name!r} has no training data for this peer",
         why="a whole epoch yields no row, as when every prompt is too long for this peer's rows",
-        do="hold the whole model with the memory for longer rows, or start a run with a larger --sequence-length",
+        do=f"{empty_source(name).do}. Long prompts need the whole model on this machine, or a new run with a larger "
+        "--sequence-length",
     )
