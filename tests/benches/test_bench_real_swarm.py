@@ -1,12 +1,15 @@
 """The pacing and the table of `speed-up --real`. tests/lab/test_benches.py runs its peers."""
 
+from types import SimpleNamespace
+
 import bench
 import pytest
 from benches.tuning import real_swarm
 from benches.tuning.paced_peer import Pace
 
 
-def test_a_paced_call_takes_its_own_time_and_that_of_the_paced_calls_within_it():
+def test_a_paced_call_takes_its_own_time_and_that_of_the_paced_calls_within_it(caplog, tmp_path):
+    caplog.set_level("DEBUG", logger="benches.pace")
     now = [0.0]
 
     def spend(seconds):
@@ -17,11 +20,14 @@ def test_a_paced_call_takes_its_own_time_and_that_of_the_paced_calls_within_it()
     step = pace.slowed(lambda: (spend(0.2), serve(0.1), serve(0.7)), lambda: 100)
     step()
     assert now[0] == pytest.approx(1.0 + 0.5 + 0.7)
+    (tmp_path / "errors").write_text("\n".join(caplog.messages))
+    assert real_swarm.over_pace(SimpleNamespace(errors=tmp_path / "errors")) == pytest.approx(0.2 / 2.0)
 
 
 def test_the_speed_up_counts_all_time_until_the_export():
     def figures(last_round, exported):
-        return {"right": 75.0, "loss": 0.3, "seconds": {"all_ready": 9, "last_round": last_round, "exported": exported}}
+        seconds = {"all_ready": 9, "last_round": last_round, "exported": exported}
+        return {"right": 75.0, "loss": 0.3, "seconds": seconds, "over_pace": 0.0, "busy": 0.5}
 
     assert "| 2.50 |" in real_swarm.table({"real": {"1": figures(900, 1000), "4": figures(300, 400)}})
 

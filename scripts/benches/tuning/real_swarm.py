@@ -8,6 +8,7 @@ and the model is in everybody's hub cache.
 import argparse
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from wanlab.lab import Lab
 from wanlab.topology import Topology, parse
@@ -37,10 +39,13 @@ LAPTOP_MBIT = 5
 NAMES = ("owner", "ada", "bob", "cy", "dee", "eli", "fay", "gus")
 FIRST_HALF = ["--fragments", f"0:{FEWEST_FRAGMENTS // 2}"]
 SECOND_HALF = ["--fragments", f"{FEWEST_FRAGMENTS // 2}:{FEWEST_FRAGMENTS}"]
+QUARTERS = [["--fragments", f"{index}:{index + 1}"] for index in range(FEWEST_FRAGMENTS)]
 SWARMS: dict[str, list[list[str]]] = {
     **{str(count): [[]] * count for count in range(1, len(NAMES) + 1)},
     "halves": [FIRST_HALF, SECOND_HALF],
-    "quarters": [["--fragments", f"{index}:{index + 1}"] for index in range(FEWEST_FRAGMENTS)],
+    "quarters": QUARTERS,
+    "2xhalves": 2 * [FIRST_HALF, SECOND_HALF],
+    "2xquarters": 2 * QUARTERS,
     "1+half": [[], FIRST_HALF],
     "2+laptop": [[], [], ["--fragments", "0:1"]],
 }
@@ -50,13 +55,14 @@ POLL_S, STALL_S = 0.05, 300.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("real peers", f"with LoRA, in the lab. --swarms are of: {' '.join(SWARMS)}")
+    group = parser.add_argument_group("real peers", f"in the lab. --swarms are of: {' '.join(SWARMS)}")
     group.add_argument(
         "--real", type=float, metavar="TOKENS_PER_S", help="time README's commands with real peers of this speed"
     )
     group.add_argument(
         "--upload", type=float, metavar="MBIT", help="check the forecast on such uplinks; all peers begin together"
     )
+    group.add_argument("--full", action="store_true", help="train all weights instead of adapters")
     group.add_argument("--run-seed", type=int, default=0, metavar="N", help="the --seed of `swarm start`")
     group.add_argument("--layers", type=int, metavar="N", help="keep only the first layers, so that stages are equal")
 
@@ -151,6 +157,13 @@ def _offline(argv: list[str]) -> list[str]:
     return ["env", "HF_HUB_OFFLINE=1", *argv]
 
 
+def over_pace(peer: Peer) -> float:
+    """How much longer its passes took than their pace allows, as a share of that."""
+    totals = re.findall(r"^paced: (\S+) s for (\S+) s$", peer.errors.read_text(), re.MULTILINE)
+    took_s, due_s = map(float, totals[-1]) if totals else (0.0, 0.0)
+    return took_s / due_s - 1 if due_s else 0.0
+
+
 def first_layers(model: str, layers: int, folder: Path) -> str:
     AutoModelForCausalLM.from_pretrained(model, num_hidden_layers=layers).save_pretrained(folder)
     AutoTokenizer.from_pretrained(model).save_pretrained(folder)
@@ -186,7 +199,8 @@ def measure_swarm(
         friends = [[*words, "--base", model] for words in friends] if options.layers else friends
         trial = Trial(lab, folder, tokens_per_s=options.real)
         trial.gate = folder / "go" if options.upload else None
-        owner = [*owner, *(f"--set={setting}" for setting in options.set)]
+        owner = [*owner, *(f"--set={setting}" for setting in options.set), *["--full"] * options.full]
+        psutil.cpu_percent()
         try:
             seconds = trial.run(model, folder / "rows.jsonl", [[*owner, "--seed", str(options.run_seed)], *friends])
         finally:
@@ -194,6 +208,7 @@ def measure_swarm(
             logs.mkdir(parents=True, exist_ok=True)
             for log in [*folder.glob("*.log"), *folder.glob("*.err")]:
                 (logs / log.name).write_text(log.read_text())
+        machine = {"busy": psutil.cpu_percent() / 100, "over_pace": max(map(over_pace, trial.peers))}
         if options.upload and alone is not None and swarm.isdigit():
             seconds["forecast"] = forecast_s(
                 folder / NAMES[0], peers=int(swarm), alone_s=training_s(alone), upload_mbit=options.upload
@@ -201,7 +216,7 @@ def measure_swarm(
         export = folder / "export"
         score = task.score(AutoModelForCausalLM.from_pretrained(export).float(), AutoTokenizer.from_pretrained(export))
     tokens = [max((count for _, count in peer.points("tokens")), default=0) for peer in trial.peers]
-    return {"seconds": seconds, "tokens": tokens, **score._asdict()}
+    return {"seconds": seconds, "tokens": tokens, **machine, **score._asdict()}
 
 
 def measure(options: argparse.Namespace, swarms: Sequence[str]) -> dict[str, Any]:
@@ -217,6 +232,7 @@ def measure(options: argparse.Namespace, swarms: Sequence[str]) -> dict[str, Any
     for swarm in swarms:
         key = f"{options.task} {len(task.train)} {len(task.test)} {options.model} real {options.real} swarm {swarm}"
         key += f" seed {options.run_seed} layers {options.layers} set {options.set} upload {options.upload}"
+        key += f" full {options.full}"
         if (figures := Kept(folder).figures(key)) is None:
             figures = measure_swarm(options, task, swarm, folder / f"logs-{swarm}", found.get("1"))
             Kept(folder).keep(key, figures)
@@ -242,7 +258,10 @@ def table(result: Mapping[str, Any]) -> str:
                 f"{alone['seconds']['exported'] / seconds['exported']:.2f}" if alone else "",
                 f"{training_s(alone) / training_s(figures):.2f}" if alone else "",
                 f"{training_s(figures) / seconds['forecast']:.2f}" if "forecast" in seconds else "",
+                f"{figures['over_pace']:.1%}",
+                f"{figures['busy']:.0%}",
             ]
         )
     header = ["peers", "% right", "loss", "s until all train", "the last round", "the export", "times sooner"]
-    return tables.markdown([*header, "training speed", "time / forecast"], rows)
+    header += ["training speed", "time / forecast", "passes over their pace", "cores busy"]
+    return tables.markdown(header, rows)
