@@ -32,6 +32,8 @@ class Structure:
     """a mask and position ids separate the texts of a row, and can make a prefix bidirectional"""
     passes_masks_on: bool = False
     """only `scaled_dot_product_attention` reads the mask, so a `PackedMask` never needs its values"""
+    counts_from_zero: bool = False
+    """without position ids, the tokens of a row get the positions 0, 1, 2 and so on"""
     separates_texts: bool = False
     """each text of a packed row is computed as it would be alone, with a mask or by unpacking"""
     chunk_tokens: int = 1
@@ -59,7 +61,7 @@ def assume_structure(model: Any, structure: Structure) -> None:
 
 
 def longest_packed_row(model: Any) -> int | None:
-    """The longest row whose segments a mask can separate. None: no limit; 0: a mask cannot separate them."""
+    """The longest row in which a mask can separate any segments. None: no limit; 0: a mask cannot separate them."""
     text = model.config.get_text_config()
     kinds = set(getattr(text, "layer_types", None) or ())
     if kinds - ATTENTION or not structure_of(model).obeys_masks:

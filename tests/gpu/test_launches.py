@@ -9,16 +9,17 @@ import torch
 from swarm.averaging.state import layout as buckets
 from swarm.averaging.state.drift import Drift
 from swarm.config import LoraConfig, PeerConfig
+from swarm.data.base.batch import Batch
 from swarm.forecast import measured
 from swarm.forecast.friends import home_line
 from swarm.forecast.needs import costs_of
 from swarm.model.compute.split_bf16 import split_parameters
 from swarm.model.lora import base_digest, frozen_tensors, merged_tensor
-from swarm.train.holding.checks.device_check import fastest_mode
+from swarm.train.holding.checks.device_check import fastest_mode, training_step_on
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.model_sharing import BaseReader
 from swarm.train.holding.plan.planner import plan_holding
-from tests.gpu.support import BATCH, LLAMA, prepared, tiny_run
+from tests.gpu.support import BATCH, LLAMA, error, gradient_of, prepared, tiny_run
 
 GPU = torch.device("cuda")
 
@@ -40,6 +41,45 @@ def test_a_block_launches_the_kernels_that_the_forecast_counts(meter, base):
     assert block["_fused_rms_norm"] == block["_fused_rms_norm_backward"] == 2
     assert block["_foreach_copy_"] == (2 if base else 0)
     assert costs_of(run_with(base)).launches[0] == pytest.approx(block.total(), rel=0.15), block
+
+
+def chats(rows, length):
+    """Each 32 tokens have chats of 5, 9 and 16 tokens, and one of 2."""
+    row = tuple(one for size in (5, 9, 16, 2) for one in ((0, 1), (-1, size - 1))) * (length // 32)
+    return Batch(BATCH.tokens.view(rows, length), (row,) * rows)
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize(
+    "family",
+    [
+        {"model_type": "gemma3_text", "head_dim": 8, "sliding_window": 8},
+        {"model_type": "qwen3_5_text", "head_dim": 16, "layer_types": ["linear_attention", "full_attention"]}
+        | {f"linear_{kind}_head_dim": 8 for kind in ("key", "value")},
+        {"model_type": "lfm2", "layer_types": ["conv", "full_attention"]},
+    ],
+    ids=lambda family: family["model_type"],
+)
+def test_chats_that_are_computed_separately_need_one_wait(meter, family):
+    run = tiny_run(lora=True, config=LLAMA | family)
+    step = training_step_on(run, GPU, fastest_mode(run, GPU))
+    exact = gradient_of(prepared(run, "cpu")[1], chats(2, 32))
+    assert error(gradient_of(step, chats(2, 32)), exact) < 0.05
+    with meter.measure() as used:
+        step.forward_backward(chats(2, 32))
+    assert used.waits.total() == 1, used.waits
+
+
+def test_chats_within_the_window_take_the_launches_of_a_model_without_one(meter):
+    launches = []
+    for window in (16, 64):
+        run = tiny_run(lora=True, config=LLAMA | {"model_type": "mistral", "sliding_window": window})
+        step = training_step_on(run, GPU, fastest_mode(run, GPU))
+        step.forward_backward(chats(1, 64))  # the first pass also tests the kernels of nf4
+        with meter.measure() as used:
+            step.forward_backward(chats(1, 64))
+        launches.append(used.launches)
+    assert launches[0] == launches[1]
 
 
 def test_losses_follow_those_of_the_cpu():

@@ -17,12 +17,12 @@ from swarm.host.hardware.device import copies_async
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.fp32_parts import is_fp32_part
 from swarm.model.compute.packed_mask import MASK_KEYS, are_causal_texts, takes_one_call
-from swarm.model.compute.segment_attention import IGNORED, Segments, has_forks, targets_of
+from swarm.model.compute.segment_attention import IGNORED, Segments, has_forks, mask_suffices, targets_of
 from swarm.model.compute.token_tree import TokenTree, build_token_tree, with_ancestors
 from swarm.model.compute.tree_attention import tree_mask
 from swarm.model.fragments import find_blocks
 from swarm.model.recompute import is_compiled
-from swarm.model.structure import longest_packed_row, structure_of
+from swarm.model.structure import structure_of
 from swarm.model.support.balancing import is_balanced
 
 FULL_ROWS_SHARE = 0.8
@@ -101,7 +101,7 @@ def token_trees(
 ) -> list[TokenTree] | None:
     """The tree of each row that has one of the positions, or None if the model must compute the full rows."""
     length = tokens.shape[1]
-    if not len(positions) or not are_causal_texts(segments) or not _takes_trees(model, length):
+    if not len(positions) or not are_causal_texts(segments) or not _takes_trees(model, segments, length):
         return None
     if takes_one_call(segments, device or model.device) and _target_share(tokens, segments) >= FULL_ROWS_SHARE:
         return None
@@ -171,18 +171,17 @@ def _target_share(tokens: torch.Tensor, segments: Segments) -> float:
     return sum(length - abs(prefix) for row in segments for prefix, length in row) / tokens.numel()
 
 
-def _takes_trees(model: Any, length: int) -> bool:
+def _takes_trees(model: Any, segments: Segments, length: int) -> bool:
     config = model.config.get_text_config()
     rope = getattr(config, "rope_parameters", None) or {}
     # these kinds of rotary tables change with the largest position in a batch, once that exceeds their original size
     is_rescaled = rope.get("rope_type") in ("dynamic", "longrope") and length > rope.get(
         "original_max_position_embeddings", config.max_position_embeddings
     )
-    longest = longest_packed_row(model)
     return (
         structure_of(model).takes_trees
         and not is_rescaled
-        and (longest is None or length <= longest)
+        and mask_suffices(model, segments)
         and not is_balanced(model)  # its loss counts all tokens of each row
         and not is_compiled(model)  # each new length would be compiled again
         and not (model.training and _has_dropout(model))  # texts would share its random numbers

@@ -10,13 +10,13 @@ import torch
 from torch import nn
 
 from swarm.model.compute import compiled
-from swarm.model.compute.segment_attention import takes_positions
+from swarm.model.structure import structure_of
 
 
 def use_plain_positions(model: Any) -> None:
-    """Add these position ids to training passes that have neither a mask nor position ids. Call it only for families
-    whose default positions start at 0."""
-    if takes_positions(model):
+    """Add these position ids to training passes that have neither a mask nor position ids, if they are the family's
+    default."""
+    if structure_of(model).counts_from_zero:
         model.base_model.register_forward_pre_hook(_add_positions, with_kwargs=True)
 
 
@@ -34,8 +34,11 @@ def _add_positions(body: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[
 class _PlainPositions(torch.Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        with torch._C.DisableTorchFunctionSubclass():  # all other results are plain tensors
+        with torch._C.DisableTorchFunctionSubclass():
             if func is torch.diff and "prepend" in (kwargs or {}):
                 return torch.ones(args[0].shape, dtype=torch.long, device="cpu")
             result = func(*args, **(kwargs or {}))
-        return result.as_subclass(cls) if func is torch.Tensor.expand else result
+            # Qwen3.5 repeats the positions for the axes of pictures, and then selects those of the text.
+            is_view = func in (torch.Tensor.expand, torch.Tensor.__getitem__) and isinstance(args[0], cls)
+            has_whole_rows = is_view and result.shape[-1:] == args[0].shape[-1:]
+        return result.as_subclass(cls) if has_whole_rows else result

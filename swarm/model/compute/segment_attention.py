@@ -11,13 +11,14 @@ made: models do that by themselves, and faster. `Structure.obeys_masks` says whi
 import functools
 import inspect
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
 from swarm.host.hardware.device import copies_async
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.packed_mask import packed_mask
+from swarm.model.structure import longest_packed_row
 
 IGNORED = -100
 """marks a target that is not predicted, as in transformers and torch"""
@@ -36,6 +37,13 @@ class BatchLike(Protocol):
     def segments(self) -> Segments | None: ...
 
 
+class Text(NamedTuple):
+    places: list[int]
+    """The indices of its tokens in the flattened batch"""
+    num_shared: int = 0
+    """The length of a beginning that belongs to an earlier text, such as the prompt of two answers"""
+
+
 def are_causal(segments: Segments | None) -> bool:
     """Whether each row is one causal text, which needs no mask. Padding may follow it, since no text sees padding."""
     return segments is None or all(map(_is_one_causal_text, segments))
@@ -45,17 +53,47 @@ def has_forks(segments: Segments) -> bool:
     return any(not length for row in segments for _, length in row)
 
 
+def texts_of(segments: Segments) -> list[Text]:
+    """The texts of all rows, without the padding at the end of a row. Each fork begins another text."""
+    texts: list[Text] = []
+    place = 0
+    for row in segments:
+        for number, (prefix, length) in enumerate(row, 1):
+            places = range(place, place + length)
+            place += length
+            if not length:
+                texts.append(Text(texts[-1].places[:prefix], prefix))
+            elif prefix < 0:
+                texts[-1].places.extend(places)
+            elif prefix < length or number < len(row):
+                texts.append(Text(list(places)))
+    return texts
+
+
+def mask_suffices(model: Any, segments: Segments) -> bool:
+    """Whether the model computes each text under a mask as it would alone. A mask replaces a sliding window, which
+    makes no difference to a text that fits into the window."""
+    longest = longest_packed_row(model)
+    if longest is None or sum(length for _, length in segments[0]) <= longest:
+        return True
+    # Llama 4 scales the queries of a long row by their place in the row, and ignores their position ids.
+    if getattr(model.config.get_text_config(), "attn_temperature_tuning", False):
+        return False
+    return all(len(text.places) <= longest for text in texts_of(segments))
+
+
 def attention_inputs(
     segments: Segments | None, *, dtype: torch.dtype, device: torch.device | str = "cpu"
 ) -> dict[str, Any]:
-    """`attention_mask` and `position_ids` for a forward pass in this dtype; empty if all rows are causal."""
+    """`attention_mask` and `position_ids` for a forward pass in this dtype; empty if all rows are causal.
+
+    The mask has the attribute `segments`, so that unpacking (support/unpacking.py) need not read it from a GPU."""
     if segments is None or are_causal(segments):
         return {}
     mask_of = functools.partial(segment_mask, dtype=dtype, device=device)
-    return {
-        "attention_mask": packed_mask(segments, mask_of, dtype, torch.device(device)),
-        "position_ids": _TokenPositions(segments, device).offsets,
-    }
+    mask = packed_mask(segments, mask_of, dtype, torch.device(device))
+    vars(mask)["segments"] = segments
+    return {"attention_mask": mask, "position_ids": _TokenPositions(segments, device).offsets}
 
 
 def model_inputs(model: Any, segments: Segments | None) -> dict[str, Any]:

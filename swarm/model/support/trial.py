@@ -29,7 +29,7 @@ from swarm.model.chunked_loss import chunked_loss, lm_head_loss
 from swarm.model.compute.compact_rows import compact_hidden_states
 from swarm.model.compute.gelu import FastGelu
 from swarm.model.compute.packed_mask import lazy_mask
-from swarm.model.compute.segment_attention import model_inputs
+from swarm.model.compute.segment_attention import model_inputs, takes_positions
 from swarm.model.fragments import block_of_each, embedding_rows, find_blocks
 from swarm.model.lora import adapt
 from swarm.model.stage import Stage
@@ -185,6 +185,7 @@ class _Trial:
 
     def run(self) -> Structure:
         self._try(self._masks)
+        self._try(self._positions)
         self._try(self._lm_head)
         self._prepare()
         self._try(self._packed_row)
@@ -235,6 +236,11 @@ class _Trial:
         causal, with_prefix = self._logits(self._row.repeat(2, 1), **inputs).reshape(2, 2, LENGTH, -1)
         sees_prefix = not _is_close(with_prefix[0, 0], causal[0, 0]) and _is_close(with_prefix[1], causal[1])
         return sees_prefix and _is_close(causal, self._wanted.outputs)
+
+    @torch.no_grad()
+    def _positions(self) -> bool:
+        self._note(counts_from_zero=takes_positions(self._model))
+        return torch.equal(self._logits(self._ids, position_ids=torch.arange(LENGTH)[None]), self._logits(self._ids))
 
     @torch.no_grad()
     def _lm_head(self) -> bool:

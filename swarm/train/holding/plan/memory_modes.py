@@ -32,7 +32,6 @@ from swarm.model.compute.plain_positions import use_plain_positions
 from swarm.model.lora import cast_frozen_parameters, is_adapted, use_kernel_layout
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import recompute_blocks
-from swarm.model.structure import structure_of
 from swarm.train.holding.base_placement import add_base_panels
 from swarm.train.holding.held_model import HeldModel, build_held_model, move_weights
 from swarm.train.holding.plan.microbatches import GPU_FORWARD_TOKENS, forward_sizes, microbatch_sequences
@@ -145,8 +144,7 @@ class MemoryMode:
         set_chunk_targets(model, self.chunk_targets)
         if device.type != "cpu":
             fuse_grouped_attention()
-            if structure_of(model).obeys_masks:  # then its positions start at 0
-                use_plain_positions(model)
+            use_plain_positions(model)
 
     @property
     def description(self) -> str:

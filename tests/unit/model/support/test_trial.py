@@ -26,6 +26,7 @@ PLAIN = Structure(
     keeps_loaded_weights=True,
     obeys_masks=True,
     passes_masks_on=True,
+    counts_from_zero=True,
     separates_texts=True,
     lm_head=LmHead(),
     takes_trees=True,
