@@ -14,7 +14,7 @@ There are no partitions, since running peers cannot tell one from the end of the
 import asyncio
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 from simulators.faults.files import SimulatedSpares
@@ -218,6 +218,7 @@ class ReturnScenario(Scenario):
     def begin(self, number: int) -> None:
         super().begin(number)
         cast(ReturningPeer, self.peers[number]).running = self.running
+        self._still_since = self.loop.time()
 
     def happens(self, fault: Fault) -> None:
         if not isinstance(fault, Stop | Resume | Hang):
@@ -235,7 +236,6 @@ class ReturnScenario(Scenario):
 
     def _resume(self, fault: Resume, before: ReturningPeer) -> None:
         if before.process.dead:
-            self._still_since = self.loop.time()
             self.begin(fault.peer)
             cast(ReturningPeer, self.peers[fault.peer]).goes_alone = fault.alone
         elif before.averager.leaving or before.process.on_step:  # it is about to end
@@ -255,8 +255,18 @@ class ReturnScenario(Scenario):
                 raise Broken(f"{peer.process.name} takes a slow pass for a hung one")
             if peer.watch.error is not None:
                 self._exit_hung(peer)
+            elif peer.company is not None and peer.company.strangers_ahead and not peer.averager.leaving:
+                self._join_again(peer, peer.company.strangers_ahead)
         if any(peer.training for peer in self.running()):
             self._check_named()
+
+    def _join_again(self, peer: ReturningPeer, strangers: Iterable[str]) -> None:
+        """Its user follows the advice, and takes the join command of those that have replaced it."""
+        self.outcome.counts["joins through a peer that had taken the layers over"] += 1
+        peer.disk.trusted = peer.disk.trusted.union(strangers)
+        self.happens(Stop(0.0, int(peer.name[1:])))
+        self.coming_back += 1
+        self.loop.call_later(SCRIPT_S, self._resume_later, Resume(0.0, int(peer.name[1:])))
 
     def _exit_hung(self, peer: ReturningPeer) -> None:
         self.checker.say(peer, "exits, since its pass hangs")

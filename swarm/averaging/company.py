@@ -55,6 +55,8 @@ class Company:
         """Both are replaced and never changed, so any thread may read them"""
         self.absent: Names = {}
         """The peers that a returning one waits for, if no live peer can end its wait"""
+        self.strangers_ahead: Names = {}
+        """Those of them that are online, but whose newer states this peer does not take, since it does not know them"""
         self._last_to_leave: dict[str, Status] = {}
         """They have newer weights on disk than this peer, until its next checkpoint"""
         self._finishing: set[str] = set()
@@ -89,7 +91,7 @@ class Company:
         """End the wait, since no other peer has trained further."""
         self._keep({})
         self.missed = {}
-        self.absent = {}
+        self.absent = self.strangers_ahead = {}
         self._wait_for(())
 
     def go_alone(self) -> None:
@@ -191,12 +193,30 @@ class Company:
             for peer_id, status in trainers.items()
             if peer_id in needed and not (status.is_returning and self._is_level_with(status))
         ]
-        if not (absent or unready) or self._has_met_trainer(statuses) or self._rolls_back():
+        strangers = self.strangers_ahead = self._strangers_ahead(trainers)
+        is_newest = not (absent or unready) or self._has_met_trainer(statuses)
+        if (is_newest and not strangers) or self._rolls_back():
             self.release()
             return
-        coming = [status.name for status in trainers.values() if not status.is_returning]
-        self.absent = {} if coming else absent
-        self._wait_for(coming or absent.values() or unready)
+        known = {*needed, *self._context.trusted, *self._context.colleagues}
+        coming = [
+            status.name
+            for peer_id, status in trainers.items()
+            if not status.is_returning and (peer_id in known or self._context.run.is_private)
+        ]
+        self.absent = strangers or ({} if coming else absent)
+        self._wait_for(strangers.values() or coming or absent.values() or unready)
+
+    def _strangers_ahead(self, trainers: Mapping[str, Status]) -> Names:
+        """In an open run, a newcomer may have taken this peer's layers over."""
+        sources = self._averager.synchroniser.sources
+        return {
+            peer_id: status.name
+            for state in self._averager.states()
+            if sources.has_only_unknown_holders(state.fragment)
+            for peer_id, status in trainers.items()
+            if (tip := status.tip(state.fragment)) is not None and self._is_behind(state, tip)
+        }
 
     def _needed_peers(self, statuses: Mapping[str, Status]) -> Names:
         """This peer's company, and the companies of the returning peers in it."""

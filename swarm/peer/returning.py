@@ -31,7 +31,7 @@ class ReturnWait:
         keeper = participant.company
         if keeper is None:
             return None
-        self._show(self._warning(keeper.absent_names(for_s=QUIET_S), may_ask=may_ask))
+        self._show(self._warning(keeper.absent_names(for_s=QUIET_S), keeper.advice(), may_ask=may_ask))
         if self._shown and may_ask and _typed_line().strip().lower() in ("y", "yes"):
             participant.network.call_soon(keeper.go_alone)
         if self._config.finish_without_absent and participant.is_owner:
@@ -43,14 +43,14 @@ class ReturnWait:
         is_patient = waits_for_peers(self._config) or self._config.wait_for_owner == "yes"
         return keeper.overdue(math.inf if is_patient else self._config.join_timeout_s)
 
-    def _warning(self, names: str, *, may_ask: bool) -> str:
+    def _warning(self, names: str, advice: str, *, may_ask: bool) -> str:
         if not names:
             return ""
         mailbox = " or for the mailbox" if self._participant.entry.store.mailbox_found.exists() else ""
-        offer = "Train alone anyway? Type y and press Enter" if may_ask else "If they will not return, add --alone"
+        offer = "Train alone anyway? Type y and press Enter" if may_ask else "To train without them, add --alone"
         return (
             f"this peer waits for {names}{mailbox}. They may have trained on without it, so what it trained alone would"
-            f" be discarded when they meet. {offer}"
+            f" be discarded when they meet. {advice.capitalize()}. {offer}"
         )
 
     def _show(self, text: str) -> None:

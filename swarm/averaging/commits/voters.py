@@ -4,9 +4,9 @@ A state names its recent contributors and their tokens (averaging/state/contribu
 commit only if its signers outweigh the live contributors that have not signed. So one key alone changes nothing, and
 neither do many that have not trained. Absent peers have no vote, so any number of survivors can continue.
 
-This peer and others abstain for `ABSTAIN_S` after they were asleep, alone, or in another history. The swarm may have
-advanced meanwhile, and then they follow it. Without that, two laptops that wake up together would outvote the one that
-has trained all night.
+This peer and others abstain for `ABSTAIN_S` after they were asleep, alone, returning (averaging/company.py) or in
+another history. The swarm may have advanced meanwhile, and then they follow it. Without that, two laptops that wake up
+together would outvote the one that has trained all night.
 
 A state with a roster (averaging/state/roster.py) names its voters. A commit that most of them have signed is valid
 regardless of which peers are alive. One with fewer signatures is judged as above, and only by a peer that is linked to
@@ -73,7 +73,8 @@ class Voters:
         self._looked_at = now
         if was_asleep:
             self._asleep_until = now + ABSTAIN_S
-        if not any(map(self._follows_rounds, self._context.directory.alive().values())):
+        is_alone = not any(map(self._follows_rounds, self._context.directory.alive().values()))
+        if is_alone or self._context.awaited_company:
             self._away_until = now + ABSTAIN_S
 
     def on_history_switched(self) -> None:

@@ -74,8 +74,14 @@ class CompanyKeeper:
         return NobodyAnswers(
             f"this peer has waited {timeout_s:.0f} s for {names}, and stops",
             why="they may have trained on since it left, so what it trained alone would be discarded",
-            do="start again while their peer is running. If they will not return, add --alone, or alone=True in Python",
+            do=f"{self.advice()}. To train without them, add --alone, or alone=True in Python",
         )
+
+    def advice(self) -> str:
+        """How the user can get the model of the absent peers."""
+        if self.company.strangers_ahead:
+            return "if you trust them, start again with the join command that their peer shows"
+        return "run this peer while theirs is running"
 
     def asks_for_checkpoint(self) -> bool:
         """True once after the last other peer has left. Without a checkpoint, a crash would put this one behind it."""

@@ -103,12 +103,14 @@ class Person:
             keypair=SimpleNamespace(peer_id=self.id),
             directory=directory,
             trusted=[IDS["owner"]],
+            colleagues=[],
             amendments=SimpleNamespace(newest=None),
         )
         averager = SimpleNamespace(
             context=self.context,
             states=lambda: [self._state()],
             held=lambda: [0],
+            synchroniser=SimpleNamespace(sources=SimpleNamespace(has_only_unknown_holders=lambda index: False)),
             swarm_tokens=lambda: self._state().tokens,
             total_tokens=lambda: TOTAL_TOKENS,
         )
@@ -301,6 +303,14 @@ def test_peer_that_is_told_to_train_alone_remembers_whom_it_has_missed():
     room.people["ada"].company.go_alone()
     room.wait(1)
     assert room.people["ada"].record == CompanyRecord({}, {IDS["owner"]: "owner"})
+
+
+def test_stranger_who_is_ahead_does_not_keep_a_peer_from_being_told_to_train_alone():
+    room = evening("owner", "ada")
+    room.kill("owner", "ada")
+    room.people["bob"].record, room.people["bob"].saved_version = CompanyRecord({}), 50
+    room.start("ada", "bob")
+    assert room.people["ada"].company.absent == {IDS["owner"]: "owner"}
 
 
 def test_nobody_waits_for_a_removed_peer():

@@ -15,6 +15,11 @@ def problem_of(seed):
     return outcome_of(draw_returns(seed), kind=ReturnScenario).problem
 
 
+@pytest.mark.parametrize("seed", [68, 164], ids=["two return long before the last", "a stranger has taken over"])
+def test_invariants_hold(seed):
+    assert not problem_of(seed), f"see it with: scripts/faults.py --returns --seed {seed}"
+
+
 @pytest.mark.parametrize(
     ("seed", "safeguard", "harm"),
     [
