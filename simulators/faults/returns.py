@@ -32,6 +32,7 @@ from swarm.participant import leave
 from swarm.participant.control.company_keeper import COMPANY_POLL_S
 from swarm.participant.control.hang_watch import HANG_TOPIC, STUCK_S, Computing, HangWatch
 from swarm.participant.reports.report import waiting_activity
+from swarm.train.loop.meter import SPEED_WINDOW_S
 
 FIRST_FAULT_S = 25.0
 """By then the run is past its start, in which lost layers are rebuilt"""
@@ -174,7 +175,10 @@ class ReturningPeer(Peer):
     def status(self) -> Status:
         averager = self.averager
         serves = averager.is_serving and averager.may_train()
-        return super().status().model_copy(update={
+        status = super().status()
+        is_idle = self.around.loop.time() - self.stepped_at > max(SPEED_WINDOW_S, 5 * self._every_s)
+        return status.model_copy(update={
+            "tokens_per_s": 0.0 if is_idle else status.tokens_per_s,
             "company": self.company.peers if self.company is not None else {},
             "is_returning": bool(averager.context.awaited_company),
             "is_stuck": averager.is_stuck,
