@@ -14,7 +14,7 @@ There are no partitions, since running peers cannot tell one from the end of the
 import asyncio
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 from simulators.faults.files import SimulatedSpares
@@ -32,6 +32,7 @@ from swarm.participant import leave
 from swarm.participant.control.company_keeper import COMPANY_POLL_S
 from swarm.participant.control.hang_watch import HANG_TOPIC, STUCK_S, Computing, HangWatch
 from swarm.participant.reports.report import waiting_activity
+from swarm.train.loop.meter import SPEED_WINDOW_S
 
 FIRST_FAULT_S = 25.0
 """By then the run is past its start, in which lost layers are rebuilt"""
@@ -174,7 +175,10 @@ class ReturningPeer(Peer):
     def status(self) -> Status:
         averager = self.averager
         serves = averager.is_serving and averager.may_train()
-        return super().status().model_copy(update={
+        status = super().status()
+        is_idle = self.around.loop.time() - self.stepped_at > max(SPEED_WINDOW_S, 5 * self._every_s)
+        return status.model_copy(update={
+            "tokens_per_s": 0.0 if is_idle else status.tokens_per_s,
             "company": self.company.peers if self.company is not None else {},
             "is_returning": bool(averager.context.awaited_company),
             "is_stuck": averager.is_stuck,
@@ -218,6 +222,7 @@ class ReturnScenario(Scenario):
     def begin(self, number: int) -> None:
         super().begin(number)
         cast(ReturningPeer, self.peers[number]).running = self.running
+        self._still_since = self.loop.time()
 
     def happens(self, fault: Fault) -> None:
         if not isinstance(fault, Stop | Resume | Hang):
@@ -235,7 +240,6 @@ class ReturnScenario(Scenario):
 
     def _resume(self, fault: Resume, before: ReturningPeer) -> None:
         if before.process.dead:
-            self._still_since = self.loop.time()
             self.begin(fault.peer)
             cast(ReturningPeer, self.peers[fault.peer]).goes_alone = fault.alone
         elif before.averager.leaving or before.process.on_step:  # it is about to end
@@ -255,8 +259,18 @@ class ReturnScenario(Scenario):
                 raise Broken(f"{peer.process.name} takes a slow pass for a hung one")
             if peer.watch.error is not None:
                 self._exit_hung(peer)
+            elif peer.company is not None and peer.company.strangers_ahead and not peer.averager.leaving:
+                self._join_again(peer, peer.company.strangers_ahead)
         if any(peer.training for peer in self.running()):
             self._check_named()
+
+    def _join_again(self, peer: ReturningPeer, strangers: Iterable[str]) -> None:
+        """Its user follows the advice, and takes the join command of those that have replaced it."""
+        self.outcome.counts["joins through a peer that had taken the layers over"] += 1
+        peer.disk.trusted = peer.disk.trusted.union(strangers)
+        self.happens(Stop(0.0, int(peer.name[1:])))
+        self.coming_back += 1
+        self.loop.call_later(SCRIPT_S, self._resume_later, Resume(0.0, int(peer.name[1:])))
 
     def _exit_hung(self, peer: ReturningPeer) -> None:
         self.checker.say(peer, "exits, since its pass hangs")
