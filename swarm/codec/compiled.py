@@ -4,10 +4,15 @@ Loading numba takes a second and `KERNEL_BYTES`, so only a peer with large round
 two on its own CPU, because a single different bit in an outer step would give it another digest (I1).
 """
 
-import functools
+import hashlib
 import importlib
 import logging
+import os
+import shutil
+import sys
+import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 from types import ModuleType
 
 import torch
@@ -15,7 +20,10 @@ from torch import Tensor
 
 from swarm.codec import reference
 from swarm.codec.packing import EIGHT, FOUR, TWO
+from swarm.errors import one_line
 
+KERNELS = "swarm.codec.kernels"
+DIGEST_FILE = "digest"
 TRIAL_BLOCKS = 67
 
 log = logging.getLogger(__name__)
@@ -27,24 +35,58 @@ def arithmetic_for(values: Tensor) -> ModuleType:
     return _on_cpu if values.is_cpu else reference
 
 
-def use_kernels() -> bool:
-    """Use the compiled functions from now on, if they work on this machine. The first call on a machine takes some
-    seconds, since it compiles them."""
+def use_kernels(cache: Path | None = None) -> str:
+    """Use the compiled functions from now on, if they work on this machine. Returns a warning if they do not, or "".
+
+    Compiling takes some seconds, so the code is kept in the folder `cache`, or in NUMBA_CACHE_DIR if that is set."""
     global _on_cpu
-    _on_cpu = _verified_kernels()
-    return _on_cpu is not reference
-
-
-@functools.cache
-def _verified_kernels() -> ModuleType:
+    if _on_cpu is not reference:
+        return ""
+    if named := os.environ.get("NUMBA_CACHE_DIR"):
+        cache = Path(named, "swarm")
     try:
-        kernels = importlib.import_module("swarm.codec.kernels")
-        if have_equal_results(kernels, trial_blocks(0)):
-            return kernels
-        log.warning("the compiled kernels differ from torch on this CPU, so rounds use torch and take longer")
-    except Exception as error:  # numba has no wheel for this platform, or cannot compile or cache here
-        log.warning("rounds use torch and take longer, since the compiled kernels cannot be loaded: %s", error)
-    return reference
+        _on_cpu = _cached_kernels(cache) if cache else _import_kernels("")
+    except Exception as error:  # numba has no wheel for this platform, or cannot compile here
+        return f"rounds take longer, since their compiled kernels cannot be used: {one_line(error)}"
+    return ""
+
+
+def _cached_kernels(cache: Path) -> ModuleType:
+    """numba neither syncs nor checks its files, and damaged machine code crashes the process. So it only gets a folder
+    that has the digest which it had when its kernels last gave the right results."""
+    stored = cache / DIGEST_FILE
+    try:
+        if not stored.exists() or stored.read_bytes() != _digest_of_code(cache):
+            shutil.rmtree(cache, ignore_errors=True)
+        cache.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=cache).close()  # if numba cannot write there, it writes into the package
+        kernels = _import_kernels(str(cache))
+        stored.write_bytes(_digest_of_code(cache))
+    except Exception as error:  # such as a full disk, or code with the constants of another release
+        log.info("compiling the kernels without their cache: %s", error)
+        shutil.rmtree(cache, ignore_errors=True)
+        return _import_kernels("")
+    return kernels
+
+
+def _digest_of_code(cache: Path) -> bytes:
+    return hashlib.sha256(b"".join(path.read_bytes() for path in sorted(cache.rglob("*.nb[ic]")))).digest()
+
+
+def _import_kernels(cache: str) -> ModuleType:
+    """Compile the kernels, or load them from the folder `cache` unless that is empty, and compare them with torch."""
+    config = importlib.import_module("numba.core.config")
+    config.reload_config()  # it would otherwise reset our setting if the environment has changed
+    before = config.CACHE_DIR  # a training script may use numba too
+    vars(config)["CACHE_DIR"] = cache
+    try:
+        sys.modules.pop(KERNELS, None)
+        kernels = importlib.import_module(KERNELS)
+    finally:
+        vars(config)["CACHE_DIR"] = before
+    if not have_equal_results(kernels, trial_blocks(0)):
+        raise ArithmeticError("their results differ from those of torch on this CPU")
+    return kernels
 
 
 def trial_blocks(seed: int, count: int = TRIAL_BLOCKS) -> Tensor:

@@ -24,7 +24,7 @@ _VECTOR = types.Array(types.float32, 1, "C")
 _BLOCKS = types.Array(types.float32, 2, "C")
 _PACKED = types.Array(types.uint8, 2, "C")
 _READ_ONLY_PACKED = types.Array(types.uint8, 2, "C", readonly=True)
-_OPTIONS: dict[str, Any] = {"nogil": True, "error_model": "numpy", "cache": True}
+_OPTIONS: dict[str, Any] = {"nogil": True, "error_model": "numpy", "cache": bool(vars(numba.config)["CACHE_DIR"])}
 
 _LARGEST_MOMENTUM = np.float32(byte_floats.LARGEST)
 _SMALLEST_MOMENTUM = np.float32(byte_floats.SMALLEST)

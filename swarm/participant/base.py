@@ -213,8 +213,8 @@ class BaseParticipant(ABC):
         """Bring `weights` to the swarm's newest state. Returns the saved position in the training data."""
         began, context = time.monotonic(), self.context(retention)
         numels = [fragment_layout(fragment).numel for fragment in weights.fragments]
-        if sum(numels) >= FEWEST_KERNEL_VALUES:
-            use_kernels()
+        if sum(numels) >= FEWEST_KERNEL_VALUES and (problem := use_kernels(self.home.path / "cache" / "kernels")):
+            self.bus.emit(Warning(problem))
         if max(numels, default=0) > SMALL_VALUES:
             context.at_boundary = self._at_boundary_in_thread
         restored = restore_state(

@@ -2,6 +2,8 @@
 
 import subprocess
 import sys
+from pathlib import Path
+from types import ModuleType
 
 import pytest
 import torch
@@ -13,13 +15,43 @@ from tests.unit.codec.support import round_trip
 pytestmark = pytest.mark.slow  # the first import compiles them
 
 
-@pytest.fixture
-def kernels(monkeypatch):
+def load(monkeypatch, cache):
+    """As a new process does. Returns the warning."""
+    monkeypatch.delenv("NUMBA_CACHE_DIR", raising=False)
     monkeypatch.setattr(compiled, "_on_cpu", reference)
-    compiled._verified_kernels.cache_clear()
-    assert compiled.use_kernels()
-    yield compiled._on_cpu
-    compiled._verified_kernels.cache_clear()
+    return compiled.use_kernels(cache)
+
+
+@pytest.fixture(scope="module")
+def filled_cache(tmp_path_factory):
+    cache = tmp_path_factory.mktemp("cache") / "kernels"
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        assert not load(monkeypatch, cache)
+    return cache
+
+
+@pytest.fixture
+def cache(filled_cache, tmp_path):
+    return filled_cache.copy(tmp_path / "kernels")
+
+
+@pytest.fixture
+def kernels(monkeypatch, cache):
+    assert not load(monkeypatch, cache)
+    return compiled._on_cpu
+
+
+@pytest.fixture
+def imports(monkeypatch):
+    """Replaces the compiler. Lists the folder that it is given each time, with the number of files in it."""
+    seen = []
+
+    def import_kernels(folder):
+        seen.append((folder, len(list(Path(folder).rglob("*.nb[ic]"))) if folder else 0))
+        return ModuleType("kernels")
+
+    monkeypatch.setattr(compiled, "_import_kernels", import_kernels)
+    return seen
 
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
@@ -55,22 +87,56 @@ def test_the_kernels_give_the_recorded_states(kernels):
             assert recorded_methods.results_of(recorded_methods.run_of(case)) == recorded
 
 
-def test_a_kernel_that_differs_in_one_bit_is_not_used(kernels, monkeypatch, caplog):
-    def unpack(packed, scales, width, out):
-        reference.unpack(packed, scales, width, out)
+def test_a_kernel_that_differs_in_one_bit_is_not_used(monkeypatch, cache):
+    def unpack(packed, scales, width, out, right=reference.unpack):
+        right(packed, scales, width, out)
         out.view(torch.int32)[-1, -1] ^= 1
 
-    monkeypatch.setattr(kernels, "unpack", unpack)
-    compiled._verified_kernels.cache_clear()
-    assert not compiled.use_kernels() and compiled.arithmetic_for(torch.ones(1)) is reference
-    assert "differ" in caplog.text
+    monkeypatch.setattr(reference, "unpack", unpack)
+    assert "differ" in load(monkeypatch, cache)
+    assert compiled.arithmetic_for(torch.ones(1)) is reference
+    assert not list(cache.rglob("*.nbc")), "the next start compiles them again"
 
 
-def test_rounds_work_without_numba(kernels, monkeypatch, caplog):
-    monkeypatch.setitem(sys.modules, "swarm.codec.kernels", None)
-    compiled._verified_kernels.cache_clear()
-    assert not compiled.use_kernels() and "cannot be loaded" in caplog.text
+def test_rounds_work_without_numba(monkeypatch, tmp_path):
+    monkeypatch.setitem(sys.modules, "numba.core.config", None)
+    assert "rounds take longer" in load(monkeypatch, tmp_path / "kernels")
     assert round_trip(torch.ones(256), 0, 8)[1].equal(torch.ones(256))
+
+
+def test_an_intact_cache_is_loaded(kernels, cache):
+    assert kernels._pack.stats.cache_hits and Path(kernels._pack.stats.cache_path).is_relative_to(cache)
+    assert not sys.modules["numba"].config.CACHE_DIR, "other users of numba keep their setting"
+
+
+@pytest.mark.parametrize(
+    ("pattern", "damage"),
+    [
+        ("*.nbi", lambda content: b""),
+        ("*.nbc", lambda content: content[:4096] + bytes(4096) + content[8192:]),
+        ("*.nbc", lambda content: content[:-1]),
+        (compiled.DIGEST_FILE, lambda content: b""),
+    ],
+)
+def test_numba_never_sees_a_damaged_cache(monkeypatch, cache, imports, pattern, damage):
+    path = next(cache.rglob(pattern))
+    path.write_bytes(damage(path.read_bytes()))
+    assert not load(monkeypatch, cache)
+    assert imports == [(str(cache), 0)]
+
+
+def test_kernels_are_compiled_without_a_cache_that_cannot_be_written(monkeypatch, tmp_path):
+    (tmp_path / "file").touch()
+    assert not load(monkeypatch, tmp_path / "file" / "kernels")
+    assert compiled._on_cpu._pack.stats.cache_path is None
+
+
+def test_only_our_part_of_the_users_cache_is_emptied(monkeypatch, cache, imports, tmp_path):
+    monkeypatch.setattr(compiled, "_on_cpu", reference)
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(cache))
+    files = set(cache.rglob("*"))
+    assert not compiled.use_kernels(tmp_path / "unused")
+    assert imports == [(str(cache / "swarm"), 0)] and files <= set(cache.rglob("*"))
 
 
 def test_a_small_round_does_not_import_numba():
