@@ -14,7 +14,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import start_ids
-from swarm.model.loss import next_token
+from swarm.inference.token_choice import choose_token
 
 TokenSampler = Callable[[torch.Tensor], int]
 """chooses a token from the logits [vocabulary] of the last position"""
@@ -82,12 +82,19 @@ def generate_tokens(
 
 
 def make_token_sampler(
-    prompt_format: PromptFormat, *, temperature: float = 0.0, top_k: int = 0, seed: int = 0
+    prompt_format: PromptFormat,
+    *,
+    temperature: float = 0.0,
+    top_k: int = 0,
+    top_p: float = 1.0,
+    min_p: float = 0.0,
+    seed: int = 0,
 ) -> TokenSampler:
-    """Temperature 0 is greedy. Otherwise tokens are sampled, reproducibly for a given seed."""
+    """Temperature 0 is greedy. Otherwise tokens are sampled as `choose_token` says, reproducibly for a given seed.
+    Rows of the vocabulary beyond the tokenizer decode to no text, and are never chosen."""
     generator = torch.Generator().manual_seed(seed)
-    return lambda logits: next_token(
-        logits, temperature=temperature, top_k=top_k, num_tokens=prompt_format.num_tokens, generator=generator
+    return lambda logits: choose_token(
+        logits[: prompt_format.num_tokens], generator, temperature=temperature, top_k=top_k, top_p=top_p, min_p=min_p
     )
 
 

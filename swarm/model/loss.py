@@ -1,4 +1,4 @@
-"""Evaluates a model: its loss on held-out text, and the choice of its next token.
+"""Evaluates a model by its loss on held-out text.
 
 The loss is the mean over all tokens that are predicted in training: in plain text, all but the first of each sequence.
 It is defined in the same way for a model on this machine and for a live swarm (swarm/cli/evaluate.py). Functions that
@@ -52,22 +52,6 @@ def mean_loss(parts: Iterable[tuple[float, int]]) -> float:
 def perplexity(loss: float) -> float:
     """exp(loss) for a mean loss in nats per token, clamped to avoid an overflow."""
     return math.exp(min(loss, 700.0))
-
-
-def next_token(
-    logits: torch.Tensor, *, temperature: float, top_k: int = 0, num_tokens: int, generator: torch.Generator
-) -> int:
-    """Choose the next token from the `logits` [vocabulary] of the last position.
-
-    `temperature` 0 is greedy. `top_k`: sample from the k most likely tokens (0: from all). `num_tokens`: size of the
-    tokenizer; further rows of the vocabulary decode to no text.
-    """
-    scores = logits[:num_tokens].float()
-    if temperature == 0:
-        return int(scores.argmax())
-    likeliest = scores.topk(min(top_k, len(scores)) if top_k else len(scores))
-    chances = torch.softmax(likeliest.values / temperature, dim=0)
-    return int(likeliest.indices[torch.multinomial(chances, 1, generator=generator)])
 
 
 @contextmanager

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
-from transformers import MinPLogitsWarper, RepetitionPenaltyLogitsProcessor, TopKLogitsWarper, TopPLogitsWarper
+from transformers import RepetitionPenaltyLogitsProcessor
 
 from swarm.data.text.stop_tokens import read_model_settings
 from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler
@@ -18,8 +18,6 @@ from swarm.inference.serving.schemas import ChatRequest, CompletionRequest
 from swarm.inference.serving.structured_output import StructuredAnswer
 from swarm.train.storage.scorecard import prefers_greedy
 
-GREEDY_BELOW = 1e-5
-"""Dividing logits by a lower temperature could overflow"""
 NEUTRAL_SAMPLING = {"temperature": 1.0, "top_k": 0, "top_p": 1.0, "min_p": 0.0}
 
 Delta = dict[str, Any]
@@ -44,14 +42,11 @@ class ServedAnswer:
         self._structure = None
         if isinstance(request, ChatRequest) and request.is_structured:
             self._structure = StructuredAnswer(request, encoder.vocabulary, encoder.parser)
-        self._sampling = defaults | request.model_dump(include=set(defaults), exclude_none=True)
-        room, is_greedy = encoder.room_after(self._prompt), self._sampling["temperature"] < GREEDY_BELOW
+        sampling = defaults | request.model_dump(include=set(defaults), exclude_none=True)
+        room = encoder.room_after(self._prompt)
         self._max_tokens = min(request.max_completion_tokens or request.max_tokens or room, room)
-        self._sample = make_token_sampler(
-            self._format,
-            temperature=0 if is_greedy else 1,
-            seed=secrets.randbits(63) if request.seed is None else request.seed,
-        )
+        seed = secrets.randbits(63) if request.seed is None else request.seed
+        self._sample = make_token_sampler(self._format, **sampling, seed=seed)
         self._ids: list[int] = []
         self.finish_reason = "stop"
 
@@ -110,7 +105,7 @@ class ServedAnswer:
         return ParsedReply(text, thought, calls if request.parallel_tool_calls else calls[:1])
 
     def _choose(self, logits: torch.Tensor) -> int:
-        request, sampling = self._request, self._sampling
+        request = self._request
         if self._structure is not None:
             logits = self._structure.restrict(logits)
         scores: Any = logits[None, : self._format.num_tokens]
@@ -120,11 +115,6 @@ class ServedAnswer:
         if request.presence_penalty or request.frequency_penalty:
             counts = torch.bincount(seen[0, len(self._prompt) :], minlength=scores.shape[1])
             scores = scores - request.frequency_penalty * counts - request.presence_penalty * (counts > 0)
-        if sampling["temperature"] >= GREEDY_BELOW:
-            scores = scores / sampling["temperature"]
-            for name, warper in (("top_k", TopKLogitsWarper), ("top_p", TopPLogitsWarper), ("min_p", MinPLogitsWarper)):
-                if sampling[name] not in (NEUTRAL_SAMPLING[name], -1):
-                    scores = warper(sampling[name])(seen, scores)
         return self._sample(scores[0])
 
 

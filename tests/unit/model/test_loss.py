@@ -11,7 +11,7 @@ from swarm.cli.export import sample
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.model.loss import held_out_loss, mean_loss, next_token, perplexity
+from swarm.model.loss import held_out_loss, mean_loss, perplexity
 from swarm.model.model_builder import build_model
 
 CONFIG = {
@@ -100,32 +100,3 @@ def test_the_mean_is_over_tokens() -> None:
 def test_perplexity_is_the_exponential_of_the_loss() -> None:
     assert perplexity(math.log(300)) == pytest.approx(300) and perplexity(0.0) == 1.0
     assert math.isfinite(perplexity(1e6)), "a model that was never any good is no error"
-
-
-LOGITS = torch.tensor([0.0, 3.0, 2.0, 1.0, 9.0])
-
-
-def draws(count: int = 400, **how: Any) -> list[int]:
-    generator = torch.Generator().manual_seed(1)
-    return [next_token(LOGITS, generator=generator, num_tokens=4, **how) for _ in range(count)]
-
-
-def test_without_temperature_the_likeliest_comes_next() -> None:
-    assert set(draws(10, temperature=0.0)) == set(draws(10, temperature=1.0, top_k=1)) == {1}, "4 is no token"
-
-
-def test_tokens_come_as_often_as_their_chances_say() -> None:
-    found = draws(4000, temperature=2.0)
-    chances = torch.softmax(LOGITS[:4] / 2.0, dim=0)
-    for token in range(4):
-        assert found.count(token) / 4000 == pytest.approx(float(chances[token]), abs=0.03)
-
-
-@pytest.mark.slow_repeats
-@pytest.mark.parametrize(("top_k", "tokens"), [(2, {1, 2}), (3, {1, 2, 3}), (4, {0, 1, 2, 3}), (99, {0, 1, 2, 3})])
-def test_top_k_leaves_out_the_others(top_k: int, tokens: set[int]) -> None:
-    assert set(draws(temperature=5.0, top_k=top_k)) == tokens
-
-
-def test_sampling_is_deterministic_for_a_seed() -> None:
-    assert draws(temperature=1.0) == draws(temperature=1.0)
