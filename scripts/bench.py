@@ -17,7 +17,7 @@ from pathlib import Path
 from benches import codec
 from benches.gpu import compare as gpu
 from benches.pipeline import bench as pipeline
-from benches.quality import stage_bits
+from benches.quality import late_gradients, stage_bits
 from benches.scale import count, seats
 from benches.systems import own_loop
 from benches.throughput import compare as throughput
@@ -26,7 +26,20 @@ from benches.worth import bench as worth
 
 from swarm.host.program import guarded, start
 
-BENCHES = (worth, speed_up, stage_bits, all_weights, throughput, pipeline, own_loop, gpu, seats, count, codec)
+BENCHES = (
+    worth,
+    speed_up,
+    stage_bits,
+    late_gradients,
+    all_weights,
+    throughput,
+    pipeline,
+    own_loop,
+    gpu,
+    seats,
+    count,
+    codec,
+)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -22,6 +22,8 @@ from swarm.model.compute.segment_attention import IGNORED
 
 Pair = tuple[str, str]
 """(question, answer); plain text has no question"""
+Example = tuple[list[int], list[int]]
+"""the token ids of a prompt and of its answer"""
 SCORED_TOKENS = 1024
 """in one forward pass"""
 
@@ -49,24 +51,24 @@ class Task:
         file.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
     def score(self, model: Any, tokenizer: Any) -> Score:
-        return score_tokens(
-            model,
-            [
-                (tokenizer(prompt_of(question)).input_ids, [*tokenizer(f" {answer}").input_ids, tokenizer.eos_token_id])
-                if question
-                else ([], tokenizer(answer).input_ids)
-                for question, answer in self.test
-            ],
-        )
+        return score_tokens(model, examples_of(self.test, tokenizer))
 
 
 def prompt_of(question: str) -> str:
     return f"Q: {question}\nA:"
 
 
+def examples_of(pairs: Sequence[Pair], tokenizer: Any) -> list[Example]:
+    return [
+        (tokenizer(prompt_of(question)).input_ids, [*tokenizer(f" {answer}").input_ids, tokenizer.eos_token_id])
+        if question
+        else ([], tokenizer(answer).input_ids)
+        for question, answer in pairs
+    ]
+
+
 @torch.no_grad()
-def score_tokens(model: Any, examples: Sequence[tuple[list[int], list[int]]]) -> Score:
-    """`examples`: token ids of each prompt and its answer."""
+def score_tokens(model: Any, examples: Sequence[Example]) -> Score:
     model.eval()
     waiting = sorted(examples, key=lambda example: -sum(map(len, example)))
     right, nats, count = 0, 0.0, 0
