@@ -177,7 +177,9 @@ def _use_fast_precision(found: GlobalWeights, stage: Stage, placement: Placement
         cast_frozen_parameters(model, torch.bfloat16)
     if is_pretrained(found.run):
         mode = MemoryMode(is_bf16, autocast=True, uses_fp16=not is_bf16, adapters=True, home=placement.home)
-        PrecisionCheck(found.run, mode, device).check_first_stage(stage, found.base)
+        check = PrecisionCheck(found.run, mode, device)
+        check.check_first_stage(stage, found.base)
+        check.widen(model)
     if not is_bf16:
         for module in (model, model.base_model):  # losses are computed from the latter
             module.forward = torch.autocast(device.type, half)(module.forward)

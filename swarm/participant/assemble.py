@@ -35,7 +35,7 @@ from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.fragment_tensors import split_fragments
-from swarm.train.holding.held_model import HeldModel, slow_base_note
+from swarm.train.holding.held_model import HeldModel, slow_attention_note, slow_base_note
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.holding.plan.memory_planner import HoldingPlan
 from swarm.train.holding.plan.planner import check_keeps_text_home
@@ -140,7 +140,7 @@ class PartBuilder:
                 entry.run, device, part=part, weights_from=entry.base_folder, cache=self.base_cache, states=states
             )
         serve_blocks(network.endpoint, [fragment.blocks for fragment in held.all_fragments])
-        if note := slow_base_note(entry.run, device):
+        for note in filter(None, (slow_base_note(entry.run, device), slow_attention_note(held.model, device))):
             self._say(note)
         text = f"{plan.description}; {plan.memory_summary}\n{plan.memory_plan.table()}"
         self._emit(Check("memory", text, round(time.monotonic() - self._began, 1)))

@@ -276,7 +276,13 @@ class Participant(BaseParticipant):
         position = self.restore(weights, spare_disk=disk, retention=plan.planner.memory_mode.retention)
         if text.shared is not None and self.averager is not None:
             text.shared.follow_additions(self.averager)
-        precision = PrecisionCheck(run, plan.planner.memory_mode, self._device, emit=self.bus.emit)
+        precision = PrecisionCheck(
+            run,
+            plan.planner.memory_mode,
+            self._device,
+            emit=self.bus.emit,
+            has_room_for_float16=plan.has_room_for_float16,
+        )
         precision.check_first_stage(held.stage, self.entry.base_folder)
         plan = dataclasses.replace(plan, precision=precision)
         stream = LazyText(lambda: text.open(position, is_whole_model=is_whole, longest_row=plan.longest_row))

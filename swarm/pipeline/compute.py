@@ -10,6 +10,7 @@ If the loss has a reference model, each stage also computes its blocks with the 
 forward as further rows after the microbatch's own, and have no gradient.
 """
 
+import math
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 
@@ -127,7 +128,7 @@ class StageCompute:
             total = sum(float(loss) * part.count for part, loss in self._outputs(graph, at_once))
             return total / max(1, microbatch.count)
 
-        return self.spans.oom_splitter.run(graph.rows, mean_loss), None
+        return self.spans.retrying(mean_loss, math.isfinite, rows=graph.rows, tokens=0), None
 
     def logits(
         self, inputs: torch.Tensor, *, start: int, end: int, positions: int, segments: Segments | None = None
@@ -140,7 +141,7 @@ class StageCompute:
             outputs = self._outputs(graph, at_once)
             return torch.cat([logits[:, -positions:].to("cpu", torch.float32, copy=True) for _, logits in outputs])
 
-        return self.spans.oom_splitter.run(graph.rows, last_logits)
+        return self.spans.retrying(last_logits, lambda found: all_finite([found]), rows=graph.rows, tokens=0)
 
     def backward(self, key: Hashable, gradient: torch.Tensor) -> torch.Tensor | None:
         """The gradient of the inputs [sequences, length, hidden], fp32 on the stage's device; None at fragment 0.

@@ -27,8 +27,8 @@ def test_dpo_has_the_loss_and_gradients_of_the_cpu():
     torch.testing.assert_close(*results, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.parametrize("autocast", [False, True])
-def test_grpo_samples_and_steps(tmp_path, autocast):
+@pytest.mark.parametrize("autocast, needs_float16", [(False, False), (True, False), (True, True)])
+def test_grpo_samples_and_steps(tmp_path, autocast, needs_float16):
     (tmp_path / "mine.py").write_text("def score(completion_ids): return [ids[0] for ids in completion_ids]")
     source = RewardSource.read(f"{tmp_path}/mine.py:score")
     run = run_of("grpo", reward=source.name, reward_digest=source.digest, max_answer_tokens=3)
@@ -38,8 +38,16 @@ def test_grpo_samples_and_steps(tmp_path, autocast):
         json.dumps({"prompt": text, "completion": "", "answer": "", "asked": text, "row": {}}) for text in ("ab", "acd")
     )
     inner = GrpoStep(held.stage, held.fragments, run, sampler, autocast=autocast, at_once=1)
+    if needs_float16:
+        inner.compute.precision.use_float16()
     sample, sizes = sampler.sample, []
-    sampler.sample = lambda *args, **options: sizes.append(options["at_once"]) or sample(*args, **options)
+
+    def recording(*args, **options):
+        assert torch.is_autocast_enabled("cuda") == (autocast and not needs_float16), "sampling must not overflow"
+        sizes.append(options["at_once"])
+        return sample(*args, **options)
+
+    sampler.sample = recording
     try:
         assert inner.forward_backward(Batch(torch.zeros(2, 64), records=records)) > 0
     finally:

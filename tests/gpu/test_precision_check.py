@@ -65,7 +65,7 @@ def large_hidden_states(model):
 
 
 class Peer:
-    def __init__(self, mode, change=lambda model: None, *, device=GPU, part=None, config=NEOX):
+    def __init__(self, mode, change=lambda model: None, *, device=GPU, part=None, config=NEOX, **options):
         self.run = tiny_run(lora=mode.adapters, config=config)
         held = MemoryMode().build_model(self.run, torch.device("cpu"), part=part, with_states=False)
         change(held.model)
@@ -74,7 +74,7 @@ class Peer:
         self.step = TrainingStep(held.stage, held.fragments, self.run, **mode.step_options(device))
         self.events = []
         self.now = 0.0
-        self.check = PrecisionCheck(self.run, mode, device, emit=self.events.append, clock=lambda: self.now)
+        self.check = PrecisionCheck(self.run, mode, device, emit=self.events.append, clock=lambda: self.now, **options)
         self.check.control(self.step.compute)
         self.check.check_first_stage(held.stage, None)
 

@@ -3,10 +3,13 @@
 Such a *part* keeps its weights as they are stored, and converts them for each pass. It saves only its inputs, and is
 recomputed in the backward pass. So neither the converted weights nor the wider activations outlast the pass, and the
 peak exceeds the memory plan of the 16-bit mode only by the converted weights of one part.
+
+A part may also allow *float16 products*. Under float16 autocast it then leaves its products to autocast, and is not
+recomputed. Without that autocast it is a part like any other, so a pass that overflows is simply repeated without it.
 """
 
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,12 +19,13 @@ from torch.nn import functional
 
 from swarm.model.base.tables import compact_weights, embedding_with_rows
 from swarm.model.compute import split_bf16
+from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.packed_mask import PackedMask
 from swarm.model.recompute import call_with_weights, checkpointed
 from swarm.model.structure import structure_of
 
 Parts = Mapping[str, torch.dtype]
-"""The name of each module, and the type of its outputs"""
+"""The name of each module, and the type of its outputs. float16 allows float16 products, with outputs in fp32"""
 
 
 def use_fp32_parts(model: Any, parts: Parts) -> None:
@@ -32,11 +36,12 @@ def use_fp32_parts(model: Any, parts: Parts) -> None:
             plain: type = type(module)
             module.__class__ = _fp32_class(plain)
         if is_held:
-            vars(module)["result_dtype"] = parts[name]
+            vars(module)["allows_float16"] = parts[name] == torch.float16
+            vars(module)["result_dtype"] = torch.float32 if module.allows_float16 else parts[name]
             vars(module)["converts_rows"] = _may_convert_rows(model, module)
         elif is_fp32_part(module):
             module.__class__ = type(module).__bases__[0]
-            del vars(module)["result_dtype"], vars(module)["converts_rows"]
+            del vars(module)["allows_float16"], vars(module)["result_dtype"], vars(module)["converts_rows"]
 
 
 def is_fp32_part(module: nn.Module) -> bool:
@@ -46,11 +51,35 @@ def is_fp32_part(module: nn.Module) -> bool:
 @contextmanager
 def precision_of(module: nn.Module, inputs: torch.Tensor) -> Iterator[torch.Tensor]:
     """For code that uses a module's weights without calling it. Yields the inputs to compute with."""
-    if not is_fp32_part(module):
+    if not is_fp32_part(module) or _has_float16_products(module, inputs):
         yield inputs
         return
     with torch.autocast(inputs.device.type, enabled=False):
         yield inputs.float()
+
+
+def score_in_float16(model: Any) -> None:
+    """Give float16 products to the passes of a model that does not train, and repeat those that overflow in fp32.
+    Generation stays in fp32, since a pass that has changed its cache cannot be repeated."""
+    body = model.base_model
+    body.forward = functools.update_wrapper(functools.partial(_try_float16, body.forward, model.device), body.forward)
+
+
+def _try_float16(forward: Callable[..., Any], device: torch.device, /, *args: Any, **kwargs: Any) -> Any:
+    if not kwargs.get("use_cache"):
+        with torch.autocast(device.type, torch.float16):
+            outputs = forward(*args, **kwargs)
+        if outputs[0].isfinite().all():
+            return outputs
+    return forward(*args, **kwargs)
+
+
+def _has_float16_products(module: nn.Module, inputs: torch.Tensor) -> bool:
+    return vars(module)["allows_float16"] and product_dtype(inputs) == torch.float16
+
+
+def _first_tensor(args: Any, kwargs: dict[str, Any]) -> torch.Tensor:
+    return next(one for one in (*args, *kwargs.values()) if isinstance(one, torch.Tensor))
 
 
 def _may_convert_rows(model: Any, module: nn.Module) -> bool:
@@ -66,7 +95,7 @@ def _fp32_class(plain: type) -> type:
 
 
 def _forward(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-    if torch.is_grad_enabled():
+    if torch.is_grad_enabled() and not _has_float16_products(module, _first_tensor(args, kwargs)):
         return checkpointed(_in_fp32, module, *args, **kwargs)
     return _in_fp32(module, *args, **kwargs)
 
@@ -76,11 +105,11 @@ def _in_fp32(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         return _rows_in_fp32(module, *args, **kwargs)
     compact = compact_weights(module)
     weights = {name: _with_low_bits(one) for name, one in module.named_parameters() if one not in compact}
-    device = next(one.device for one in (*args, *kwargs.values()) if isinstance(one, torch.Tensor))
     args = _cast(args, torch.float32)
     kwargs = {key: _cast(value, torch.float32) for key, value in kwargs.items()}
     kind: Any = type(module)
-    with torch.autocast(device.type, enabled=False):
+    inputs = _first_tensor(args, kwargs)
+    with torch.autocast(inputs.device.type, enabled=_has_float16_products(module, inputs)):
         outputs = call_with_weights(kind.forward_in_any_precision, module, weights, args, kwargs)
     return _cast(outputs, vars(module)["result_dtype"])
 

@@ -23,12 +23,22 @@ class MixedPrecision:
         self.scale = MAX_SCALE if self.is_scaled else 1.0
         """multiplies the loss before a backward pass; always a power of two"""
         self._passes_at_scale = 0
+        self.replaces_fp32 = False
+        """Whether float16 is a remedy for a model that is wrong in bfloat16 (fp32_parts.py)"""
+
+    def use_float16(self) -> None:
+        """Multiply in float16 from now on. A second call does not undo a fallback to fp32."""
+        if not self.replaces_fp32:
+            self.replaces_fp32 = self.is_enabled = self._is_fp16 = True
+            self.scale = MAX_SCALE
 
     @property
     def is_scaled(self) -> bool:
         return self.is_enabled and self._is_fp16
 
     def autocast(self) -> AbstractContextManager[object]:
+        if self.is_scaled:
+            return torch.autocast(self._device.type, torch.float16)
         return half_autocast(self._device, self.is_enabled)
 
     def run[T](self, compute: Callable[[], T], is_finite: Callable[[T], bool]) -> T:

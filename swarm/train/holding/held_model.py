@@ -1,5 +1,7 @@
 """The model as this peer holds it: all fragments of the run, or some of them."""
 
+import importlib.util
+import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,6 +14,8 @@ from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host import operations
+from swarm.host.libraries.installation import install_command
+from swarm.host.system import IS_WINDOWS
 from swarm.model.architecture import architecture, is_folder
 from swarm.model.base.frozen_matrix import kernel_problem
 from swarm.model.base.received_base import is_received
@@ -28,6 +32,9 @@ from swarm.model.weights.weight_slices import read_into
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.base_loader import BaseLoader
 from swarm.train.holding.state_weights import flat_parts, state_reader, unstored_state
+
+LINEAR_ATTENTION_LOOPS = frozenset({"torch_chunk_gated_delta_rule", "chunk_kimi_delta_attention"})
+"""The functions that transformers replaces with those of flash-linear-attention, if that is installed"""
 
 CPU = torch.device("cpu")
 
@@ -168,6 +175,21 @@ def slow_base_note(run: RunConfig, device: torch.device) -> str:
     has_kernel = device.type != "cpu" and run.model.lora is not None and run.model.lora.base == "nf4"
     problem = kernel_problem(device) if has_kernel else ""
     return problem and f"4-bit weights are decoded with plain torch, which is slower: {problem}"
+
+
+def slow_attention_note(model: CausalModel, device: torch.device) -> str:
+    """What to tell the user if a package would speed up the model's linear attention on this GPU; otherwise "".
+    Its kernels need Triton, which torch has only on Linux."""
+    is_nvidia = device.type == "cuda" and torch.version.hip is None
+    if not is_nvidia or IS_WINDOWS or importlib.util.find_spec("fla") is not None:
+        return ""
+    has_layers = "linear_attention" in (getattr(model.config.get_text_config(), "layer_types", None) or ())
+    if not has_layers or LINEAR_ATTENTION_LOOPS.isdisjoint(vars(sys.modules[type(model).__module__])):
+        return ""
+    return (
+        "linear attention is computed with plain torch, which is slower. For its fast kernels, run"
+        f" `{install_command('flash-linear-attention')}` and restart the peer"
+    )
 
 
 def load_states(held: HeldModel, states: Collection[GlobalState]) -> None:

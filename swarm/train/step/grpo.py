@@ -5,6 +5,7 @@ import statistics
 import threading
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -107,8 +108,10 @@ class GrpoStep(TrainingStep):
         self._unusable = 0 if prompts else self._unusable + len(batch)
         if self._unusable >= MAX_UNUSABLE_PROMPTS:
             raise ConfigError("none of the prompts can be used", why="see the warnings above", do="check --data")
+        precision = self.compute.precision
         try:
-            with self.compute.precision.autocast():
+            # Sampling is not repeated after an overflow, and a model that needs float16 has large values.
+            with nullcontext() if precision.replaces_fp32 else precision.autocast():
                 return self._sampling_splitter.run(
                     max(1, len(prompts)),
                     lambda at_once: self._sampler.sample(

@@ -2,7 +2,8 @@
 
 A model with random weights cannot show this: trained ones may have attention scores and logits in the thousands, where
 bfloat16 has steps of 8. If the results differ, the modules that cause it compute in fp32 (model/compute/fp32_parts.py).
-If that does not suffice, or if the check cannot run, all modules do, and the hidden states between them are fp32 too.
+If these are many or do not suffice, a GPU tries products in float16, which has three more bits, and keeps the hidden
+states in fp32. If that fails too, or if the check cannot run, everything is computed in fp32.
 
 A peer with the first layer checks a passage of general text before it trains or validates. Any other layers are checked
 with the first row that reaches them, since only earlier stages can compute their inputs. Training can make
@@ -27,12 +28,19 @@ from swarm.data.text.tokenizer import trained_tokenizer
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.events import Check, Event, Warning
 from swarm.host import operations
-from swarm.host.hardware.device import device_name, is_out_of_memory, release_cached_memory, use_exact_fp32
-from swarm.model.compute.autocast import fast_half_dtype
-from swarm.model.compute.fp32_parts import Parts, use_fp32_parts
+from swarm.host.hardware.device import (
+    device_name,
+    has_own_memory,
+    is_out_of_memory,
+    release_cached_memory,
+    use_exact_fp32,
+)
+from swarm.model.compute.autocast import fast_half_dtype, has_fast_bf16
+from swarm.model.compute.fp32_parts import Parts, score_in_float16, use_fp32_parts
 from swarm.model.fragments import block_of_each, find_blocks
 from swarm.model.loss import evaluating
 from swarm.model.model_builder import CausalModel
+from swarm.model.recompute import recompute_blocks
 from swarm.model.stage import Stage
 from swarm.model.structure import structure_of
 from swarm.pipeline.graph_store import GraphStore
@@ -51,6 +59,8 @@ STAGE_LIMIT = 0.7
 """For a part of the model, to whose errors those of other stages are added"""
 NOISE_FACTOR = 1.2
 """A module that lowers the difference by less is not worth computing in fp32"""
+FP32_SHARE = 0.25
+"""Of the weights. A module in fp32 takes about three times as long, so beyond this share float16 should be faster"""
 FEWEST_TOKENS = 8
 MOST_ATTEMPTS = 3
 """For a check that can wait: a repeated one, or one of a row that is not finite, which trains nothing"""
@@ -70,13 +80,17 @@ class PrecisionCheck:
         *,
         emit: Callable[[Event], None] = lambda event: None,
         clock: Callable[[], float] = time.monotonic,
+        has_room_for_float16: bool = True,
     ) -> None:
+        """Layers with float16 products keep more memory than was planned. So they are recomputed unless the peer
+        `has_room_for_float16`, and always in a stage, which fills its memory with microbatches."""
         use_exact_fp32()
         self._run = run
         self._mode = mode
         self._device = device
         self._emit = emit
         self._clock = clock
+        self._has_room_for_float16 = has_room_for_float16
         self._hidden_dtype = torch.bfloat16 if mode.uses_bf16 else torch.float32
         self._due_at: dict[int, float] = {}
         """When each layer is checked again"""
@@ -89,6 +103,7 @@ class PrecisionCheck:
         self._planned_dtype = self._hidden_dtype
         self._graphs: GraphStore | None = None
         self._fp32_parts: Parts = {}
+        self._needs_float16 = False
         self._needs_all_fp32 = False
         self.is_needed = mode.uses_bf16 or mode.autocast
         self.is_model_right = False
@@ -100,18 +115,23 @@ class PrecisionCheck:
     def _is_all_fp32(self) -> bool:
         return self._needs_all_fp32 or bool(self._unchecked)
 
+    @property
+    def _uses_float16(self) -> bool:
+        return self._needs_float16 and not self._is_all_fp32
+
     def control(self, compute: SpanCompute, graphs: GraphStore | None = None) -> None:
-        """From now on, the verdicts also set the type of the hidden states in these passes. A check evicts `graphs`,
-        since it needs their memory, and may change how their modules would be recomputed."""
+        """From now on, the verdicts also set the precision of these passes. A check evicts `graphs`, since
+        it needs their memory, and may change how their modules would be recomputed."""
         self._compute = compute
         self._planned_dtype = compute.dtype
         self._graphs = graphs
-        if self._is_all_fp32:
-            compute.dtype = torch.float32
+        self._set_precision(compute)
 
     def widen(self, model: CausalModel) -> None:
-        """Apply the verdicts to a model with this peer's tensors."""
-        use_fp32_parts(model, _all_modules(model) if self._is_all_fp32 else self._fp32_parts)
+        """Apply the verdicts to a model with this peer's tensors that does not train."""
+        use_fp32_parts(model, self._parts_of(model))
+        if self._uses_float16:
+            score_in_float16(model)
 
     def check_first_stage(self, stage: Stage, base: str | None) -> None:
         """Check a stage that has the first layer on general text. `base` is as in `load_tokenizer`. Raises ConfigError
@@ -207,18 +227,34 @@ class PrecisionCheck:
             self.report(verdict, round(seconds, 1))
         self._unchecked.difference_update(layers)
         self._fp32_parts = {**self._fp32_parts, **self._with_dtypes(stage, verdict.fp32_parts)}
+        self._needs_float16 |= verdict.uses_float16
         self._needs_all_fp32 |= verdict.is_all_fp32
-        self.is_model_right = not (self._is_all_fp32 or self._fp32_parts) and len(layers) == stage.num_blocks
+        self.is_model_right = not self._parts_of(stage.model) and len(layers) == stage.num_blocks
 
     def _trusted_verdict(self, layers: range) -> Verdict | None:
         """In an open run, a stranger may have chosen the row of a later stage, so its verdict ends with the peer."""
         return self.stored_verdict(layers) if layers.start == 0 or self._run.is_private else None
 
     def _prepare(self, stage: Stage) -> None:
-        self.widen(stage.model)
+        use_fp32_parts(stage.model, self._parts_of(stage.model))
+        has_room = self._has_room_for_float16 and stage.is_first and stage.is_last
+        if self._uses_float16 and not (has_room or self._mode.takes_turns):
+            recompute_blocks(stage.model)
         if self._compute is not None:
-            self._compute.dtype = torch.float32 if self._is_all_fp32 else self._planned_dtype
+            self._set_precision(self._compute)
         self._prepared.add(stage)
+
+    def _set_precision(self, compute: SpanCompute) -> None:
+        compute.dtype = torch.float32 if self._is_all_fp32 or self._uses_float16 else self._planned_dtype
+        if self._uses_float16:
+            compute.precision.use_float16()
+
+    def _parts_of(self, model: CausalModel) -> Parts:
+        if self._is_all_fp32:
+            return all_modules(model, torch.float32)
+        if self._uses_float16:  # other layers, to which the peer has moved, may need single modules in fp32
+            return {**all_modules(model, torch.float16), **dict.fromkeys(self._fp32_parts, torch.float32)}
+        return self._fp32_parts
 
     def _find_verdict(
         self, stage: Stage, layers: range, inputs: torch.Tensor, row: Batch, *, is_repeated: bool
@@ -230,27 +266,33 @@ class PrecisionCheck:
         compute = SpanCompute(self._device, self._hidden_dtype, autocast=self._mode.autocast)
         tolerance = 1.0 if len(layers) == stage.num_blocks else STAGE_LIMIT
         parts: dict[str, int] = {}
-        is_all_fp32 = False
+        uses_float16 = is_all_fp32 = False
         with evaluating(stage.model):
             comparison = SpanComparison(stage, spans, compute, inputs, row)
             if not comparison.is_finite_in_fp32():
                 raise FloatingPointError("its loss or gradient is not finite in fp32")
             # A stage sees a new row each time, and one of many would exceed its lower tolerance by chance.
-            if is_repeated and comparison.overall(self._fp32_parts).size <= 1:
+            present = comparison.in_float16 if self._needs_float16 else comparison.overall
+            if is_repeated and present(self._parts_of(stage.model)).size <= 1:
                 return None
             planned = widened = comparison.overall({})
-            if planned.size > tolerance:
+            if is_repeated and self._needs_float16:
+                is_all_fp32 = True
+            elif planned.size > tolerance:
                 parts, widened = self._find_parts(stage, comparison, spans, tolerance)
-                is_all_fp32 = not parts
+                if better := self._try_float16(stage, comparison, parts, tolerance):
+                    parts, widened, uses_float16 = {}, better, True
+                is_all_fp32 = not (parts or uses_float16)
             if is_all_fp32:
                 compute.dtype = torch.float32
-                widened = comparison.overall(_all_modules(stage.model))
+                widened = comparison.overall(all_modules(stage.model, torch.float32))
         name = self._run.model.source or stage.model.config.model_type
         verdict = Verdict(
             subject=f"{name}, {format_layers(layers)}, on {device_name(self._device)}",
             precision="float16" if self._mode.uses_fp16 else "bfloat16",
             planned=planned,
             fp32_parts=parts,
+            uses_float16=uses_float16,
             is_all_fp32=is_all_fp32,
             widened=widened,
             is_right=widened.size <= 1,
@@ -283,6 +325,19 @@ class PrecisionCheck:
             if difference.size <= tolerance:
                 tolerable.append((parts, difference))
         return tolerable[0] if tolerable else ({}, difference)
+
+    def _try_float16(
+        self, stage: Stage, comparison: SpanComparison, parts: Collection[str], tolerance: float
+    ) -> Difference | None:
+        """The difference with float16 products, if they are a better remedy than these parts. CPUs and Apple's GPU
+        would gain little from them."""
+        if not (has_own_memory(self._device) and has_fast_bf16(self._device)):
+            return None
+        sizes = {name: _num_values(stage.model.get_submodule(name)) for name in _modules_by_size(stage.model)}
+        if parts and sum(sizes[name] for name in parts) <= FP32_SHARE * sum(sizes.values()):
+            return None
+        difference = comparison.in_float16(all_modules(stage.model, torch.float16))
+        return difference if difference.size <= tolerance * (WIDENED_LIMIT if parts else 1) else None
 
     def _with_dtypes(self, stage: Stage, parts: Collection[str]) -> Parts:
         """Logits stay in fp32, since rounding them is the error of a head."""
@@ -320,7 +375,7 @@ def _needed_modules(
     return names
 
 
-def _all_modules(model: CausalModel) -> Parts:
+def all_modules(model: CausalModel, dtype: torch.dtype) -> Parts:
     """The blocks, and the modules around them that have weights."""
     prefix, num_blocks = find_blocks(model)
     owners = {name.rpartition(".")[0] for name, _ in model.named_parameters(remove_duplicate=False)}
@@ -329,7 +384,7 @@ def _all_modules(model: CausalModel) -> Parts:
         for name in owners
         if name and not f"{name}.".startswith(f"{prefix}.") and not prefix.startswith(f"{name}.")
     ]
-    return dict.fromkeys([*around, *(f"{prefix}.{layer}" for layer in range(num_blocks))], torch.float32)
+    return dict.fromkeys([*around, *(f"{prefix}.{layer}" for layer in range(num_blocks))], dtype)
 
 
 def _modules_by_size(model: CausalModel) -> dict[str, int]:
@@ -337,15 +392,17 @@ def _modules_by_size(model: CausalModel) -> dict[str, int]:
     prefix, _ = find_blocks(model)
     tensors = dict((*model.named_parameters(), *model.named_buffers()))
     layers: dict[str, int] = {}
-    sizes: dict[str, int] = {}
     for name, layer in block_of_each(model).items():
         path = name.split(".")[:-1]
         depth = prefix.count(".") + 3 if name.startswith(f"{prefix}.") else len(path)
         module = ".".join(path[:depth])
         if name in tensors and 0 < depth <= len(path) and not isinstance(model.get_submodule(module), nn.Embedding):
             layers[module] = layer
-            sizes[module] = sizes.get(module, 0) + tensors[name].numel()
-    return {name: layers[name] for name in sorted(layers, key=lambda name: -sizes[name])}
+    return dict(sorted(layers.items(), key=lambda item: -_num_values(model.get_submodule(item[0]))))
+
+
+def _num_values(module: nn.Module) -> int:
+    return sum(tensor.numel() for tensor in (*module.parameters(), *module.buffers()))
 
 
 def _kind_of(name: str) -> str:

@@ -46,21 +46,26 @@ class Verdict(BaseModel):
     """Of the planned mode"""
     fp32_parts: dict[str, int] = {}
     """The modules that must compute in fp32, with their layers"""
+    uses_float16: bool = False
+    """Instead, all products are in float16, and the hidden states in fp32"""
     is_all_fp32: bool = False
-    """Single modules do not suffice, for example because hidden states must not be rounded either"""
+    """Neither remedy suffices"""
     widened: Difference
     """With that remedy"""
     is_right: bool
 
     @property
     def widens(self) -> bool:
-        return self.is_all_fp32 or bool(self.fp32_parts)
+        return self.is_all_fp32 or self.uses_float16 or bool(self.fp32_parts)
 
     def __str__(self) -> str:
         if not self.widens:
             return f"{self.precision} is {'right' if self.is_right else 'wrong'}: {self.planned}"
-        parts = "all layers" if self.is_all_fp32 else self._parts()
-        return f"computing {parts} in fp32, since in {self.precision} {self.planned}. Now {self.widened}"
+        if self.uses_float16:
+            remedy = "products in float16"
+        else:
+            remedy = f"{'all layers' if self.is_all_fp32 else self._parts()} in fp32"
+        return f"computing {remedy}, since in {self.precision} {self.planned}. Now {self.widened}"
 
     def _parts(self) -> str:
         layers_by_name: dict[str, list[int]] = {}

@@ -41,6 +41,13 @@ class SpanComparison:
         """The largest differences in any span, if each receives the results of its neighbors as in training."""
         return self._compare(parts, partial(self._passes.through_all, self._compute, self._inputs), self._exact)
 
+    def in_float16(self, parts: Parts) -> Difference:
+        """`overall` with hidden states in fp32 and products in float16. Infinite if these overflow at every scale."""
+        compute = SpanCompute(self._compute.device)
+        compute.precision.use_float16()
+        difference = self._compare(parts, partial(self._passes.through_all, compute, self._inputs), self._exact)
+        return difference if compute.precision.is_enabled else Difference(gradient=math.inf)
+
     def alone(self, number: int, parts: Parts) -> Difference:
         """The difference that one span causes, if it receives exact inputs and gradients."""
         exact = self._exact[number]

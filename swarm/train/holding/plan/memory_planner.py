@@ -101,6 +101,12 @@ class HoldingPlan:
         return alone.memory_of(range(*self.fragment_span), 0 if is_whole else 1)
 
     @property
+    def has_room_for_float16(self) -> bool:
+        """Whether its own steps would also fit with hidden states in fp32 and products in float16."""
+        planner = self.planner.with_mode(uses_bf16=False, autocast=True, uses_fp16=True)
+        return self.planner.work.on_gpu and replace(self, planner=planner).needed.free_bytes(on_gpu=True) >= 0
+
+    @property
     def prompts_at_once(self) -> int:
         """Prompts whose answers can be sampled together, in a run that learns from rewards."""
         work = replace(self.planner.work, uses_bf16=self.planner.memory_mode.uses_bf16)
