@@ -1,1 +1,1 @@
-"""Benchmarks on the stand-in GPU (swarm/testing/gpu)."""
+"""Benchmarks on the stand-in GPU (swarm/testing/gpu), and on a real one."""

@@ -1,4 +1,4 @@
-"""The models and cards of `bench.py gpu`. They have the shapes of published models, some with fewer layers."""
+"""The models and cards of the GPU benchmarks. They have the shapes of published models, some with fewer layers."""
 
 from dataclasses import dataclass, replace
 from typing import Any
@@ -29,7 +29,7 @@ class Case:
         )
 
 
-def _shape(family: str, layers: int, width: int, inner: int, heads: int, vocabulary: int, **more: int) -> Any:
+def _shape(family: str, layers: int, width: int, inner: int, heads: int, vocabulary: int, **more: Any) -> Any:
     return {
         "model_type": family,
         "num_hidden_layers": layers,
@@ -77,3 +77,22 @@ STEP_CASES = {
     "all": replace(_STEP, title="4 layers of SmolLM2-135M, all weights, bfloat16"),
     "all-fp16": replace(_STEP, title="4 layers of SmolLM2-135M, all weights, float16", capability=7),
 }
+
+_QWEN3 = _shape("qwen3", 28, 1024, 3072, 16, 151936, num_key_value_heads=8, head_dim=128, tie_word_embeddings=True)
+_GEMMA3 = _shape("gemma3_text", 26, 1152, 6912, 4, 262144, num_key_value_heads=1, head_dim=256, sliding_window=512)
+_QWEN3_5 = _shape("qwen3_5_text", 24, 1024, 3584, 8, 248320, num_key_value_heads=2, linear_num_value_heads=16)
+_SMOL_LARGE = Case("", _shape("llama", 24, 2048, 8192, 32, 49152, tie_word_embeddings=True), sequences=4)
+_GPT_J = Case("", {"model_type": "gptj", "vocab_size": 50400}, sequences=4)
+CARD_CASES = {
+    "qwen3": Case("Qwen3-0.6B, LoRA, chats", _QWEN3, "bf16", is_packed=True),
+    "gemma3": Case("Gemma 3 1B, LoRA, chats", _GEMMA3, "bf16", is_packed=True),
+    "qwen3.5": Case("Qwen3.5-0.8B, LoRA, chats", _QWEN3_5 | {"tie_word_embeddings": True}, "bf16", is_packed=True),
+    "smol": replace(_SMOL_LARGE, title="SmolLM2-1.7B, LoRA", base="bf16", gpu_bytes=24_000_000_000),
+    "smol-8gb": replace(_SMOL_LARGE, title="SmolLM2-1.7B, LoRA", base="bf16"),
+    "smol-all": replace(_SMOL_LARGE, title="SmolLM2-1.7B, all weights", gpu_bytes=80_000_000_000),
+    "smol-all-8gb": replace(_SMOL_LARGE, title="SmolLM2-1.7B, all weights"),
+    "gptj": replace(_GPT_J, title="GPT-J-6B, LoRA", base="bf16", gpu_bytes=80_000_000_000),
+    "gptj-8gb": replace(_GPT_J, title="GPT-J-6B, LoRA on NF4", base="nf4"),
+    "gptj-all-24gb": replace(_GPT_J, title="GPT-J-6B, all weights", gpu_bytes=24_000_000_000),
+}
+"""For a real card, of whose memory they use `gpu_bytes`"""

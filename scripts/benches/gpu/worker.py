@@ -94,7 +94,10 @@ def measure_memory(case: Case, device: torch.device) -> Iterator[dict[str, Any]]
 
 def measure_step(case: Case, device: torch.device) -> Iterator[dict[str, Any]]:
     tokens, theirs = batch_of(case).tokens, "transformers with PEFT" if case.base else "transformers"
-    for loop, make in {"swarm": lambda: peer_step(case.run(), device), theirs: lambda: _theirs(case, device)}.items():
+    for loop, make in {
+        "swarm": lambda: peer_step(case.run(), device),
+        theirs: lambda: plain_loop(case, device),
+    }.items():
         step = make()
         step(tokens)
         with meter.measure() as used:
@@ -111,12 +114,14 @@ def measure_step(case: Case, device: torch.device) -> Iterator[dict[str, Any]]:
         }
 
 
-def _theirs(case: Case, device: torch.device) -> Any:
+def plain_loop(case: Case, device: torch.device) -> Any:
     import bitsandbytes
     import peft
 
     run = case.run()
-    model = AutoModelForCausalLM.from_config(architecture(run), dtype=torch.bfloat16 if case.base else torch.float32)
+    dtype = torch.bfloat16 if case.base else torch.float32
+    with torch.device("cpu" if case.base == "nf4" else device):  # bitsandbytes quantizes on the way to the device
+        model = AutoModelForCausalLM.from_config(architecture(run), dtype=dtype)
     if case.base == "nf4":
         for name, layer in list(model.model.named_modules()):
             if isinstance(layer, torch.nn.Linear):
