@@ -134,6 +134,7 @@ class Peer(Endpoint):
         self.steps = dict.fromkeys(holds, 0)
         self.learns = {index: self._learns(index) for index in holds}
         self.on_status: Callable[[str, Status], None] = lambda peer_id, status: None
+        self.on_ended: Callable[[str], None] = lambda peer_id: None
         self.training = True
         self.boundaries: set[asyncio.Future[Any]] = set()
         self._tokens, self._every_s, self._newcomer = tokens, every_s, newcomer
@@ -348,6 +349,7 @@ class Peer(Endpoint):
             tips=self.averager.tips(),
             pending=self.averager.pending(),
             leaving=self.averager.leaving,
+            dropping=self.averager.dropping(),
             stalled=self.averager.is_stalled,
             upload_rate=self.averager.context.upload_meter.bytes_per_s,
             abstains=self.averager.abstains(),
@@ -383,8 +385,11 @@ class Peer(Endpoint):
         self._lost_at.pop(peer_id, None)
         self.on_status(peer_id, status)
 
-    def subscribe(self, *, on_status: Callable[[str, Status], None]) -> None:
-        self.on_status = on_status
+    def subscribe(
+        self, *, on_status: Callable[[str, Status], None] | None = None, on_ended: Callable[[str], None] | None = None
+    ) -> None:
+        self.on_status = on_status or self.on_status
+        self.on_ended = on_ended or self.on_ended
 
     def alive(self) -> dict[str, Status]:
         now = self.around.loop.time()
@@ -415,9 +420,15 @@ class Peer(Endpoint):
 
     def lost(self, peer_id: str) -> None:
         if peer_id in self.heard:
+            was_alive = peer_id in self.alive()
             self._gone[peer_id], _ = self.heard.pop(peer_id)
             self._lost_at[peer_id] = self.around.loop.time()
-            self._spawn(self.exchange_status(peer_id))
+            self._spawn(self._confirm_loss(peer_id, was_alive=was_alive))
+
+    async def _confirm_loss(self, peer_id: str, *, was_alive: bool) -> None:
+        await self.exchange_status(peer_id)
+        if was_alive and not self.is_linked(peer_id):
+            self.on_ended(peer_id)
 
     def maddrs(self, peer_id: str) -> list[str]:
         return ["/ip4/127.0.0.1/tcp/1"]

@@ -165,10 +165,28 @@ class Averager:
         """Take this peer's own spare copy, rebuild the fragment, or download it. Returns whether it was downloaded."""
         if self.spares is not None and (own := await self.spares.load(applier.fragment, applier.ledger.state.tokens)):
             await applier.adopt(own)
+        if self.is_serving and self._is_left_with_strangers(applier.fragment):
+            await self._take_unanimous_copy(applier)
         if self._rebuilder is not None and await self._rebuilder.rebuild(applier):
             self.rebuilt.append(applier.fragment)
             return False
         return await self.synchroniser.sync_fragment(applier)
+
+    def _is_left_with_strangers(self, index: int) -> bool:
+        return not self._tips_elsewhere(index) and self.synchroniser.sources.has_only_unknown_holders(index)
+
+    async def _take_unanimous_copy(self, applier: Applier) -> None:
+        """Take a fragment as a keeper of spare copies would. The stages of an open run are strangers to each other, and
+        the peer through which this one has joined may be the one that is gone."""
+        own = applier.ledger.state
+        copy = await self.synchroniser.fetch(StateShape.of(own), better_than=own if applier.start_is_valid else None)
+        if copy is not None:
+            await applier.adopt(copy)
+
+    def can_add(self, index: int) -> bool:
+        """False if this peer would take the fragment from none of its holders, or if the swarm waits for one."""
+        is_refused = self._tips_elsewhere(index) and self.synchroniser.sources.has_only_unknown_holders(index)
+        return not is_refused and index not in self.last_holders.awaited
 
     def start(self) -> None:
         """Begin to open rounds and to take part in others'."""
@@ -400,6 +418,15 @@ class Averager:
         """Fragments that this peer serves and averages, in their order in the run."""
         return [fragment.index for fragment in self._ready()]
 
+    def dropping(self) -> list[int]:
+        """Fragments that `remove` is about to take away."""
+        return [fragment.index for fragment in self._ready() if fragment.lifecycle is Lifecycle.LEAVING]
+
+    @property
+    def awaits_holder(self) -> bool:
+        """Whether `add` waits for the return of the only peer that has the fragment."""
+        return self._rebuilder is not None and self._rebuilder.is_waiting
+
     async def add(
         self,
         index: int,
@@ -438,10 +465,13 @@ class Averager:
         commit. Returns the tokens that were still pending after `deadline_s`, which are discarded."""
         fragment = self._fragments[index]
         fragment.enter(Lifecycle.LEAVING)
+        self._tell_all()  # another holder may be the one to open the round
         loop = asyncio.get_running_loop()
         deadline = loop.time() + deadline_s + self.slowest_round_s()
         while (not self._may_go(fragment) and loop.time() < deadline) or self._is_last_donor_of(fragment):
             await asyncio.sleep(TICK_S)
+            if not (fragment.ledger.pending_tokens or self._may_go(fragment)):  # a heartbeat would tell a second later
+                await asyncio.gather(*map(self.context.directory.exchange_status, self._tips_elsewhere(index)))
         fragment.enter(Lifecycle.GONE)
         del self._fragments[index]
         self._size_buffers()
@@ -462,11 +492,11 @@ class Averager:
         if fragment.ledger.pending_tokens or self._scheduler.is_in_round(fragment):
             return False
         others = self._tips_elsewhere(fragment.index)
-        return not others or any(tip.tokens >= fragment.ledger.state.tokens for tip in others)
+        return not others or any(tip.tokens >= fragment.ledger.state.tokens for tip in others.values())
 
-    def _tips_elsewhere(self, index: int) -> list[Tip]:
-        statuses = self.context.directory.alive().values()
-        return [tip for status in statuses if (tip := status.tip(index)) is not None]
+    def _tips_elsewhere(self, index: int) -> dict[str, Tip]:
+        statuses = self.context.directory.alive()
+        return {peer_id: tip for peer_id, status in statuses.items() if (tip := status.tip(index)) is not None}
 
     def _followed_states(self) -> list[GlobalState]:
         """A dormant peer takes no part in a rollback: it downloads a newer state when it is admitted."""

@@ -257,7 +257,7 @@ class RoundScheduler:
             digest=tip.digest,
             pending=status.pending[fragment.index],
             tokens_per_s=0.0 if self._lockstep else _fragment_speed(status),
-            leaving=status.leaving,
+            leaving=status.leaving or fragment.index in status.dropping,
             now=now,
         )
         if not self._standby.is_dormant() and fragment.roster_watch.is_worth_following(status, tip, now):

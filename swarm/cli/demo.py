@@ -193,15 +193,14 @@ class _Scenario:
                 return False
             raise
 
+    def _has_pipeline(self, observer: Observer) -> bool:
+        holders = _holders(observer)
+        is_current = all((_peer_id(peer) in holders) == (peer.process.poll() is None) for peer in self._swarm.peers)
+        return is_current and demo_stages.is_pipeline_ready(list(holders.values()), self._run.fragments)
+
     def _show_stages(self, observer: Observer) -> bool:
         """Wait until the running peers form a pipeline, and print what the monitor sees."""
-
-        def is_ready() -> bool:
-            holders = _holders(observer)
-            is_current = all((_peer_id(peer) in holders) == (peer.process.poll() is None) for peer in self._swarm.peers)
-            return is_current and demo_stages.is_pipeline_ready(list(holders.values()), self._run.fragments)
-
-        if not self._train_until(is_ready, is_quiet=True):
+        if not self._train_until(lambda: self._has_pipeline(observer), is_quiet=True):
             return False
         size = observer.size()
         stages = describe_stages(monitor.stages_of(observer.seen(), self._run.fragments), observer.blocks())
@@ -228,11 +227,25 @@ class _Scenario:
         victim.process.wait()
         self._say(f"killed {_name(victim)}, which held {format_stage(holders[victim_id].held(), observer.blocks())}")
         self._has_killed = True
-        if not self._show_stages(observer):
+        if not self._show_recovery(observer):
             return False
         if self._ends_after_takeover:
             self._until = min(self._until, surviving_tokens() + TOKENS_AFTER_TAKEOVER)
         return True
+
+    def _show_recovery(self, observer: Observer) -> bool:
+        """Say when the survivors of a kill train again, and in which stages."""
+        killed_at = time.monotonic()
+        if not self._train_until(lambda: self._has_pipeline(observer), is_quiet=True):
+            return False
+        # A mover's last step on its old layers also counts tokens, so one peer is no proof.
+        before = [(peer, peer.last("progress", "tokens")) for peer in self._swarm.running()]
+        if not self._train_until(
+            lambda: sum(peer.last("progress", "tokens") > tokens for peer, tokens in before) > 1, is_quiet=True
+        ):
+            return False
+        self._say(f"tokens flow again, {time.monotonic() - killed_at:.0f} s after the kill")
+        return self._show_stages(observer)
 
     def _train_until(self, condition: Callable[[], bool], *, is_quiet: bool = False) -> bool:
         """Show the progress until `condition` holds. Returns False if the run ends first."""

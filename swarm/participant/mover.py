@@ -9,12 +9,18 @@ loads them and which ones it serves meanwhile. The mover carries that out, one f
 Old fragments are dropped after the new ones are served, or earlier where there is too little memory for both. A
 newcomer is a peer that moves away from a single fragment. A peer that dies while it moves loses no more than any other
 peer that dies: the tokens since its last round.
+
+Nothing is trained while a fragment has no holder, so no step of a move waits for a poll, or for a microbatch that
+cannot get past the gap.
 """
 
 import asyncio
+import contextlib
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 
@@ -27,6 +33,7 @@ from swarm.model.stage import Stage
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Span, StageClaim
 from swarm.participant.reports.stage_map import Blocks, format_stage
+from swarm.placement.absences import Absences
 from swarm.placement.placement import PlacementAction, PlacementState, decide
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, PlacedPeer, PlacementSnapshot, StageSpan
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
@@ -100,30 +107,54 @@ class Mover:
         self.on_loaded: Callable[[], None] = lambda: None
         """Called on another thread once all fragments of the target are here, before the last one is served"""
         self._has_declined = False
+        self._has_failed = False
+        self._absences = Absences()
+        self._has_news = asyncio.Event()
         self._holder_versions: dict[int, int] = {}
         """The version of each fragment when another peer was last seen holding it"""
 
     async def run_forever(self) -> None:
+        self._context.directory.subscribe(on_ended=self._on_ended)
         await asyncio.to_thread(lambda: self._context.planner.stage_speeds)  # takes seconds for a large model
         while True:
+            self._has_news.clear()
+            self._has_failed = False
             try:
                 await self._step()
-                wait_s, self._last_warning = MOVER_POLL_S, ""
+                self._last_warning = ""
             except SwarmError as error:  # a peer with the fragment may join, or memory may be freed
+                self._has_failed = True
                 if str(error) != self._last_warning:
                     self._last_warning = str(error)
                     self._context.emit(Warning(f"cannot load {self._name(self.target)} yet: {error}"))
-                wait_s = LOAD_RETRY_S
             except Exception:  # after a bug, too, the next try may work
                 log.exception("cannot move to %s", self._name(self.target))
-                wait_s = LOAD_RETRY_S
-            await asyncio.sleep(wait_s)
+                self._has_failed = True
+            if self._has_failed:
+                await asyncio.sleep(LOAD_RETRY_S)
+            elif not self._is_moving:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._has_news.wait(), MOVER_POLL_S)
+
+    def _on_ended(self, peer_id: str) -> None:
+        self._absences.on_ended(peer_id)
+        self._has_news.set()
 
     def tensors(self, index: int) -> Mapping[str, torch.Tensor]:
         """A fragment's tensors by name; empty if it is not held."""
         return self._fragments[index].tensors if index in self._fragments else {}
 
     # -- for the status ---------------------------------------------------------------------------------------------
+
+    def status_fields(self) -> dict[str, Any]:
+        """The fields of `Status` that announce a move."""
+        averager = self._context.averager
+        return {
+            "target": self.status_target(),
+            "claim": self.status_claim(),
+            "dropping": averager.dropping(),
+            "cannot_load": self._has_failed or averager.awaits_holder,
+        }
 
     def status_serving(self) -> Span | None:
         return None if self.serving == NO_STAGE else list(self.serving)
@@ -147,15 +178,28 @@ class Mover:
     def _planner(self) -> MemoryPlanner:
         return self._context.planner.for_stage(self.target)
 
+    @property
+    def _is_moving(self) -> bool:
+        return self._fragments.keys() != set(range(*self.target)) or self.serving != self.target
+
     def _name(self, stage: StageSpan) -> str:
         return format_stage(range(*stage), self._context.blocks)
 
     async def _step(self) -> None:
         snapshot, me = self._snapshot_and_self()
-        if self._fragments.keys() != set(range(*self.target)) or self.serving != self.target:
+        self._note_absences()
+        if self._is_moving:
             await self._move_one_fragment(snapshot, me)
         elif self._may_move and self._should_decide():
-            self._decide(snapshot, me)
+            await self._decide(snapshot, me)
+
+    def _note_absences(self) -> None:
+        statuses = self._context.directory.alive()
+        self._absences.poll(
+            {peer_id: () if one.leaving or one.is_dormant else one.held() for peer_id, one in statuses.items()},
+            now_s=asyncio.get_running_loop().time(),
+            stage_bytes=sum(tensor.nbytes for index in self._fragments for tensor in self.tensors(index).values()),
+        )
 
     def _should_decide(self) -> bool:
         """In a run with rosters a peer sees few holders of other stages, so a gap is real only if training stops."""
@@ -184,7 +228,7 @@ class Mover:
             text_share=self.text_share(),
         )
 
-    def _decide(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
+    async def _decide(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
         """Decide whether to move to other fragments."""
         declines = me.first_allowed > 0 and bool(snapshot.gaps(me)[0])
         if declines and not self._has_declined:
@@ -196,7 +240,8 @@ class Mover:
             )
         self._has_declined = declines
         now_s = asyncio.get_running_loop().time()
-        decision = decide(snapshot, self._with_loadable_stages(me), self._placement, now_s=now_s, load_s=self._load_s)
+        me = self._with_loadable_stages(me)
+        decision = decide(snapshot, me, self._placement, now_s=now_s, load_s=self._load_s, absences=self._absences)
         self._placement = decision.memory
         claim = decision.claim if decision.act is PlacementAction.CLAIM else None
         if decision.act is PlacementAction.GO and decision.claim is not None:
@@ -206,16 +251,14 @@ class Mover:
             self._context.emit(Check("moving", f"{move}: {why}", 0.0))
         if claim != self.claim or decision.act is PlacementAction.GO:
             self.claim = claim
-            self._exchange_statuses()
+            exchanges = self._exchange_statuses()
+            if claim is not None:  # of two peers that claim together, each then knows the other's claim
+                await asyncio.gather(*exchanges)
 
     def _with_loadable_stages(self, me: PlacedPeer) -> PlacedPeer:
         """Without the stages that it could never finish loading, while the others would wait for it."""
-        averager = self._context.averager
         others = set(range(self._context.run.fragments)) - self._fragments.keys()
-        refused = {
-            *filter(averager.synchroniser.sources.has_only_unknown_holders, others),
-            *averager.last_holders.awaited,
-        }
+        refused = {index for index in others if not self._context.averager.can_add(index)}
         if not refused:
             return me
         stages = {stage: speed for stage, speed in me.stages.items() if refused.isdisjoint(range(*stage))}
@@ -299,7 +342,7 @@ class Mover:
             kept = NO_STAGE
         if kept != old:
             self._announce_serving(kept)
-            await self._finish_microbatches(set(range(*old)) - set(range(*kept)))
+            await self._finish_microbatches(set(range(*old)) - set(range(*kept)), old)
         if stage == NO_STAGE:
             return
         begins = stage[0] == 0 and (kept == NO_STAGE or kept[0] > 0)
@@ -321,17 +364,28 @@ class Mover:
         compute.replace_stage(stage)
         self._context.trainer.step.stage = stage
 
-    async def _finish_microbatches(self, fragments: set[int]) -> None:
-        """Finish the microbatches under way on these fragments, which this peer has stopped serving. After a while
-        other peers take them over."""
-        context = self._context
+    async def _finish_microbatches(self, fragments: set[int], old: StageSpan) -> None:
+        """Finish the microbatches under way on these fragments of the `old` stage, which this peer has stopped serving.
+        After a while other peers take them over.
+
+        An answer needs all fragments of the model, and a verdict those before these."""
+        chain, num_fragments = self._context.serving.chain, self._context.run.fragments
         if 0 in fragments:
-            await context.trainer.stop_origin(deadline_s=DROP_DRAIN_S)
+            is_whole = self._first_gap(old) >= num_fragments
+            await self._context.trainer.stop_origin(deadline_s=DROP_DRAIN_S if is_whole else 0.0)
+        clock = asyncio.get_running_loop().time
         for patience_s, answered in ((DROP_DRAIN_S, False), (DROP_VERDICTS_S, True)):
-            deadline = asyncio.get_running_loop().time() + patience_s
-            while context.serving.chain.count_using(fragments) and asyncio.get_running_loop().time() < deadline:
+            needed = min(fragments, default=0) if answered else num_fragments
+            deadline = clock() + patience_s
+            while chain.count_using(fragments) and self._first_gap(old) >= needed and clock() < deadline:
                 await asyncio.sleep(MOVER_POLL_S / 10)
-            await context.serving.chain.cancel_using(fragments, answered=answered)
+            await chain.cancel_using(fragments, answered=answered)
+
+    def _first_gap(self, own: StageSpan) -> int:
+        """The first fragment that neither `own` nor the stage of another live peer has."""
+        stages = [own, *(status.serving for status in self._context.directory.alive().values() if status.serving)]
+        served = {index for stage in stages for index in range(*stage)}
+        return next(index for index in itertools.count() if index not in served)
 
     async def _drop(self, index: int) -> None:
         """Stop serving a fragment, put what was learnt into a round, and free its memory."""
@@ -354,9 +408,9 @@ class Mover:
         self._context.serving.chain.first, self._context.serving.chain.end = stage
         self._exchange_statuses()
 
-    def _exchange_statuses(self) -> None:
-        for peer_id in self._context.directory.alive():
-            self._context.averager.context.spawn(self._context.directory.exchange_status(peer_id))
+    def _exchange_statuses(self) -> list[asyncio.Task[None]]:
+        directory, spawn = self._context.directory, self._context.averager.context.spawn
+        return [spawn(directory.exchange_status(peer_id)) for peer_id in directory.alive()]
 
 
 def describe_origin(

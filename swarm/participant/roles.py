@@ -120,4 +120,4 @@ class Training(Following):
     def placement(self) -> dict[str, Any]:
         if self.mover is None:
             return {}
-        return {"target": self.mover.status_target(), "claim": self.mover.status_claim()}
+        return self.mover.status_fields()

@@ -27,7 +27,7 @@ A microbatch whose loss, hidden states or gradient are not finite is answered wi
 leaves it out, as a peer with the whole model leaves out such a step, and notifies the path to discard it.
 
 The origin is the first peer of the path: its own microbatches enter here at fragment 0. If it dies, no verdict comes,
-and every peer forgets its microbatches after `FORGET_MICROBATCH_S`.
+and every peer forgets its microbatches: at once if its process has ended, and otherwise after `FORGET_MICROBATCH_S`.
 """
 
 import asyncio
@@ -435,6 +435,10 @@ class MicrobatchHandler:
         ]
 
     # -- the end ----------------------------------------------------------------------------------------------------
+
+    def on_ended(self, origin: str) -> None:
+        """Free the slots of a peer whose process has ended, for its successor's microbatches."""
+        self._background.spawn(self._forget([key for key in self._entries if key[0] == origin]))
 
     async def forget_old(self) -> None:
         """Drop microbatches that have waited too long for their verdict, and those under way

@@ -10,7 +10,7 @@ when another stage would gain enough to pay for the download. One peer moves at 
 - Then the peer claims the move in its status. After `CLAIM_S`, when all others have read it, it checks again and moves
   only if no other peer claims a larger gain. Otherwise all would move to the same gap (Petals waits for a random time).
 - Fragments that no peer holds come first: one decision is enough, there is no cooldown after the last move, and a claim
-  lasts `HEAL_S`.
+  lasts `HEAL_S`, or `LOST_HEAL_S` if their holder is known to have ended (absences.py).
 
 The gain of a move is compared with the speed of the peer that moves, not of the swarm. So the same share of a peer's
 work pays for its download in a swarm of ten and of ten thousand peers. The old stage is served until the new one is
@@ -38,6 +38,7 @@ from enum import Enum
 
 import numpy as np
 
+from swarm.placement.absences import Absences
 from swarm.placement.placement_snapshot import (
     NO_STAGE,
     Claim,
@@ -59,6 +60,8 @@ CLAIM_S = 10.0
 """after two refreshes, a claim has reached all peers"""
 HEAL_S = 4.0
 """a little over two heartbeats, because nothing can be trained while a fragment has no holder"""
+LOST_HEAL_S = 0.5
+"""All peers notice the end of a process together, so their claims only have to cross the network"""
 PATIENCE_S = 60.0
 """how long a better claim is respected, so that a peer that claims and never moves does not stop the others"""
 REST_S = 300.0
@@ -123,15 +126,22 @@ def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer, *, previous: Stage
 
 
 def decide(
-    snapshot: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, *, now_s: float, load_s: float
+    snapshot: PlacementSnapshot,
+    me: PlacedPeer,
+    memory: PlacementState,
+    *,
+    now_s: float,
+    load_s: float,
+    absences: Absences | None = None,
 ) -> Decision:
     """Decide whether this peer moves. Call it every one or two heartbeats; most calls are quick.
 
     `load_s`: the time that this peer needs to load one fragment; `now_s`: a monotonic clock.
     """
-    gaps = snapshot.gaps(me)
-    if gaps.any():
-        claim = _healing(snapshot, me, gaps)
+    gaps, absences = snapshot.gaps(me), absences or Absences()
+    missing = set(np.flatnonzero(gaps).tolist())
+    if missing:
+        claim = None if missing & absences.awaited else _healing(snapshot, me, gaps)
     elif memory.claim is not None and not memory.claim.heals:
         claim = _lengthening(snapshot, me) or _extension(snapshot, me) or _gainful(snapshot, me, load_s=load_s)
         if claim is not None and claim.stage != memory.claim.stage:
@@ -148,13 +158,17 @@ def decide(
             return Decision(PlacementAction.STAY, replace(memory, wanted=wanted))
     if claim is None:
         return Decision(PlacementAction.STAY, replace(memory, claim=None, wanted=None, ahead=()))
-    return _pursue(snapshot, me, memory, claim, now_s=now_s)
+    claim_s = HEAL_S if claim.heals else CLAIM_S
+    gives_up_text = me.text_share and claim.stage[0] > 0  # then a peer that notices the loss later should go first
+    if claim.heals and missing <= absences.lost and not gives_up_text:
+        claim_s = LOST_HEAL_S
+    return _pursue(snapshot, me, memory, claim, now_s=now_s, claim_s=claim_s)
 
 
 def _pursue(
-    snapshot: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, claim: Claim, *, now_s: float
+    snapshot: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, claim: Claim, *, now_s: float, claim_s: float
 ) -> Decision:
-    """Claim the move, carry it out, or yield to a peer that claims a larger gain."""
+    """Claim the move, carry it out after `claim_s`, or yield to a peer that claims a larger gain."""
     seen_s, mine = dict(memory.ahead), _rank(me.peer_id, claim)
     ahead = tuple(
         (peer_id, seen_s.get(peer_id, now_s))
@@ -167,7 +181,7 @@ def _pursue(
         return Decision(PlacementAction.STAY, replace(memory, claim=None))
     if memory.claim is None or memory.claim.stage != claim.stage or memory.claim.heals != claim.heals:
         return Decision(PlacementAction.CLAIM, replace(memory, claim=claim, claimed_at_s=now_s), claim)
-    if now_s - memory.claimed_at_s < (HEAL_S if claim.heals else CLAIM_S):
+    if now_s - memory.claimed_at_s < claim_s:
         return Decision(PlacementAction.CLAIM, replace(memory, claim=claim), claim)
     return Decision(PlacementAction.GO, PlacementState(moved_at_s=now_s, looked_at_s=now_s), claim)
 

@@ -17,6 +17,7 @@ STEPS = [
     r"layers 1-2: peer-1.*layers 3-4: peer-\d",
     r"killed peer-\d, which held layers \d-\d",
     r"peer-\d moves from layers \d-\d to layers \d-\d",
+    r"tokens flow again, \d+ s after the kill",
     "monitor: 2 peers in the DHT",
     r"layers 1-2: peer-\d   layers 3-4: peer-\d\n",
     "done: ",

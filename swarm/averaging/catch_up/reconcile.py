@@ -39,8 +39,8 @@ async def reconcile_with(
     needed = [version for version in {*outstanding.values(), *recent.values()} if version <= tip.version]
     oldest = min([*needed, tip.version - history.KEPT_COMMITS])
     commits: dict[int, Commit] = {}
-    if not (applier.ledger.state.tokens or applier.ledger.pending_tokens) and applier.voters.is_newcomer:
-        waited_s = UNANSWERED_RETRY_S  # this peer has nothing to lose, so silent peers must not delay its join
+    if not (outstanding or recent or applier.ledger.pending_tokens) and applier.voters.is_newcomer:
+        waited_s = UNANSWERED_RETRY_S  # this peer has nothing to lose, so silent peers must not delay its join or move
     may_retry = waited_s < UNANSWERED_RETRY_S
     version, digest, can_tell = tip.version, tip.digest, True
     while can_tell and version >= max(oldest, 0) and not applier.history.includes(version, digest):

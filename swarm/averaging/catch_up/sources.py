@@ -129,6 +129,9 @@ class Sources:
                 problem = str(error)
                 return {}
             offers[offer.manifest.digest] = offer
+            if not any(status.tip(index) for status in self._context.directory.alive().values()):
+                # An older copy could get that version only from the source, so a wait for its word would prove nothing.
+                tips = {peer_id: tip for peer_id, tip in tips.items() if tip.tokens >= tips[source].tokens}
             return {peer_id: offer.manifest.tip if peer_id == source else None for peer_id in tips}
 
         found = await choose_tip(endpoint, ask_best_holder, fragment=index, keep=True)

@@ -107,11 +107,22 @@ class SpareKeeper:
 
     async def poll_forever(self) -> None:
         while True:
-            await asyncio.sleep(YOUNG_CHECK_S if self._is_run_young() else SPARES_CHECK_S)
+            await self._wait_for_check()
             try:
                 await self.poll()
             except Exception:  # copies are a precaution, whose failure must not stop the peer
                 log.exception("spare copies could not be renewed")
+
+    async def _wait_for_check(self) -> None:
+        """The loss of a fragment's holders ends the wait, since a successor may need all copies to agree."""
+        held = self._held_elsewhere()
+        for _ in range(1 if self._is_run_young() else round(SPARES_CHECK_S / YOUNG_CHECK_S)):
+            await asyncio.sleep(YOUNG_CHECK_S)
+            if held - self._held_elsewhere():
+                return
+
+    def _held_elsewhere(self) -> set[int]:
+        return {index for status in self._alive().values() for index in status.held()}
 
     async def poll(self) -> None:
         """Renew the copies that this peer should keep, one at a time, and delete those that other peers have by now."""
@@ -120,7 +131,8 @@ class SpareKeeper:
         self.copies.close_idle()
         wanted = await self._wanted(now)
         self._note_kept(wanted, now)
-        for index in sorted(wanted, key=lambda index: (len(self._copies(index)), index)):
+        vacant = self._store.tips().keys() - self._held_elsewhere() - set(self._held())
+        for index in sorted({*wanted, *vacant}, key=lambda index: (len(self._copies(index)), index)):
             if self._is_due(index, now) and await self._make_room(index, wanted):
                 await self._renew(index, self._budget, sum(map(self._store.size_bytes, wanted)))
         mine = self._store.tips()

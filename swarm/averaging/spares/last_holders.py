@@ -58,6 +58,8 @@ class LastHolders:
         """Whether this peer was started with `--rebuild`"""
         self.vacancies: list[Vacancy] = []
         """As in this peer's status"""
+        self.vacant_since: dict[int, float] = {}
+        """When this peer noticed the vacancy of each fragment that it does not hold"""
         self.awaited: dict[int, Holder] = {}
         """The fragments for whose last holder the swarm waits"""
         self.must_pause = False
@@ -113,6 +115,7 @@ class LastHolders:
                 held.add(index)
         self.known = known
         self.vacancies = self._announce(vacant, own.values())
+        self.vacant_since = {index: self.vacant_since.get(index, asyncio.get_running_loop().time()) for index in vacant}
         self.awaited = {index: known[index] for index in unusable if not self._may_be_lost(index, statuses)}
         self.must_pause = not held.isdisjoint(self.awaited)
 

@@ -33,7 +33,7 @@ from swarm.events import Activity, Warning
 from swarm.model.specs import FragmentSpec
 
 LOST_AFTER_S = 20.0
-"""a fragment is given up after this time, since a peer that has it may only be restarting"""
+"""A fragment is given up this long after its holder has gone, since that peer may only be restarting"""
 LOST_CHECK_S = 1.0
 
 log = logging.getLogger(__name__)
@@ -58,6 +58,8 @@ class Rebuilder:
         self._context, self._synchroniser, self._fragments = context, synchroniser, fragments
         self._layouts, self._own, self._blocks_at = layouts, own, blocks_at
         self._holders = holders
+        self.is_waiting = False
+        """Whether `rebuild` waits for a holder"""
 
     def is_lost(self, applier: Applier) -> bool:
         """Whether the other fragments have been trained, while neither this peer nor any other has a trained state of
@@ -75,15 +77,18 @@ class Rebuilder:
     async def rebuild(self, applier: Applier) -> bool:
         """Wait for a peer with the state of a lost fragment to come back, and rebuild it if that is allowed. False: it
         is not lost. Raises StateError if its neighbours cannot be downloaded."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + LOST_AFTER_S
-        await self._wait_for_holder(applier.fragment)
-        while self.is_lost(applier) and loop.time() < deadline:
-            await asyncio.sleep(LOST_CHECK_S)
-            await self._wait_for_holder(applier.fragment)
+        loop, index = asyncio.get_running_loop(), applier.fragment
+        deadline = self._holders.vacant_since.get(index, loop.time()) + LOST_AFTER_S
+        self.is_waiting = True
+        try:
+            await self._wait_for_holder(index)
+            while self.is_lost(applier) and not self._was_untrained(index) and loop.time() < deadline:
+                await asyncio.sleep(LOST_CHECK_S)
+                await self._wait_for_holder(index)
+        finally:
+            self.is_waiting = False
         if not self.is_lost(applier):
             return False
-        index = applier.fragment
         model = self._context.run.model
         uses_start = applier.start_is_valid and (model.source is not None or model.lora is not None)
         if not applier.start_is_valid and self._synchroniser.sources.tips(index):  # as for a model from a folder
@@ -107,6 +112,11 @@ class Rebuilder:
             )
         )
         return True
+
+    def _was_untrained(self, index: int) -> bool:
+        """Whether its holders had no commit when they were last heard, so that their return would bring nothing."""
+        tips = [tip for status in self._context.directory.silent().values() if (tip := status.tip(index)) is not None]
+        return bool(tips) and not any(tip.tokens for tip in tips)
 
     async def _wait_for_holder(self, index: int) -> None:
         """This wait has no limit. A peer that takes part already shows it in its usual reports."""

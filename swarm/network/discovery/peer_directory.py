@@ -156,6 +156,7 @@ class PeerDirectory(PeerTable):
         self._background = BackgroundTasks()
         self._on_new_status: list[Callable[[str, Status], None]] = []
         self._on_new_address: list[Callable[[list[str]], None]] = []
+        self._on_ended: list[Callable[[str], None]] = []
         endpoint.register_handler("status", self._on_status, rate=STATUSES)
         endpoint.subscribe(on_link_closed=self._on_link_closed)
 
@@ -164,9 +165,12 @@ class PeerDirectory(PeerTable):
         *,
         on_status: Callable[[str, Status], None] | None = None,
         on_new_address: Callable[[list[str]], None] | None = None,
+        on_ended: Callable[[str], None] | None = None,
     ) -> None:
         """`on_status(peer_id, status)` is called with each status that a peer sends; `on_new_address(maddrs)` if its
-        addresses are others than before."""
+        addresses are others than before; `on_ended(peer_id)` if the link of a live peer has closed and no new one
+        opens, as after the end of its process."""
+        self._on_ended += [on_ended] if on_ended is not None else []
         self._on_new_status += [on_status] if on_status is not None else []
         self._on_new_address += [on_new_address] if on_new_address is not None else []
 
@@ -326,11 +330,19 @@ class PeerDirectory(PeerTable):
         """Most likely the process has ended as well. Ask the peer."""
         if peer_id not in self._known:
             return
+        was_alive = self._is_alive(peer_id)
         self._lost(peer_id)
         if self._is_watched(peer_id):
-            self._background.spawn(self.exchange_status(peer_id))
+            self._background.spawn(self._confirm_loss(peer_id, was_alive=was_alive))
         else:
             self._known[peer_id].lost_at = float("-inf")  # nothing waits for the answer
+
+    async def _confirm_loss(self, peer_id: str, *, was_alive: bool) -> None:
+        """The link of a silent peer closes by a timeout, which says nothing about its process."""
+        await self.exchange_status(peer_id)
+        if was_alive and not self._endpoint.is_linked(peer_id):
+            for on_ended in self._on_ended:
+                on_ended(peer_id)
 
     def _is_watched(self, peer_id: str) -> bool:
         """Whether this peer sends heartbeats to that one."""

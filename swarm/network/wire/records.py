@@ -299,6 +299,10 @@ class Status(Strict):
     """the fragments that microbatches can use now; None: none"""
     target: Span | None = None
     """the stage that it is loading fragments for; None if it serves its final stage"""
+    dropping: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
+    """fragments that it gives up after their next round"""
+    cannot_load: bool = False
+    """it has a `target`, but no source for the next fragment"""
     speed: Annotated[float, Field(ge=0, le=1e12)] = 0.0
     """measured compute speed, in fragments times tokens per second; 0 if not yet known"""
     pieces: PieceLimits | None = None

@@ -314,11 +314,14 @@ def loading_activity(
     statuses: Iterable[Status], missing: Sequence[int], blocks: Sequence[tuple[int, int]]
 ) -> Activity | None:
     """The activity while peers that have already joined load all fragments that have no holder."""
-    loaders = {index: status.name for status in statuses if status.target for index in range(*status.target)}
+    movers = [status for status in statuses if not (status.cannot_load or status.leaving)]
+    loaders = {index: status for status in movers if status.target for index in range(*status.target)}
     if not missing or not blocks or not loaders.keys() >= set(missing):
         return None
-    names = ", ".join(sorted({loaders[index] for index in missing}))
-    return Activity("waiting", f"for {names} to load {format_stage(missing, blocks)}")
+    names = ", ".join(sorted({loaders[index].name for index in missing}))
+    dropping = {dropped for index in missing for dropped in loaders[index].dropping}
+    first = f"hand over {format_stage(dropping, blocks)}, and then to " if dropping else ""
+    return Activity("waiting", f"for {names} to {first}load {format_stage(missing, blocks)}")
 
 
 def standby_activity(averager: Averager) -> Activity | None:

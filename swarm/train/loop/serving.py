@@ -164,6 +164,7 @@ async def start_pipeline_service(
     service = PipelineService(work, compute, steps, chain, new_origin, boundary, time_account)
     service.limit_in_flight(plan.planner, range(*plan.fragment_span), plan.max_in_flight)
     transport.register_handlers(chain, network.endpoint)
+    network.directory.subscribe(on_ended=chain.on_ended)
     averager.context.spawn(_forget_forever(chain))  # ends with the averager
     return service
 

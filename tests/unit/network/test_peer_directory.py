@@ -122,6 +122,24 @@ def test_after_the_end_of_a_link_only_a_status_is_a_sign_of_life() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize(
+    ("silent_s", "is_linked_again", "has_ended"), [(0, False, True), (0, True, False), (30, False, False)]
+)
+def test_a_peer_has_ended_if_its_link_closes_while_it_is_alive_and_no_other_opens(silent_s, is_linked_again, has_ended):
+    async def scenario():
+        endpoint, peer_id, ended = Endpoint(), "1" * 40, []
+        endpoint.is_linked = lambda peer_id: is_linked_again
+        directory = PeerDirectory(endpoint, endpoint, run_id=RUN, my_status=status, rng=random.Random(0))
+        directory.subscribe(on_ended=ended.append)
+        directory._hear(peer_id, Heartbeat(status=status().model_dump()))
+        directory._known[peer_id].heard_at -= silent_s
+        directory._on_link_closed(peer_id)
+        await asyncio.sleep(0)
+        assert ended == [peer_id] * has_ended
+
+    asyncio.run(scenario())
+
+
 def test_a_peer_that_others_name_is_out_of_reach_where_neither_can_dial_the_other() -> None:
     async def scenario() -> None:
         endpoint: Any = Endpoint()

@@ -2,12 +2,14 @@
 
 import asyncio
 from collections.abc import Collection
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from simulators.placement import stages_within
+from swarm.averaging.averager import Averager
 from swarm.participant.mover import Mover, describe_origin
 from swarm.placement.placement_snapshot import FragmentCosts, PlacedPeer, PlacementSnapshot
 from swarm.train.holding.plan.text_needs import TextNeeds
@@ -28,14 +30,19 @@ def deciding_context(
     events: list[Any], *, held_by_strangers: Collection[int] = (), awaited: Collection[int] = ()
 ) -> Any:
     sources = SimpleNamespace(has_only_unknown_holders=lambda index: index in held_by_strangers)
+    averager = SimpleNamespace(
+        synchroniser=SimpleNamespace(sources=sources),
+        last_holders=SimpleNamespace(awaited=awaited),
+        context=SimpleNamespace(spawn=asyncio.create_task),
+        _tips_elsewhere=lambda index: index in held_by_strangers,
+    )
+    averager.can_add = partial(Averager.can_add, averager)
     return SimpleNamespace(
         emit=events.append,
         run=SimpleNamespace(fragments=3),
         planner=SimpleNamespace(fragments=lambda: THREE),
         directory=SimpleNamespace(alive=dict),
-        averager=SimpleNamespace(
-            synchroniser=SimpleNamespace(sources=sources), last_holders=SimpleNamespace(awaited=awaited)
-        ),
+        averager=averager,
     )
 
 
@@ -47,7 +54,7 @@ def test_a_peer_claims_no_stage_that_it_would_take_from_nobody(cause, fragments,
     me = PlacedPeer("me", (0, 1), (0, 1), stages_within(2, (1,) * 3), 1.0)
 
     async def decide() -> None:
-        mover._decide(PlacementSnapshot([me, PlacedPeer("other", (0, 2), (0, 2), {}, 1.0)], THREE), me)
+        await mover._decide(PlacementSnapshot([me, PlacedPeer("other", (0, 2), (0, 2), {}, 1.0)], THREE), me)
 
     asyncio.run(decide())
     assert (mover.claim and mover.claim.stage) == claimed
@@ -72,7 +79,7 @@ def test_a_gap_where_text_is_read_is_left_and_said_once(text: TextNeeds, option:
     other = PlacedPeer("other", (1, 3), (1, 3), {}, 1.0)
 
     async def decide(*others: PlacedPeer) -> None:
-        mover._decide(PlacementSnapshot([me, *others], THREE), me)
+        await mover._decide(PlacementSnapshot([me, *others], THREE), me)
 
     for _ in range(3):
         asyncio.run(decide(other))

@@ -162,9 +162,23 @@ def test_the_claims_of_a_stranger_change_neither_progress_nor_the_time_left():
 
 
 def test_status_names_the_peer_that_loads_the_missing_layers() -> None:
-    loading, blocks = [SimpleNamespace(name="ada", target=[1, 3])], [(0, 2), (2, 4), (4, 6)]
+    loading, blocks = [holding().model_copy(update={"name": "ada", "target": [1, 3]})], [(0, 2), (2, 4), (4, 6)]
     assert report.loading_activity(loading, [2], blocks).text == "for ada to load layers 5-6"
     assert report.loading_activity(loading, [0, 2], blocks) is None
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"dropping": [0]}, "for x to hand over layers 1-2, and then to load layers 5-6"),
+        ({"cannot_load": True}, None),
+        ({"leaving": True}, None),
+    ],
+)
+def test_status_does_not_say_that_a_peer_loads_while_it_does_not(fields, text):
+    mover = holding(0).model_copy(update={"target": [2, 3], **fields})
+    activity = report.loading_activity([mover], [2], [(0, 2), (2, 4), (4, 6)])
+    assert (activity and activity.text) == text
 
 
 @pytest.mark.parametrize("is_computing, state", [(True, "training"), (False, "waiting")])

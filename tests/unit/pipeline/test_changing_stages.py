@@ -164,6 +164,21 @@ def test_a_dead_origin_makes_room_and_one_that_is_alive_keeps_its_places(dead: b
     play(scenario())
 
 
+def test_the_slots_of_an_origin_that_has_ended_are_free_at_once():
+    async def scenario():
+        world = World(2, seed=4)
+        gone, other, peer = Peer(world, "gone", 0, 1), Peer(world, "other", 0, 1), Peer(world, "peer", 1, 2)
+        peer.chain.max_in_flight = 2
+        await ask(world, gone, peer, number=1)
+        await ask(world, other, peer, number=2)
+        peer.chain.on_ended(gone.id)
+        await asyncio.sleep(0.5)
+        await ask(world, other, peer, number=3)
+        assert peer.compute.in_flight == 2 == peer.chain.count_using({1})
+
+    play(scenario())
+
+
 @pytest.mark.parametrize("swept", [True, False])
 def test_microbatches_of_a_dead_origin_are_abandoned(swept: bool) -> None:
     """Its call has ended with its link, and nobody else asks for the rest: the place is free after a while."""

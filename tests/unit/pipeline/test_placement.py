@@ -7,10 +7,12 @@ import numpy as np
 import pytest
 
 from simulators.placement import stages_within
+from swarm.placement.absences import Absences
 from swarm.placement.placement import (
     CLAIM_S,
     DECISION_INTERVAL_S,
     HEAL_S,
+    LOST_HEAL_S,
     MAX_DECISION_INTERVAL_S,
     PATIENCE_S,
     PEERS_PER_MOVER,
@@ -264,6 +266,18 @@ def test_a_gap_needs_no_rounds_and_no_rest() -> None:
     assert claims.act is PlacementAction.CLAIM and claims.claim is not None
     assert claims.claim.heals and claims.claim.stage == (4, 8)
     assert asked(known, ME, claims.memory, LATE_S + HEAL_S).act is PlacementAction.GO
+
+
+@pytest.mark.parametrize(
+    ("lost", "text_share", "goes"), [({4, 5, 6, 7}, 0.0, True), ({4, 5}, 0.0, False), ({4, 5, 6, 7}, 0.5, False)]
+)
+def test_a_claim_is_short_if_the_holder_has_ended_and_the_move_costs_no_text(lost, text_share, goes):
+    me, absences, memory = replace(ME, text_share=text_share), Absences(), PlacementState()
+    absences.lost = lost
+    for now_s in 0.0, LOST_HEAL_S:
+        decision = decide(snapshot(*CROWDED), me, memory, now_s=now_s, load_s=10.0, absences=absences)
+        memory = decision.memory
+    assert decision.act is (PlacementAction.GO if goes else PlacementAction.CLAIM)
 
 
 def test_a_gap_is_more_than_any_gain() -> None:
