@@ -35,6 +35,12 @@ class Kept:
             return dict(found["figures"]) if found["key"] == key else None
         return None
 
+    def figures_of_any_code(self, key: str) -> dict[str, Any] | None:
+        """The newest result stored under this key, also by another version of the source code."""
+        files = sorted(self._folder.glob("*.json"), key=lambda file: -file.stat().st_mtime)
+        stored = (json.loads(file.read_text()) for file in files)
+        return next((one["figures"] for one in stored if one["key"] == key), None)
+
     def keep(self, key: str, figures: dict[str, Any]) -> None:
         self._folder.mkdir(parents=True, exist_ok=True)
         text = json.dumps({"key": key, "figures": figures}, indent=1)

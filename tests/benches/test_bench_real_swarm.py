@@ -4,8 +4,11 @@ from types import SimpleNamespace
 
 import bench
 import pytest
+from benches import kept
 from benches.tuning import real_swarm
 from benches.tuning.paced_peer import Pace
+
+from swarm.errors import ConfigError
 
 
 def test_a_paced_call_takes_its_own_time_and_that_of_the_paced_calls_within_it(caplog, tmp_path):
@@ -30,6 +33,14 @@ def test_the_speed_up_counts_all_time_until_the_export():
         return {"right": 75.0, "loss": 0.3, "seconds": seconds, "over_pace": 0.0, "busy": 0.5}
 
     assert "| 2.50 |" in real_swarm.table({"real": {"1": figures(900, 1000), "4": figures(300, 400)}})
+
+
+def test_a_baseline_is_reused_after_the_code_has_changed_but_only_for_the_same_options(tmp_path, monkeypatch):
+    kept.Kept(tmp_path / "earlier").keep("real 53", {"right": 60.0})
+    monkeypatch.setattr(kept, "source_digest", lambda: b"other code")
+    assert real_swarm.recorded_baseline(tmp_path / "earlier.json", "real 53") == {"right": 60.0}
+    with pytest.raises(ConfigError, match="no run of one peer"):
+        real_swarm.recorded_baseline(tmp_path / "earlier.json", "real 10")
 
 
 @pytest.mark.parametrize(("words", "said"), [(["9", "--swarms", "9"], "no swarm '9'"), (["0"], "positive speed")])

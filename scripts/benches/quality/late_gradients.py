@@ -38,21 +38,23 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--ages", nargs="+", default=["0:0:0:0", "1:0.7:0.4:0"], help="in steps, for each stage")
     parser.add_argument("--full", action="store_true", help="train all weights instead of adapters")
     parser.add_argument("--rows", type=int, default=1000, help="train on only this many rows")
+    parser.add_argument("--as-text", action="store_true", help="train on the examples as one plain text")
+    parser.add_argument("--row-tokens", type=int, default=USUAL_SEQUENCE, help="of plain text")
     parser.add_argument("--step-tokens", type=int, default=USUAL_SEQUENCE)
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
 
 
-def steps_of(examples: Sequence[Example], step_tokens: int, seed: int) -> list[list[Example]]:
+def steps_of(examples: Sequence[Example], options: argparse.Namespace, seed: int) -> list[list[Example]]:
     """Examples are packed whole. Plain text is cut into rows."""
     order = random.Random(seed)
     examples = [one for _ in range(int(DEFAULT_EPOCHS)) for one in order.sample(examples, len(examples))]
-    if not examples[0][0]:
-        text = [token for _, tokens in examples for token in tokens]
-        examples = [([], text[at : at + USUAL_SEQUENCE]) for at in range(0, len(text) - 1, USUAL_SEQUENCE)]
+    if options.as_text or not examples[0][0]:
+        text = [token for prompt, answer in examples for token in prompt + answer]
+        examples = [([], text[at : at + options.row_tokens]) for at in range(0, len(text) - 1, options.row_tokens)]
     steps: list[list[Example]] = []
     tokens = 0
     for prompt, answer in examples:
-        if tokens >= len(steps) * step_tokens:
+        if tokens >= len(steps) * options.step_tokens:
             steps.append([])
         steps[-1].append((prompt, answer))
         tokens += len(prompt) + len(answer)
@@ -116,7 +118,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     rows, test = ([([index[t] for t in prompt], [index[t] for t in answer]) for prompt, answer in one] for one in parts)
     scores: dict[str, list[Score]] = {ages: [] for ages in options.ages}
     for seed in options.seeds:
-        steps = steps_of(rows, options.step_tokens, seed)
+        steps = steps_of(rows, options, seed)
         for ages, found in scores.items():
             torch.manual_seed(seed)
             model = load_model(options.model, vocabulary, is_full=options.full)

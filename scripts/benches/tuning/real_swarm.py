@@ -62,6 +62,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--upload", type=float, metavar="MBIT", help="check the forecast on such uplinks; all peers begin together"
     )
+    group.add_argument("--baseline", type=Path, help="take one peer's figures from the run that had this --out")
     group.add_argument("--full", action="store_true", help="train all weights instead of adapters")
     group.add_argument("--run-seed", type=int, default=0, metavar="N", help="the --seed of `swarm start`")
     group.add_argument("--layers", type=int, metavar="N", help="keep only the first layers, so that stages are equal")
@@ -219,6 +220,12 @@ def measure_swarm(
     return {"seconds": seconds, "tokens": tokens, **machine, **score._asdict()}
 
 
+def recorded_baseline(out: Path, key: str) -> dict[str, Any]:
+    if (figures := Kept(out.with_suffix("")).figures_of_any_code(key)) is None:
+        raise ConfigError(f"{out} has no run of one peer with these options", do="leave out --baseline")
+    return figures
+
+
 def measure(options: argparse.Namespace, swarms: Sequence[str]) -> dict[str, Any]:
     if unknown := [swarm for swarm in swarms if swarm not in SWARMS]:
         raise ConfigError(f"--real has no swarm {unknown[0]!r}", do=f"choose from: {' '.join(SWARMS)}")
@@ -233,7 +240,9 @@ def measure(options: argparse.Namespace, swarms: Sequence[str]) -> dict[str, Any
         key = f"{options.task} {len(task.train)} {len(task.test)} {options.model} real {options.real} swarm {swarm}"
         key += f" seed {options.run_seed} layers {options.layers} set {options.set} upload {options.upload}"
         key += f" full {options.full}"
-        if (figures := Kept(folder).figures(key)) is None:
+        if swarm == "1" and options.baseline:
+            figures = recorded_baseline(options.baseline, key)
+        elif (figures := Kept(folder).figures(key)) is None:
             figures = measure_swarm(options, task, swarm, folder / f"logs-{swarm}", found.get("1"))
             Kept(folder).keep(key, figures)
         print(f"  {swarm}: {figures}", flush=True)
