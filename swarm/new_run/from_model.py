@@ -39,6 +39,7 @@ lazy from swarm.new_run.settings import (
     choose_settings,
     with_exact_base,
     with_fitting_base,
+    with_rows_for_stages,
     with_small_fragments,
 )
 lazy from swarm.new_run.shared_model import shared_model_folder
@@ -179,6 +180,8 @@ def run_from_model(
     if not any(key in ("model.lora", "model.lora.base") for key in given_settings(config)):
         run = with_fitting_base(run, config, say)
         run = with_exact_base(run, config) if merged else run
+    if not given_settings(config).keys() & {"train.sequence_length", "train.batch_sequences"}:
+        run = with_rows_for_stages(run, config, say)
     return _for_peers(run, config), size
 
 

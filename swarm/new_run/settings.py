@@ -27,6 +27,7 @@ from swarm.config import (
     SourceConfig,
     TrainConfig,
 )
+from swarm.config.averaging import FINE_TUNE
 from swarm.config.data import CHAT_FORMATS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
@@ -59,6 +60,7 @@ from swarm.new_run.post_training import (
 from swarm.new_run.pretraining_config import fit_for_pretraining, with_config_values, with_context
 from swarm.train.holding.model_growth import with_enough_rows
 from swarm.train.holding.plan.memory_planner import planner_of
+from swarm.train.holding.plan.microbatches import STAGE_IN_FLIGHT
 from swarm.train.holding.plan.planner import machines_needed
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.units import format_bytes
@@ -69,7 +71,7 @@ ONE_EPOCH_TOKENS = 50_000_000
 HELD_OUT_ANSWERS, HELD_OUT_REWARDS = (30, 10), (50, 15)
 """Rows to hold out of a small file, and the highest percentage: for supervised runs, and for pairs or prompts"""
 USUAL_SEQUENCE, SHORTEST_SEQUENCE = 256, 64
-"""Rows are shortened to the usual length to give a run enough steps, and further only for a tiny text"""
+"""Rows are shortened to the usual length to give a run enough steps, and further only for a tiny text or stages"""
 ESTIMATE_MARGIN = 1.1
 """The tokens of an example are estimated from its characters"""
 ROW_MEMORY_SHARE = 0.5
@@ -433,10 +435,30 @@ def with_exact_base(run: RunConfig, config: PeerConfig) -> RunConfig:
     return exact if with_fitting_base(exact, config, lambda text: None) is exact else run
 
 
-def _saves_machines(run: RunConfig, quantized: RunConfig, config: PeerConfig) -> bool:
+def with_rows_for_stages(run: RunConfig, config: PeerConfig, say: Callable[[str], object]) -> RunConfig:
+    """Divides a step of plain text into more and shorter rows if the model is trained in stages, which can work only on
+    different rows at the same time."""
+    length, rows = run.train.sequence_length, run.train.batch_sequences
+    while rows < STAGE_IN_FLIGHT and length // 2 >= SHORTEST_SEQUENCE:
+        length, rows = length // 2, 2 * rows
+    is_plain_fine_tune = not run.is_mixture and run.averaging.method is FINE_TUNE
+    if not is_plain_fine_tune or rows == run.train.batch_sequences or config.role != "trainer":
+        return run
+    if _machines_needed(run, config) == 1:
+        return run
+    usual = run.train.sequence_length
+    say(f"rows have {length} tokens, so that all stages have work. For longer ones: --sequence-length {usual}")
+    return replace(run, train=replace(run.train, sequence_length=length, batch_sequences=rows))
+
+
+def _machines_needed(run: RunConfig, config: PeerConfig) -> float:
     device, _ = choose_device("cuda" if config.device == "all" else config.device, config.threads)
-    needed = machines_needed(run, config, device)
-    return needed > 1 and machines_needed(quantized, config, device) < needed
+    return machines_needed(run, config, device)
+
+
+def _saves_machines(run: RunConfig, quantized: RunConfig, config: PeerConfig) -> bool:
+    needed = _machines_needed(run, config)
+    return needed > 1 and _machines_needed(quantized, config) < needed
 
 
 def with_random_weights(run: RunConfig, given: Mapping[str, Any] | None = None) -> RunConfig:

@@ -71,6 +71,21 @@ def test_the_file_is_the_run_and_says_what_each_setting_does(asked, tmp_path):
     assert "# if the loss jumps" in file.read_text()
 
 
+@pytest.mark.parametrize("stage", [{"fragments": "0:1"}, {"max_fragments": 1}])
+def test_a_step_of_plain_text_has_a_row_for_each_of_several_stages(asked, stage):
+    def shape(**changes):
+        train = run_from_model(replace(asked, **changes), said.append)[0].train
+        return train.batch_sequences, train.sequence_length
+
+    said = []
+    rows, length = shape()
+    assert rows < 4 and not said
+    more, shorter = shape(**stage)
+    assert more * shorter == rows * length and more > rows and (more >= 4 or shorter == 64)
+    assert f"--sequence-length {length}" in said[0]
+    assert shape(**stage, sequence_length=length) == shape(**stage, batch_size=rows) == (rows, length)
+
+
 def test_the_options_arrive_in_the_run(asked):
     rows = [{"ask": f"What is {number}?", "say": f"It is {number}. " * 20} for number in range(100)]
     Path("pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
