@@ -43,7 +43,7 @@ class PaceTraits:
     sums_drifts: bool = False
     """the average is the sum of the drifts divided by their parallelism, instead of their mean by tokens"""
     needs_fresh_gradients: bool = False
-    """a pipeline finishes each step before the next one, and cuts its microbatches to keep the stages busy"""
+    """a pipeline has only a few steps in flight, and cuts its microbatches to keep the stages busy"""
 
 
 FIXED_PACE = PaceTraits()

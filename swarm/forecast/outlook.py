@@ -161,6 +161,7 @@ def forecast_run(
             free=free,
             microbatch_tokens=microbatch_tokens,
             step_tokens=step_tokens,
+            steps_ahead=min(plan.steps_ahead for plan in plans),
             crossing_bytes=TCP_OVER_PAYLOAD * (costs.forward_bytes + costs.back_bytes),
         )
         return forecast(stages_with(forecast(stages_with(1)).in_flight))
@@ -262,10 +263,11 @@ def forecast_chain(
     microbatch_tokens: int,
     crossing_bytes: float,
     step_tokens: int = 0,
+    steps_ahead: int = 0,
 ) -> ChainForecast:
     """The bounds of a chain whose machines all have `line`, which microbatches may use for the fraction `free` of the
-    time. `crossing_bytes`: per token, from a stage to the next and back. `step_tokens`: the pipeline drains after
-    this many tokens; 0: never."""
+    time. `crossing_bytes`: per token, from a stage to the next and back. `step_tokens`: the origin sends steps
+    of this size, and waits once it is `steps_ahead`; 0: it never waits."""
     up, down = (STREAM_SHARE * free * (rate or math.inf) / 8 for rate in (line.up_bits_per_s, line.down_bits_per_s))
     line_bounds = [min(up / stage.sent_bytes, down / stage.received_bytes) for stage in stages if stage.sent_bytes]
     memory_bounds, back_s = [], 0.0
@@ -276,7 +278,8 @@ def forecast_chain(
         back_s += crossing_s
     computing = min(stage.compute_tokens_per_s for stage in stages)
     if step_tokens and len(stages) > 1:  # one microbatch goes all the way, and the others follow at the slowest pace
-        computing = step_tokens / (back_s - crossing_s + (step_tokens - microbatch_tokens) / computing)
+        step_s = back_s - crossing_s + (step_tokens - microbatch_tokens) / computing
+        computing = min(computing, (1 + steps_ahead) * step_tokens / step_s)
     if len(stages) == 1:
         return ChainForecast(computing, math.inf, math.inf)
     line_bound = min(line_bounds, default=math.inf)

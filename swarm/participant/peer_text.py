@@ -31,7 +31,7 @@ from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_consent import allows_stages
 from swarm.participant.text.text_origin import is_text_origin
 from swarm.participant.text.text_watch import PassCounter, TextWatch
-from swarm.participant.text.training_text import open_text, vocabulary_of
+from swarm.participant.text.training_text import CountedText, open_text, vocabulary_of
 
 TEXT_STATUS_S = 0.2
 SMALL_TEXT_BYTES = 5_000_000
@@ -131,6 +131,8 @@ class PeerText:
                 division=self._division,
             )
             self._count_passes()
+        if self.pacer is not None:  # when a step ends, a pipeline may have chosen another text for the next one
+            stream = CountedText(stream, self.pacer.count)
         self._declare_text()
         self.is_open = True
         self._name_hub_sources()
@@ -149,8 +151,6 @@ class PeerText:
 
     def on_step(self, tokens: int) -> None:
         """On the training thread, after a step on text that this peer has drawn."""
-        if self.pacer is not None:
-            self.pacer.count(tokens)
         if self._passes is not None:
             self._passes.count(tokens)
 

@@ -64,6 +64,11 @@ class BitTuner:
         self.latest = chosen
         return chosen
 
+    def needs_rounding(self) -> bool:
+        """Whether exact values would slow a boundary down, or the run asks for fewer than the usual bits."""
+        loads = (_load_per_bit(transfers) for transfers in self._transfers.values() if transfers)
+        return self._preferred_bits < USUAL_BITS or any(32 * load > 1 for load in loads)
+
     def record_transfer(self, boundary: int, encoding: Encoding, *, transfer_s: float, computing_s: float) -> None:
         """`transfer_s` covers both directions without the line's latency, which fewer bits would not shorten."""
         allowed_s = max(TRANSFER_SHARE * computing_s, NOTICEABLE_TRANSFER_S)
@@ -71,8 +76,13 @@ class BitTuner:
 
 
 def _bits_for_line(transfers: Sequence[_Transfer]) -> int:
-    """The most bits with which the line keeps up, or else the fewest. The median ignores bursts of other traffic."""
+    """The most bits with which the line keeps up, or else the fewest."""
     if len(transfers) < MIN_SAMPLES:
         return USUAL_BITS
-    load_per_bit = statistics.median_low(transfer.seconds_per_bit / transfer.allowed_s for transfer in transfers)
+    load_per_bit = _load_per_bit(transfers)
     return max((bits for bits in range(FEWEST_BITS, USUAL_BITS + 1) if bits * load_per_bit <= 1), default=FEWEST_BITS)
+
+
+def _load_per_bit(transfers: Sequence[_Transfer]) -> float:
+    """The median ignores bursts of other traffic."""
+    return statistics.median_low(transfer.seconds_per_bit / transfer.allowed_s for transfer in transfers)

@@ -5,9 +5,10 @@ The gradients of each microbatch wait separately until its origin has decided wh
 It is weighted by the targets that its mean loss is over, so that a step has the gradient of the mean over all its
 targets. Tokens are counted as well, because the swarm's progress is measured in them.
 
-Each waiting microbatch takes as much memory as the trained weights. A stage without that memory adds gradients before
-their verdict. If that turns out negative, the stage has trained on rows that another holder trained on as well. Tokens
-always wait for the verdict, so progress and credit stay exact.
+Gradients are added before their verdict in two cases. If the origin runs ahead, waiting would make the gradients of the
+last layers late, which harms training most. And each waiting microbatch takes as much memory as the trained weights,
+which a stage may lack. If the verdict turns out negative, the stage has trained on rows that another holder trained on
+as well. Tokens always wait for the verdict, so progress and credit stay exact.
 """
 
 from collections.abc import Callable, Collection, Hashable
@@ -16,6 +17,7 @@ from dataclasses import dataclass, field
 import torch
 
 from swarm.pipeline.graphs import all_finite
+from swarm.pipeline.microbatch_codec import NotFinite
 
 
 @dataclass
@@ -59,13 +61,14 @@ class MicrobatchGradients:
         self._pending: dict[Hashable, _Pending] = {}
         self._sums: dict[int, dict[str, _Sum]] = {}
         self._tokens: dict[int, int] = {}
+        self._summed_tokens: dict[int, int] = {}
         self._targets: dict[int, int] = {}
         self._on_accumulated: list[Callable[[], None]] = []
         self.is_mid_step = False
         """Whether the microbatch that was counted last belongs to a step of which others are still in flight here"""
 
     def subscribe(self, on_accumulated: Callable[[], None]) -> None:
-        """`on_accumulated` is called each time that a microbatch's gradients were added up."""
+        """`on_accumulated` is called after each `accumulate` and `add_early`."""
         self._on_accumulated.append(on_accumulated)
 
     def __len__(self) -> int:
@@ -91,6 +94,16 @@ class MicrobatchGradients:
             self._add_up(pending)
         for fragment in pending.gradients.keys() & set(self._held):
             self._tokens[fragment] = self.tokens(fragment) + pending.tokens
+        self._notify()
+
+    def add_early(self, key: Hashable) -> None:
+        """Let the next step use the gradients of a microbatch, whatever its verdict will be. Raises NotFinite."""
+        if not self._add_unconfirmed(self._pending[key]):
+            raise NotFinite("a gradient that is not finite")
+        self.is_mid_step = False
+        self._notify()
+
+    def _notify(self) -> None:
         for on_accumulated in self._on_accumulated:
             on_accumulated()
 
@@ -98,10 +111,15 @@ class MicrobatchGradients:
         """Add up the oldest gradients that wait for a verdict, until at most `count` microbatches have their own."""
         separate = [pending for pending in self._pending.values() if pending.is_separate]
         for pending in separate[: max(0, len(separate) - count)]:
-            pending.is_separate = False
-            if all_finite([values for own in pending.gradients.values() for values in own.values()]):
-                self._add_up(pending)
-            pending.gradients = {fragment: {} for fragment in pending.gradients}
+            self._add_unconfirmed(pending)
+
+    def _add_unconfirmed(self, pending: _Pending) -> bool:
+        """Returns False, and drops the gradients, if they are not finite."""
+        pending.is_separate = False
+        if is_finite := all_finite([values for own in pending.gradients.values() for values in own.values()]):
+            self._add_up(pending)
+        pending.gradients = {fragment: {} for fragment in pending.gradients}
+        return is_finite
 
     def _add_up(self, pending: _Pending) -> None:
         for fragment, gradients in pending.gradients.items():
@@ -112,6 +130,7 @@ class MicrobatchGradients:
                 values = gradients.pop(name)  # one after the other, so that there are never two copies of all
                 sums[name] = sums[name].plus(values, pending.targets) if name in sums else _Sum(values, pending.targets)
             self._targets[fragment] = self.targets(fragment) + pending.targets
+            self._summed_tokens[fragment] = self.summed_tokens(fragment) + pending.tokens
 
     def forget(self, key: Hashable) -> None:
         """Drop the gradients of a microbatch that other peers have done, or whose origin is gone."""
@@ -121,12 +140,23 @@ class MicrobatchGradients:
         """Tokens that were confirmed since the gradients were last taken."""
         return self._tokens.get(fragment, 0)
 
+    def summed_tokens(self, fragment: int) -> int:
+        """Tokens of the gradients that are added up and not taken yet, confirmed or not."""
+        return self._summed_tokens.get(fragment, 0)
+
+    def take_late_tokens(self, fragment: int) -> int:
+        """Remove and return the confirmed tokens beyond those of the sum. An earlier step has used their gradients."""
+        late = max(0, self.tokens(fragment) - self.summed_tokens(fragment))
+        self._tokens[fragment] = self.tokens(fragment) - late
+        return late
+
     def targets(self, fragment: int) -> int:
         """Targets of the gradients that are added up and not taken yet."""
         return self._targets.get(fragment, 0)
 
     def take(self, fragment: int) -> tuple[dict[str, torch.Tensor], int]:
-        """Return the fragment's gradients and the number of their tokens, and begin the next sum. The gradients are of
-        the mean over all targets, by name, in fp32; those of a single microbatch are in their original type."""
+        """Return the fragment's gradients and its confirmed tokens, and begin the next sum. The gradients are of the
+        mean over all targets, by name, in fp32; those of a single microbatch are in their original type."""
+        self._summed_tokens.pop(fragment, None)
         targets, sums = self._targets.pop(fragment, 0), self._sums.pop(fragment, {})
         return {name: total.mean(max(1, targets)) for name, total in sums.items()}, self._tokens.pop(fragment, 0)

@@ -108,7 +108,9 @@ class MicrobatchRequest(Strict):
     version: Annotated[int, Field(ge=0, le=2**40)] = 0
     """the lowest version that the fragments may have (`sync` runs, which have one version a step)"""
     step: Number = 0
-    """the origin's step that it belongs to; 0: the origin does not wait between steps"""
+    """the origin's step that it belongs to; 0: the origin has no steps"""
+    ahead: Annotated[int, Field(ge=0, le=1)] = 0
+    """Steps that its origin may begin while this one is unfinished. With any, its gradients wait for no verdict"""
     counted_tokens: Annotated[int, Field(ge=0, le=MAX_SEQUENCES * MAX_LENGTH)] = 0
     """of a piece (pieces.py), whose rows may be shorter than the run's; 0: it counts as `tokens`"""
     again: bool = False
@@ -179,6 +181,8 @@ class MicrobatchAnswer(Strict):
     crowded: Annotated[float, Field(ge=0, le=FULL)] = 0.0
     """number of microbatches that wait for the busiest processor or line of the path; if it is high, the origin
     sends fewer at once"""
+    needs_rounding: bool = False
+    """whether exact values would slow down a line of the path"""
     transfer_s: Annotated[Seconds, Field(exclude=True)] = 0.0
     """time that both bodies spent on the line, without its latency. The caller measures it, so it is not sent"""
 

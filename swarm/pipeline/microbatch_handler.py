@@ -87,7 +87,7 @@ class _Entry:
     waiting: int = 0
     """calls that wait for it"""
     is_superseded: bool = False
-    """its origin has begun another step"""
+    """its origin has begun a step that it may begin only after this one"""
 
     def is_answered(self) -> bool:
         return self.task.done() and not self.task.cancelled() and self.task.exception() is None
@@ -173,6 +173,7 @@ class MicrobatchHandler:
             count=slots_per_origin(min(one.count for one in limits)),
             tokens=min(one.tokens for one in limits),
             multiple=max(one.multiple for one in limits),
+            overlaps=all(one.overlaps for one in limits),
         )
 
     # -- requests from other peers ----------------------------------------------------------------------------------
@@ -185,11 +186,12 @@ class MicrobatchHandler:
         """Do the rest of a microbatch, or wait for it if it is already in progress. Raises NetworkError."""
         self._admission.check_sender(request, asker)
         for _ in range(round(LATE_VERDICT_S / LATE_VERDICT_POLL_S)):
-            if not self._has_step(request.origin, request.step - 1):
+            if request.ahead or not self._has_step(request.origin, request.step - 1):
                 break
             await asyncio.sleep(LATE_VERDICT_POLL_S)
         for other in self._entries.values():
-            other.is_superseded |= other.request.origin == request.origin and other.request.step != request.step
+            if other.request.origin == request.origin and request.train:
+                other.is_superseded |= abs(request.step - other.request.step) > request.ahead
         # own microbatches come back to be continued, and have their slot; others may falsely claim that one is ours
         is_own = request.origin == self._me and (self._me, request.number, 0) in self._entries
         entry = self._find_or_begin(request, body, is_own=is_own)
@@ -287,13 +289,15 @@ class MicrobatchHandler:
         *,
         version: int = 0,
         step: int = 0,
+        ahead: int = 0,
         counted_tokens: int = 0,
         limits: BitLimits = EXACT_LIMITS,
     ) -> MicrobatchAnswer:
         """The answer to a microbatch that this peer has drawn. Raises PeerRefused if no peer can continue with it; a
         second call continues from there."""
-        fields = {"version": version, "step": step, "counted_tokens": counted_tokens, **limits._asdict()}
-        request = self._own_request(number, batch, **fields)
+        request = self._own_request(
+            number, batch, version=version, step=step, ahead=ahead, counted_tokens=counted_tokens, **limits._asdict()
+        )
         entry = self._entries.get(request.key) or self._begin(request, lambda: (batch, None), is_own=True)
         header, _ = await shield(entry.task)
         return records.parse(MicrobatchAnswer, header)
@@ -355,6 +359,8 @@ class MicrobatchHandler:
         if len(self._entries) >= self.max_in_flight:
             self._background.spawn(self._forget(self._orphans()))
         check_size(request, self.shape)
+        if request.ahead and not (self.piece_limits and self.piece_limits.overlaps):  # its origin does not know yet
+            request = request.model_copy(update={"ahead": 0})
         if not is_own:  # the number of own microbatches is limited by their `Origin`
             here = [entry.request for entry in self._entries.values()]
             fewer = self.overflow - self.overflow * max(self._bits, self._back_bits) // request.bits

@@ -9,8 +9,10 @@ slow lines, the number grows to its limit, and microbatches wait in queues for t
 Each stage passes a microbatch on to the next. An origin that drives every stage as a hub, as in SWARM and Petals,
 reached 0.42 times the speed with four stages on home lines, and the busiest peer sent 4.6 times the bytes.
 
-That is `Origin.run`. Adaptive runs need fresh gradients and use `Origin.step_in_pieces`, which drains the pipeline
-after each step, as GPipe does (https://arxiv.org/abs/1811.06965).
+That is `Origin.run`. Adaptive runs need fresher gradients, so they send whole steps with `Origin.send_step`, and bound
+the number of those in flight. With one, the pipeline drains after each step, as in GPipe
+(https://arxiv.org/abs/1811.06965). With more, each stage steps after its own backward passes, as in PipeDream
+(https://arxiv.org/abs/1806.03377).
 """
 
 import asyncio
@@ -56,6 +58,8 @@ LONG_STEP_S = 10.0
 """A new number is tried for two steps, or for one that takes this long"""
 RETRY_STEPS = 20
 """One in this many steps tries a neighbouring number again, since peers and their speeds change"""
+AVERAGED_STEPS = 4
+"""Steps that overlap end at irregular intervals, so this many make one timing"""
 CHANGED_SPEED = 1.5
 """A step that is this much faster than all kept ones outdates every timing, as when the downloads of the start end"""
 
@@ -74,7 +78,7 @@ class PieceTuner:
     def record(self, seconds: float, *, stages: int = 2) -> None:
         """Record the time of a step with `count` pieces, and choose the next `count`."""
         if not self._steps:  # the first step waits for the other stages to start
-            self._best = min(MAX_PIECES, 2 ** (stages - 1))
+            self._best = min(MAX_PIECES, 2 ** max(0, stages - 1))
         elif self.count == self._best and CHANGED_SPEED * seconds < min(self._seconds[self.count], default=0.0):
             self._seconds.clear()
         else:
@@ -153,15 +157,21 @@ class Origin:
         self._me, self._handler, self._transport, self._draw, self._on_done = me, handler, transport, draw, on_done
         self.in_flight_limit = InFlightLimit(largest=max_in_flight)
         self._numbers, self._last_number = numbers, 0
-        self._running: set[asyncio.Task[float | None]] = set()
+        self._running: dict[asyncio.Task[float | None], int] = {}
+        """each microbatch or piece under way, with its size in tokens"""
+        self._steps: deque[asyncio.Task[None]] = deque()
         self._telling: set[asyncio.Task[None]] = set()
         self._unjudged: set[int] = set()
         """numbers of the microbatches under way"""
         self._tuner, self._step, self._stages = PieceTuner(), 0, 1
+        self._timings: list[float] = []
+        self._ended_at = -math.inf
+        self._ended_count: int | None = None
         self._warn = warn
+        self._needs_rounding = handler.bit_tuner.needs_rounding()
         self.codec_check = CodecCheck(self._probe, handler.bit_tuner.encodings) if handler.bit_tuner.adapts else None
         self.on_skipped: Callable[[], None] = lambda: None
-        """called for a microbatch of `run`, or a whole `step_in_pieces`, that is not finite"""
+        """called for a microbatch of `run`, or a whole `send_step`, that is not finite"""
         self._left_out, self._warned_at = 0, float("-inf")
 
     async def run(self, *, until: Callable[[], bool]) -> None:
@@ -184,34 +194,65 @@ class Origin:
         pieces = [Piece(batch, batch.numel()) for batch in microbatches]
         return _outcome(pieces, await asyncio.gather(*(self._one(piece, version=version) for piece in pieces)))
 
-    async def step_in_pieces(self, microbatches: list[Batch], loss: TrainingLoss) -> tuple[float, int]:
-        """Train on the microbatches of one step, with as many of their pieces in flight as the stages have memory for.
-        Returns the same as `step`."""
-        clock, common = asyncio.get_running_loop().time, self._handler.common_piece_limits()
+    async def wait_for_steps(self, ahead: int) -> int:
+        """Wait until a step may begin, beside up to `ahead` unfinished ones. Returns that number, or 0 if a stage
+        cannot overlap steps."""
+        limits = self._handler.common_piece_limits()
+        ahead = ahead if limits is not None and limits.overlaps else 0
+        while self._steps and (len(self._steps) > ahead or self._steps[0].done()):
+            await self._steps[0]
+            self._steps.popleft()
+        return ahead
+
+    async def send_step(
+        self, microbatches: list[Batch], loss: TrainingLoss, *, ahead: int, on_done: Callable[[float, int, float], None]
+    ) -> None:
+        """Send the microbatches of one step, with as many of their pieces in flight as the stages have memory for.
+        Returns when the last one has left. `on_done` later gets the result of `step`, and the step's seconds."""
+        common = self._handler.common_piece_limits()
         limits = common or PieceLimits(count=self.in_flight_limit.largest, tokens=self._handler.shape.max_tokens)
-        began, may_cut = clock(), common is not None and common.count > 1
-        count = self._tuner.count if may_cut else 1
-        pieces = in_pipeline_order([piece for batch in microbatches for piece in cut(batch, count, loss)])
+        began = asyncio.get_running_loop().time()
+        count = self._tuner.count if common is not None and common.count > 1 else None
+        pieces = in_pipeline_order([piece for batch in microbatches for piece in cut(batch, count or 1, loss)])
         self._step += 1
-        tokens: dict[asyncio.Task[float | None], int] = {}
+        tasks = []
         for piece in pieces:
             size = self._padded(piece.batch).numel()
             while self._running and (
-                len(self._running) >= limits.count or size + sum(tokens[task] for task in self._running) > limits.tokens
+                len(self._running) >= limits.count or size + sum(self._running.values()) > limits.tokens
             ):
                 await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
-            tokens[self._spawn(self._one(piece))] = size
-        losses = await asyncio.gather(*tokens)
-        if losses and all(one is None for one in losses):
-            self.on_skipped()
-        if may_cut:
-            self._tuner.record(clock() - began, stages=self._stages)
-        log.debug("a step of %d pieces took %.2f s", len(pieces), clock() - began)
-        return _outcome(pieces, losses)
+            tasks.append(self._spawn(self._one(piece, step=self._step, ahead=ahead), tokens=size))
+
+        async def end_step() -> None:
+            losses = await asyncio.gather(*tasks)
+            seconds = self._time_step(began, count, ahead)
+            log.debug("a step of %d pieces took %.2f s", len(pieces), seconds)
+            mean_loss, tokens = _outcome(pieces, losses)
+            if tokens:
+                on_done(mean_loss, tokens, seconds)
+            else:
+                self.on_skipped()
+
+        self._steps.append(asyncio.ensure_future(end_step()))
 
     async def finish(self) -> None:
+        await self.wait_for_steps(0)
         while self._running or self._telling:
-            await asyncio.wait(self._running | self._telling)
+            await asyncio.wait([*self._running, *self._telling])
+
+    def _time_step(self, began: float, count: int | None, ahead: int) -> float:
+        """The seconds that a step has added to the run. The tuner gets them unless the step has shared the pipeline
+        with one that was cut differently."""
+        now = asyncio.get_running_loop().time()
+        seconds, has_overlapped = now - max(began, self._ended_at), began < self._ended_at
+        if count == self._tuner.count and (count == self._ended_count or not has_overlapped):
+            self._timings.append(seconds)
+            if len(self._timings) == AVERAGED_STEPS or not has_overlapped:
+                self._tuner.record(statistics.fmean(self._timings), stages=self._stages - ahead)
+                self._timings.clear()
+        self._ended_at, self._ended_count = now, count
+        return seconds
 
     def _start(self, batch: Batch) -> None:
         async def one() -> None:
@@ -221,12 +262,12 @@ class Origin:
             else:
                 self._on_done(loss, batch.numel())
 
-        self._spawn(one())
+        self._spawn(one(), tokens=batch.numel())
 
-    def _spawn(self, microbatch: Awaitable[float | None]) -> asyncio.Task[float | None]:
+    def _spawn(self, microbatch: Awaitable[float | None], *, tokens: int) -> asyncio.Task[float | None]:
         task = asyncio.ensure_future(microbatch)
-        self._running.add(task)
-        task.add_done_callback(self._running.discard)
+        self._running[task] = tokens
+        task.add_done_callback(self._running.pop)
         return task
 
     def _padded(self, batch: Batch) -> Batch:
@@ -235,25 +276,27 @@ class Origin:
         limits = self._handler.common_piece_limits()
         return padded(batch, min(full, length + -length % limits.multiple) if limits else full)
 
-    async def _one(self, piece: Piece, *, version: int = 0) -> float | None:
+    async def _one(self, piece: Piece, *, version: int = 0, step: int = 0, ahead: int = 0) -> float | None:
         """The loss of one microbatch, once it is done. It is tried until that succeeds. None: its values are not
         finite, and nothing of it counts."""
-        limits = await self.codec_check.limits_for(piece.batch) if self.codec_check else EXACT_LIMITS
+        limits = EXACT_LIMITS
+        if self.codec_check:
+            limits = await self.codec_check.limits_for(piece.batch, needs_rounding=self._needs_rounding)
         number = self._last_number = next(self._numbers)
         self._unjudged.add(number)
         while True:
             batch = self._padded(piece.batch)
-            counted = piece.counted_tokens if self._step else 0  # 0: it is not cut, so all its tokens count
+            counted = piece.counted_tokens if step else 0  # 0: it is not cut, so all its tokens count
             try:
                 answer = await self._handler.run_own(
-                    number, batch, version=version, step=self._step, counted_tokens=counted, limits=limits
+                    number, batch, version=version, step=step, ahead=ahead, counted_tokens=counted, limits=limits
                 )
                 break
             except NetworkError as error:
                 log.info("microbatch %d: %s; trying again", number, error)
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
         if answer.finite:
-            self._stages = len(answer.path)
+            self._stages, self._needs_rounding = len(answer.path), answer.needs_rounding
             if self.codec_check:
                 self.codec_check.record_path(answer.path)
             self.in_flight_limit.adapt(answer.crowded, number=number, following=self._last_number + 1)
@@ -308,7 +351,7 @@ class Origin:
     async def stop(self) -> None:
         """Abandon unfinished microbatches and notify their peers. In a peer with room for few microbatches, those that
         wait for a verdict would otherwise keep all others out for two minutes."""
-        await cancel_and_wait([*self._running, *self._telling])
+        await cancel_and_wait([*self._steps, *self._running, *self._telling])
         if self.codec_check:
             await self.codec_check.stop()
         told = await self._handler.abandon(self._unjudged)

@@ -46,6 +46,7 @@ class _StageResult:
     """the peers that did the rest"""
     crowded: float = 0.0
     finite: bool = True
+    needs_rounding: bool = False
     squared_error: float = 0.0
     squared_norm: float = 0.0
 
@@ -111,6 +112,7 @@ class StageRunner:
             loss=result.loss,
             path=[Hop(peer_id=self._me, start=request.start, end=end), *result.path],
             finite=result.finite,
+            needs_rounding=result.needs_rounding,
             squared_error=result.squared_error,
             squared_norm=result.squared_norm,
             inside_s=clock() - began,
@@ -145,7 +147,7 @@ class StageRunner:
             )
             if not 0 <= loss <= MAX_LOSS:  # true for NaN too
                 raise NotFinite("a loss that is not finite")
-            return loss, _begin_encoding(gradient, request.back_bits, rotated=request.rotated)
+            return loss, self._hand_back(request, gradient)
 
         timed = await self._work(compute, urgency=self._urgency(request), origin=request.origin)
         loss, encoding = timed.value
@@ -185,15 +187,23 @@ class StageRunner:
             received = microbatch_codec.decode_gradient(
                 body, onward, hidden=self._shape.hidden, device=self._compute.device
             )
-            gradient = self._compute.backward(request.key, received)
-            return _begin_encoding(gradient, request.back_bits, rotated=request.rotated)
+            return self._hand_back(request, self._compute.backward(request.key, received))
 
         back = await self._work(backward, urgency=BACKWARD, origin=request.origin)
         result.body = await _encoded(back.value)
         result.service_s, result.waited_s = there.service_s + back.service_s, there.waited_s + back.waited_s
         computing_s = max(result.service_s, answer.service_s)
         self._bit_tuner.record_transfer(end, encoding, transfer_s=answer.transfer_s, computing_s=computing_s)
+        result.needs_rounding = answer.needs_rounding or self._bit_tuner.needs_rounding()
         return result
+
+    def _hand_back(self, request: MicrobatchRequest, gradient: torch.Tensor | None) -> Future[bytes] | None:
+        """Encode the gradient of the inputs. If the origin runs ahead, a step that is due follows at once, so that no
+        later microbatch is computed with the old weights."""
+        encoding = _begin_encoding(gradient, request.back_bits, rotated=request.rotated)
+        if request.train and request.ahead:
+            self._compute.gradients.add_early(request.key)
+        return encoding
 
     async def _run_probe(
         self, request: MicrobatchRequest, read: ReadMicrobatch, end: int, path: list[Hop]

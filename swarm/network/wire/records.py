@@ -234,6 +234,8 @@ class PieceLimits(Strict):
     """of all of them together"""
     multiple: Annotated[int, Field(ge=1, le=2**20)] = 1
     """shortened rows should be padded to a multiple of this length"""
+    overlaps: bool = False
+    """whether it can take a step while pieces of the next one are in flight"""
 
 
 Percent = Annotated[int, Field(ge=0, le=100)]

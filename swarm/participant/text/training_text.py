@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextStream
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
@@ -126,6 +127,28 @@ def _restore_position(stream: TextStream, saved: dict[str, Any], warn: Callable[
             stream.load_state(saved)
     except StateError:
         warn("the stored position does not fit this text, so a new pass over it begins, and some rows are repeated")
+
+
+class CountedText:
+    """Reports the tokens of each batch as it is drawn from a stream."""
+
+    def __init__(self, stream: TextStream, count: Callable[[int], None]) -> None:
+        self._stream, self._count = stream, count
+        self.may_wait = stream.may_wait
+
+    def next_batch(self, num_sequences: int) -> Batch:
+        batch = self._stream.next_batch(num_sequences)
+        self._count(batch.numel())
+        return batch
+
+    def state(self) -> dict[str, Any]:
+        return self._stream.state()
+
+    def load_state(self, state: dict[str, Any]) -> None:
+        self._stream.load_state(state)
+
+    def close(self) -> None:
+        self._stream.close()
 
 
 class LazyText:

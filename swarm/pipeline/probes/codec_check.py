@@ -35,6 +35,8 @@ KEPT_CHECKS = 4
 ROBUST_LEVELS = 2
 """One row suffices if it passes at one of this many coarsest levels. A sensitive model can pass on one row by chance"""
 INTERVAL_GROWTH = 3
+SHORTEST_INTERVAL_TOKENS = 100_000
+"""A probe costs as much arithmetic as training on 500 tokens, and a sensitive model needs about ten at first"""
 LONGEST_INTERVAL_TOKENS = 500_000
 """Checks become rarer, but never end, since training can make a model sensitive"""
 
@@ -56,7 +58,7 @@ class CodecCheck:
         self._first_level = 0
         """Where the next search begins"""
         self._tokens = 0
-        self._due_tokens = 0
+        self._due_tokens = SHORTEST_INTERVAL_TOKENS
         self._boundaries: set[int] = set()
         self._new_path: Sequence[Hop] = ()
         self._task: asyncio.Task[None] | None = None
@@ -68,17 +70,19 @@ class CodecCheck:
             return EXACT_LIMITS
         return BitLimits(max(one.least_level for one in self._found), all(one.allows_blocks for one in self._found))
 
-    async def limits_for(self, batch: Batch) -> BitLimits:
-        """The limits for a microbatch that is about to be sent. It waits only for the first check, and later ones run
-        beside training."""
-        is_due = self._tokens >= self._due_tokens or self._new_path or self._needs_more_rows()
+    async def limits_for(self, batch: Batch, *, needs_rounding: bool) -> BitLimits:
+        """The limits for a microbatch that is about to be sent. Checks run beside training. If the lines cannot afford
+        exact values, the first check begins at once, and the microbatch waits for it."""
+        is_due = needs_rounding if self._task is None else bool(self._new_path) or self._needs_more_rows()
+        is_due |= self._tokens >= self._due_tokens
         self._tokens += batch.numel()
         if is_due and (self._task is None or self._task.done()) and batch.slice_rows(slice(1)).num_targets:
-            self._due_tokens = self._tokens + min(INTERVAL_GROWTH * self._tokens, LONGEST_INTERVAL_TOKENS)
+            interval = min(max(INTERVAL_GROWTH * self._tokens, SHORTEST_INTERVAL_TOKENS), LONGEST_INTERVAL_TOKENS)
+            self._due_tokens = self._tokens + interval
             self._task = asyncio.ensure_future(self.check(batch, self._new_path))
             self._boundaries.update(hop.start for hop in self._new_path)
             self._new_path = ()
-        if self._task is not None and not self._found:
+        if self._task is not None and needs_rounding and not self._found:
             await asyncio.wait([self._task])
         return self.limits
 

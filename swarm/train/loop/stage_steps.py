@@ -11,12 +11,14 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 
+import torch
+
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.origin import Origin
-from swarm.train.holding.plan.microbatches import microbatch_sequences
+from swarm.train.holding.plan.microbatches import microbatch_sequences, steps_ahead
 from swarm.train.loop.updates import Updates
 from swarm.train.optim.step_size import OwnStep
 from swarm.train.step.stage_in_turns import StageInTurns
@@ -51,9 +53,11 @@ class StageSteps:
                 self._step_in_turns(self._compute)
             return
         for fragment in self._compute.fragments:
-            tokens = self._compute.gradients.tokens(fragment)
+            tokens = self._compute.gradients.summed_tokens(fragment)
             if self._fills_step(fragment, tokens) or self._is_overdue(fragment, tokens):
                 self._step(fragment)
+            elif late := self._compute.gradients.take_late_tokens(fragment):
+                self._apply(fragment, {}, tokens=late, targets=0, scale=0.0)
 
     def step_rest(self, fragment: int | None = None) -> None:
         """Take a step with the remaining tokens, because this peer leaves or drops `fragment`.
@@ -90,10 +94,16 @@ class StageSteps:
 
     def _step(self, fragment: int) -> None:
         targets = self._compute.gradients.targets(fragment)
+        scale = self.size.scale_of(self._compute.gradients.summed_tokens(fragment))
         gradients, tokens = self._compute.gradients.take(fragment)
-        if self.updates.apply(fragment, gradients, tokens=tokens, targets=targets, scale=self.size.scale_of(tokens)):
-            self.weighted_tokens += tokens / self._run.fragments
+        self._apply(fragment, gradients, tokens=tokens, targets=targets, scale=scale)
         self._stepped_at[fragment] = time.monotonic()
+
+    def _apply(
+        self, fragment: int, gradients: dict[str, torch.Tensor], *, tokens: int, targets: int, scale: float
+    ) -> None:
+        if self.updates.apply(fragment, gradients, tokens=tokens, targets=targets, scale=scale):
+            self.weighted_tokens += tokens / self._run.fragments
 
     def _step_in_turns(self, compute: StageInTurns) -> None:
         for deferred in compute.take_steps(self.size.most_tokens):
@@ -104,7 +114,7 @@ class StageSteps:
 
 
 class AdaptiveSteps(StageSteps):
-    """The steps of an adaptive run, whose learning rates need gradients of the current weights."""
+    """The steps of an adaptive run, whose learning rates need gradients of recent weights."""
 
     def __init__(
         self, run: RunConfig, updates: Updates, compute: StageCompute, averager: Averager, size: OwnStep
@@ -125,20 +135,22 @@ class AdaptiveSteps(StageSteps):
         return steps > 0
 
     async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
-        while not until():
+        def on_done(loss: float, tokens: int, seconds: float) -> None:
+            self.size.record(seconds)
+            on_step(loss, tokens)
+
+        while True:
+            ahead = await origin.wait_for_steps(steps_ahead(self._run))
+            if until():
+                return
             if not self._averager.may_train():
                 await asyncio.sleep(STANDBY_POLL_S)
-                continue
-            if self._averager.must_pause() or not self._averager.take_turn():
+            elif self._averager.must_pause() or not self._averager.take_turn():
                 await asyncio.sleep(TURN_POLL_S)
-                continue
-            batch = await next_batch_async(stream, self.size.rows)
-            began = time.monotonic()
-            microbatches = batch.split(microbatch_sequences(self._run))
-            loss, tokens = await origin.step_in_pieces(microbatches, self._compute.training_loss)
-            if tokens:
-                self.size.record(time.monotonic() - began)
-                on_step(loss, tokens)
+            else:
+                batch = await next_batch_async(stream, self.size.rows)
+                microbatches = batch.split(microbatch_sequences(self._run))
+                await origin.send_step(microbatches, self._compute.training_loss, ahead=ahead, on_done=on_done)
 
 
 class SyncSteps(StageSteps):

@@ -28,6 +28,7 @@ from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.stay_awake import stay_awake
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.network.network import Network
+from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import PieceLimits, TimeShares
 from swarm.pipeline.span import Microbatch
 from swarm.train.holding.held_model import HeldModel
@@ -86,8 +87,8 @@ class OwnMicrobatches:
         """Send no new microbatches. Those that are not done by the deadline are dropped and not counted."""
         self._is_ending = True
         await asyncio.wait([self._task], timeout=deadline_s)
+        await cancel_and_wait([self._task])  # first, or it would send the remaining pieces of its step
         await self.origin.stop()
-        self._task.cancel()
 
 
 class Trainer(TrainingMeter):
@@ -146,12 +147,14 @@ class Trainer(TrainingMeter):
             self._network.run(self.start_origin(self._stream))
 
     def stop(self) -> None:
-        """Finish the step and the microbatches in flight, and wait for the thread. It is safe to call twice."""
+        """Finish the step, and the microbatches in flight unless the run is complete. Waits for the thread. It is safe
+        to call twice."""
         self._left_at = time.monotonic()
         self.step.close()
         if self._thread.is_alive() and self._own_microbatches is not None:
+            deadline_s = 0.0 if self._averager.is_complete() else DRAIN_S
             with contextlib.suppress(Exception):
-                self._network.run(self.stop_origin(deadline_s=DRAIN_S), timeout_s=2 * DRAIN_S)
+                self._network.run(self.stop_origin(deadline_s=deadline_s), timeout_s=2 * DRAIN_S)
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -260,8 +263,9 @@ class Trainer(TrainingMeter):
         self.is_computing = time.monotonic() - self._worked_at < SPEED_WINDOW_S
 
     def _drain(self, *, deadline: float, quiet_s: float = 0.0) -> None:
-        """Work for others until none of their microbatches is here and none has come for `quiet_s`."""
-        while (now := time.monotonic()) < deadline:
+        """Work for others until none of their microbatches is here and none has come for `quiet_s`. Those of a complete
+        run would count for nothing."""
+        while (now := time.monotonic()) < deadline and not self._averager.is_complete():
             if not self.serving.compute.in_flight and now - self._worked_at >= quiet_s:
                 break
             self._work_for_others()

@@ -227,6 +227,14 @@ def test_a_pipeline_that_drains_after_each_step_has_the_bubble_of_gpipe() -> Non
     assert chain.tokens_per_s == pytest.approx(100 * 4 / (4 + 3 - 1))
 
 
+@pytest.mark.parametrize(("pieces", "busy_share"), [(1, 2 / 3), (4, 1.0)])
+def test_a_step_ahead_fills_the_bubble(pieces, busy_share) -> None:
+    stages = [StageForecast((index, index + 1), 100.0, 1.0, 1.0, 4) for index in range(3)]
+    sizes = {"microbatch_tokens": 40 // pieces, "step_tokens": 40, "crossing_bytes": 0.0}
+    chain = forecast_chain(stages, Line("a", 1e9, 1e9, 0.0), free=1.0, steps_ahead=1, **sizes)
+    assert chain.tokens_per_s == pytest.approx(100 * busy_share)
+
+
 def test_a_small_model_is_bound_by_launches_on_any_gpu_unless_its_speed_is_given(costs, whole):
     slow, fast, given = (
         forecast_stage(costs, whole[0], hardware_spec(gpu, gpu_bytes=1, flops=flops)).compute_tokens_per_s

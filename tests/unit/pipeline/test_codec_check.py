@@ -15,6 +15,7 @@ from swarm.model.structure import Structure, assume_structure
 from swarm.network.wire import records
 from swarm.pipeline.bit_tuner import BitTuner
 from swarm.pipeline.messages import BLOCKS, EXACT_LIMITS, LEVELS, PROBE_TOKENS, Hop, MicrobatchAnswer, MicrobatchRequest
+from swarm.pipeline.probes import codec_check
 from swarm.pipeline.probes.codec_check import KEPT_CHECKS, LONGEST_INTERVAL_TOKENS, CodecCheck, probe_row
 from swarm.pipeline.work_queue import FORWARD
 from tests.unit.pipeline import chains
@@ -68,6 +69,9 @@ def cosine_with_exact(world, model):
     ],
 )
 def test_stages_send_the_bits_that_the_gradient_needs(monkeypatch, sharpness, layer, options, expected):
+    if not options:  # on a fast line, the first check would come after these rows
+        monkeypatch.setattr(BitTuner, "needs_rounding", lambda tuner: True)
+
     async def scenario():
         first, middle, last = pipeline(monkeypatch, lambda: tiny_model(sharpness, layer=layer), **options)
         await finish([first.origin(ROWS, credit=1)])
@@ -75,6 +79,18 @@ def test_stages_send_the_bits_that_the_gradient_needs(monkeypatch, sharpness, la
         assert cosine_with_exact(first.world, tiny_model(sharpness, layer=layer)) > 0.95
         assert first.chain.bit_tuner.latest == middle.chain.bit_tuner.latest
         assert first.chain.bit_tuner.latest.bits == expected
+
+    play(scenario())
+
+
+def test_a_slow_line_between_later_stages_brings_the_first_check_forward(monkeypatch):
+    async def scenario():
+        first, middle, _ = pipeline(monkeypatch, tiny_model)
+        origin, until = first.origin(ROWS[:2], credit=1)
+        for _ in range(3):
+            middle.chain.bit_tuner.record_transfer(2, LEVELS[-1], transfer_s=10.0, computing_s=1.0)
+        await origin.run(until=until)
+        assert not first.chain.bit_tuner.needs_rounding() and origin.codec_check.limits != EXACT_LIMITS
 
     play(scenario())
 
@@ -161,7 +177,7 @@ def test_a_sensitive_model_is_sent_exactly_until_several_rows_are_checked():
     async def scenario():
         model = Model(7)
         for _ in range(KEPT_CHECKS):
-            assert await model.check.limits_for(ROW) == EXACT_LIMITS
+            assert await model.check.limits_for(ROW, needs_rounding=True) == EXACT_LIMITS
             await asyncio.sleep(2)
         assert model.least.bits == 7
 
@@ -189,7 +205,7 @@ def test_the_limit_rises_at_once_and_falls_only_after_several_rows():
 @pytest.mark.parametrize("needed_bits", [None, 40])
 def test_values_are_exact_if_no_probe_returns_or_passes(needed_bits):
     async def scenario():
-        assert await Model(needed_bits).check.limits_for(ROW) == EXACT_LIMITS
+        assert await Model(needed_bits).check.limits_for(ROW, needs_rounding=True) == EXACT_LIMITS
 
     play(scenario())
 
@@ -202,22 +218,44 @@ def test_checks_become_rarer_but_go_on_beside_training():
         checked = []
         for number in range(400):
             began, before = clock(), len(model.probes)
-            await model.check.limits_for(batch)
+            await model.check.limits_for(batch, needs_rounding=True)
             assert (clock() > began) == (number == 0)
             await asyncio.sleep(2)
             checked += [number] * (len(model.probes) - before)
-        assert checked == [0, 4, 20, 84, 185, 286, 387]
+        assert checked == [0, 21, 88, 189, 290, 391]
 
     play(scenario())
+
+
+def test_exact_values_that_cost_no_time_put_off_the_first_check():
+    async def scenario():
+        model, clock = Model(4), asyncio.get_running_loop().time
+        model.check.record_path(path_through(0, 1))
+        batch = Batch(torch.zeros(1, codec_check.SHORTEST_INTERVAL_TOKENS // 4, dtype=torch.long))
+        for number in range(5):
+            began = clock()
+            assert await model.check.limits_for(batch, needs_rounding=False) == EXACT_LIMITS and clock() == began
+            await asyncio.sleep(2)
+            assert len(model.probes) == (number == 4)
+        assert model.least.bits == 4
+
+    play(scenario())
+
+
+@pytest.mark.parametrize(("bits", "transfer_s", "expected"), [(8, 0.4, False), (8, 0.6, True), (4, 0.0, True)])
+def test_values_need_rounding_if_exact_ones_take_half_of_the_computing_time(bits, transfer_s, expected):
+    tuner = BitTuner(BLOCKS._replace(bits=bits), hidden=576)
+    tuner.record_transfer(1, LEVELS[-1], transfer_s=transfer_s, computing_s=1.0)
+    assert tuner.needs_rounding() == expected
 
 
 def test_a_boundary_that_no_probe_has_crossed_is_checked_once():
     async def scenario():
         model = Model(4)
-        await model.check.limits_for(Batch(torch.zeros(1, 1000, dtype=torch.long)))
+        await model.check.limits_for(Batch(torch.zeros(1, 1000, dtype=torch.long)), needs_rounding=True)
         for path in path_through(0, 1), path_through(0, 2), path_through(0, 2):
             model.check.record_path(path)
-            await model.check.limits_for(ROW)
+            await model.check.limits_for(ROW, needs_rounding=True)
             await asyncio.sleep(2)
         assert [path for _, path in model.probes] == [(), path_through(0, 2)]
 

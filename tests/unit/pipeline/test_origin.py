@@ -2,16 +2,13 @@
 
 import asyncio
 import itertools
-from types import SimpleNamespace
 
 import pytest
 
 from simulators.simulated_swarm import play
-from swarm.config import AveragingConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.pipeline import origin as origins
 from swarm.pipeline.origin import InFlightLimit, Origin
-from swarm.train.holding.plan.microbatches import own_in_flight
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import in_one_process, microbatches
 
@@ -45,15 +42,6 @@ def test_limit_is_bounded() -> None:
     assert told(credit, 0.0, 50) == 3
     assert told(credit, 99.0, 50) == 1
     assert InFlightLimit(largest=1).current == 1
-
-
-@pytest.mark.parametrize(
-    ("adaptive", "sequences", "memory_for", "expected"),
-    [(True, 1, 32, 1), (True, 8, 32, 4), (True, 8, 2, 2), (False, 1, 32, 32)],
-)
-def test_an_adaptive_run_has_at_most_one_step_under_way(adaptive, sequences, memory_for, expected) -> None:
-    run = SimpleNamespace(train=TrainConfig(batch_sequences=sequences), averaging=AveragingConfig(adaptive=adaptive))
-    assert own_in_flight(run, memory_for) == expected
 
 
 def test_one_odd_answer_changes_nothing() -> None:

@@ -124,7 +124,10 @@ class SgdStage(chains.Peer):
 async def train(first: SgdStage, batches: list[Batch]) -> list[tuple[float, int]]:
     origin, _ = first.origin([])
     origin._tuner = SimpleNamespace(count=8, record=lambda seconds, stages: None)
-    results = [await origin.step_in_pieces([batch], CROSS_ENTROPY) for batch in batches]
+    results = []
+    for batch in batches:
+        ahead = await origin.wait_for_steps(0)
+        await origin.send_step([batch], CROSS_ENTROPY, ahead=ahead, on_done=lambda *result: results.append(result[:2]))
     await origin.finish()
     return results
 
@@ -138,7 +141,7 @@ async def train(first: SgdStage, batches: list[Batch]) -> list[tuple[float, int]
         (PieceLimits(count=2, tokens=LENGTH, multiple=8), 0.0, 2),
         (None, 0.0, 1),
     ],
-    ids=["roomy", "late verdicts", "small GPU", "older release"],
+    ids=["roomy", "late verdicts", "small GPU", "no pieces"],
 )
 def test_stages_overlap_and_reach_the_weights_of_one_process(limits, verdict_delay_s, at_once, monkeypatch) -> None:
     monkeypatch.setattr(chains, "Toy", Looking)

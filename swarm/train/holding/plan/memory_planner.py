@@ -39,9 +39,10 @@ from swarm.train.holding.plan.microbatches import (
     LINE_IN_FLIGHT,
     MAX_IN_FLIGHT,
     STAGE_IN_FLIGHT,
-    drains,
     microbatch_sequences,
     own_in_flight,
+    sends_steps,
+    steps_ahead,
 )
 from swarm.train.optim.matrix_optimizer import matrix_optimizer
 from swarm.units import format_layers
@@ -77,6 +78,12 @@ class HoldingPlan:
     @property
     def slots(self) -> int:
         return self.max_in_flight + self.overflow
+
+    @property
+    def steps_ahead(self) -> int:
+        """By how many steps an origin runs ahead, as far as that depends on this stage."""
+        limits = self.planner.piece_limits(range(*self.fragment_span), self.max_in_flight, self.overflow)
+        return steps_ahead(self.planner.run) if limits is not None and limits.overlaps else 0
 
     @property
     def longest_row(self) -> int:
@@ -196,9 +203,9 @@ class MemoryPlanner:
         """Microbatches whose inputs fit beside `whole` complete ones. Only the reserved ones displace spare copies."""
         if not whole or len(held) == len(self.sizes) or self.run.averaging.method.is_exact:
             return 0
-        if drains(self.run) and self._concurrency(held) == STAGE_IN_FLIGHT:
+        if sends_steps(self.run) and self._concurrency(held) == STAGE_IN_FLIGHT:
             return 0
-        most = min(self._max_slots, STAGE_IN_FLIGHT if drains(self.run) else MAX_IN_FLIGHT)
+        most = min(self._max_slots, STAGE_IN_FLIGHT if sends_steps(self.run) else MAX_IN_FLIGHT)
         reserved = max(0, self._reserved_slots(held) - whole)
         spares = self.spares and self.memory_of(held, whole, overflow=reserved, spares=True).fits
         counts = range(most - whole, 0, -1)
@@ -206,7 +213,7 @@ class MemoryPlanner:
 
     def fills_line(self, held: Collection[int], whole: int = 1) -> bool:
         """Whether a stage has memory for as many microbatches as a slow line needs, of which it keeps `whole`."""
-        if drains(self.run) or len(held) == len(self.sizes):
+        if sends_steps(self.run) or len(held) == len(self.sizes):
             return False
         return self.memory_of(held, whole, overflow=max(0, min(LINE_IN_FLIGHT, self._max_slots) - whole)).fits
 
@@ -222,7 +229,7 @@ class MemoryPlanner:
         work = replace(self.work, microbatches_in_flight=whole)
         sizes = [self.sizes[index] for index in held]
         return GraphBudget(
-            count=self._whole_pieces(held, whole, self.overflow(held, whole)) if drains(self.run) else whole,
+            count=self._whole_pieces(held, whole, self.overflow(held, whole)) if sends_steps(self.run) else whole,
             tokens=whole * work.microbatch_sequences * work.sequence_length,
             old_values=old_weight_values(sum(sizes[1:], start=sizes[0]), work),
         )
@@ -243,6 +250,8 @@ class MemoryPlanner:
             count=MAX_IN_FLIGHT if overflow else self._whole_pieces(held, in_flight, 0),
             tokens=(in_flight + overflow) * work.microbatch_sequences * work.sequence_length,
             multiple={"cpu": 1, "mps": METAL_LENGTH_MULTIPLE}.get(self.device_type, GPU_LENGTH_MULTIPLE),
+            # Only then are the sum of the gradients and a copy of the old weights planned beside the graphs.
+            overlaps=in_flight + overflow > 1 and not mode.takes_turns,
         )
 
     def _whole_pieces(self, held: Collection[int], in_flight: int, overflow: int) -> int:

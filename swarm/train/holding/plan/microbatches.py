@@ -3,6 +3,7 @@
 import math
 
 from swarm.config import RunConfig
+from swarm.config.averaging import FINE_TUNE
 
 MICROBATCHES_PER_STEP = 4
 MAX_IN_FLIGHT = 32
@@ -12,6 +13,8 @@ STAGE_IN_FLIGHT = 4
 LINE_IN_FLIGHT = 16
 """A stage of a pipeline that never drains reserves memory for the inputs of this many. The origin uses as many as its
 lines need (pipeline/origin.py)"""
+FEWEST_OVERLAPPED_STEPS = 250
+"""A shorter run has no time to make up for late gradients"""
 FORWARD_TOKENS = 2048
 """tokens of one forward pass in main memory, at most: more take more memory and are no faster"""
 THREAD_TOKENS = 256
@@ -28,18 +31,25 @@ def microbatch_sequences(run: RunConfig) -> int:
     return max(1, sequences)
 
 
-def drains(run: RunConfig) -> bool:
-    """Whether an origin finishes each step before it begins the next one."""
+def sends_steps(run: RunConfig) -> bool:
+    """Whether an origin bounds the steps under way, instead of sending as many microbatches as its lines need."""
     return run.averaging.pace.needs_fresh_gradients or run.averaging.method.is_lockstep
 
 
-def own_in_flight(run: RunConfig, memory_for: int) -> int:
-    """The most microbatches that an origin may have under way, if it has memory for this many.
+def steps_ahead(run: RunConfig) -> int:
+    """The steps that an origin may begin while an earlier one is unfinished; 0 if the pipeline drains after each.
 
-    The rates of an adaptive run are chosen for fresh gradients, so it has only those of one step. With two steps under
-    way, every stage's gradient is one step old, which costs 6 to 8 points on 1,000 rows of banking77."""
+    Only supervised fine-tunes are known to keep their score, and only with one (docs/benchmarks.md)."""
+    is_measured = run.averaging.method is FINE_TUNE and run.objective.is_supervised
+    return int(is_measured and run.train.steps >= FEWEST_OVERLAPPED_STEPS)
+
+
+def own_in_flight(run: RunConfig, memory_for: int) -> int:
+    """The most microbatches that an origin may have under way, if it has memory for this many."""
+    if not run.averaging.pace.needs_fresh_gradients:
+        return memory_for
     per_step = math.ceil(run.train.batch_sequences / microbatch_sequences(run))
-    return min(memory_for, per_step) if run.averaging.pace.needs_fresh_gradients else memory_for
+    return min(memory_for, per_step * (1 + steps_ahead(run)))
 
 
 def forward_sizes(run: RunConfig, *, on_gpu: bool) -> list[int]:

@@ -23,10 +23,10 @@ from swarm.train.holding.plan.memory_planner import HoldingPlan, MemoryPlanner, 
 from swarm.train.holding.plan.microbatches import (
     STAGE_IN_FLIGHT,
     THREAD_TOKENS,
-    drains,
     forward_sizes,
     microbatch_sequences,
     own_in_flight,
+    sends_steps,
 )
 from swarm.train.holding.plan.turn_modes import turn_modes
 
@@ -133,7 +133,7 @@ class MemoryModeSelector:
         for level in self._levels():
             level = [one for one in level if one.memory_of(held, 1).fits]
             fitting += level
-            if drains(self._planner.run):
+            if sends_steps(self._planner.run):
                 yield from (one for one in level if one.concurrency(stage) == STAGE_IN_FLIGHT)
             for whole in (STAGE_IN_FLIGHT, 1):
                 yield from (one for one in level if one.fills_line(held, whole))

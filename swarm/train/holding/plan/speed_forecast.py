@@ -10,7 +10,7 @@ import torch
 from swarm.host.hardware import device_timing
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.train.holding.plan.memory_planner import HoldingPlan
-from swarm.train.holding.plan.microbatches import drains
+from swarm.train.holding.plan.microbatches import sends_steps
 
 BUS_BYTES_PER_S = 6e9
 """Assumed for copies between main memory and a GPU: half the rate of PCIe 3.0 x16"""
@@ -18,8 +18,8 @@ PRODUCT_SHARE = 0.5
 """Assumed share of a step that matrix products take"""
 LINE_SHARE = 0.5
 """Of an uplink, for microbatches. Rounds take the rest"""
-DRAINED_SHARE = 0.55
-"""Assumed share of the time in which a stage computes if its pipeline drains after each step"""
+DRAINED_SHARE, OVERLAPPED_SHARE = 0.55, 0.8
+"""Assumed share of the time in which a stage computes, if its pipeline drains after each step and if steps overlap"""
 TIMED_FEATURES = 1024
 
 
@@ -43,8 +43,8 @@ def added_tokens_per_s(plan: HoldingPlan, machine: MachineSpeed) -> float:
     passes = (2 if planner.work.adapters else 3) + repeated_passes(plan)
     token_s = max(passes * share * planner.forward_flop / machine.flop_per_s, copy_s_per_token(plan))
     neighbors = (first > 0) + (end < len(planner.sizes))
-    if neighbors and drains(planner.run):
-        token_s /= DRAINED_SHARE
+    if neighbors and sends_steps(planner.run):
+        token_s /= OVERLAPPED_SHARE if plan.steps_ahead else DRAINED_SHARE
     token_bytes = planner.work.message_bytes / (planner.work.microbatch_sequences * planner.work.sequence_length)
     return share / max(token_s, neighbors * token_bytes / (LINE_SHARE * machine.upload_bytes_per_s))
 
