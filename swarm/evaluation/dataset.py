@@ -126,7 +126,7 @@ def make_dataset(
     answers are short, or with `is_scored`. `max_tokens`: a limit for all answers."""
     examples = [text_example(window, tokenizer) for window in windows]
     for source, found in rows.items():
-        usable = [one for one in encode_examples(source, found, tokenizer) if one and one.length <= length]
+        usable = [one for one in encode_examples(source, found, tokenizer, length) if one and one.length <= length]
         usual_chars = statistics.median([len(final_answer(one.reference)) for one in usable] or [0])
         if not (is_scored or 0 < usual_chars <= CHECKABLE_CHARS):
             usable = [
@@ -156,19 +156,25 @@ def _whole_words(ids: tuple[int, ...], tokenizer: PreTrainedTokenizerBase) -> tu
     return ids[0 if is_start_whole else cuts[0] : cuts[-1]]
 
 
-def encode_examples(source: str, rows: Sequence[Row], tokenizer: PreTrainedTokenizerBase) -> list[Example | None]:
-    """None for a row that the chat template refuses. A tokenizer without a template gets that of a new run."""
+def encode_examples(
+    source: str, rows: Sequence[Row], tokenizer: PreTrainedTokenizerBase, length: int
+) -> list[Example | None]:
+    """None for a row that the chat template refuses. A tokenizer without a template gets that of a new run. A row with
+    more than `length` tokens may be incomplete."""
     if not tokenizer.chat_template:
         tokenizer.chat_template = plain_template(start=bool(start_ids(tokenizer)))
-    encoder = AnswerEncoder(tokenizer)
+    encoder = AnswerEncoder(tokenizer, length=length)
     return [_encode(source, row, encoder, tokenizer) for row in rows]
 
 
 def _encode(source: str, row: Row, encoder: AnswerEncoder, tokenizer: Any) -> Example | None:
-    longest = max((len(text_to_ids(tokenizer, text)) for text in row.get("accepted", ())), default=0)
+    def ids_of(text: str) -> list[int]:
+        return text_to_ids(tokenizer, encoder.cutter.cut(text))
+
+    longest = max((len(ids_of(text)) for text in row.get("accepted", ())), default=0)
     if "task" in row:
-        limit = 2 * max(longest, len(text_to_ids(tokenizer, row["answer"]))) + SPARE_TOKENS
-        return Example(source, row, tuple(text_to_ids(tokenizer, row["task"])), row["answer"], limit)
+        limit = 2 * max(longest, len(ids_of(row["answer"]))) + SPARE_TOKENS
+        return Example(source, row, tuple(ids_of(row["task"])), row["answer"], limit)
     pair = encoder.pair(row) if "rejected" in row else None
     if "rejected" in row and pair is None:
         return None
@@ -205,7 +211,7 @@ def translate_dataset(
     that is too long for it is split."""
     rows = [one for one in dataset.examples if not one.is_plain_text]
     both = []
-    for own, other in zip(rows, encode_examples("", [one.row for one in rows], tokenizer), strict=True):
+    for own, other in zip(rows, encode_examples("", [one.row for one in rows], tokenizer, length), strict=True):
         if other is not None and other.length <= length:
             limit = max_tokens or (other if own.is_scored else own).max_tokens
             both.append((own, replace(other, is_scored=own.is_scored, max_tokens=limit)))

@@ -29,10 +29,11 @@ from swarm.config import (
 )
 from swarm.config.averaging import FINE_TUNE
 from swarm.config.data import CHAT_FORMATS
+from swarm.data.examples.long_texts import LONGEST_ROW
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.found_format import with_mixed_files
-from swarm.data.sources.text_size import LONGEST_ROW, TextSize, longest_possible_row, measure_text
+from swarm.data.sources.text_size import TextSize, longest_possible_row, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.data.text.tokenizer_files import read_tokenizer_files
 from swarm.errors import ConfigError

@@ -8,7 +8,7 @@ may depend on any part of that prompt. With `cut_prompts`, the middle of its lon
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 from typing import Any
 
 import numpy as np
@@ -17,9 +17,10 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.data.base.sample import Ids, TrainingExample
 from swarm.data.examples.few_shot import SampleGroup
+from swarm.data.examples.long_texts import TextCutter
 from swarm.data.examples.objectives import AnswersObjective
 from swarm.data.text.chat_rows import is_learnt
-from swarm.data.text.chat_template import ChatTemplate
+from swarm.data.text.chat_template import ChatTemplate, ChatText
 from swarm.data.text.messages import Message, Turns
 from swarm.data.text.rendered_rows import RenderedRows
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
@@ -29,8 +30,6 @@ OMISSION = " [...] "
 MIN_MESSAGE_TOKENS = 32
 TOKENIZER_BATCH = 64
 """Training waits for the rows of each epoch, and a call of the tokenizer costs more than encoding a short row"""
-CHARS_PER_TOKEN = 32
-"""No text has more on average. Tokenizing takes over 100 bytes for each character, so longer messages are cut first"""
 HOW_TO_KEEP = (
     "Longer rows need a model with more positions and the memory for them, or in stages a larger train.sequence_length"
 )
@@ -39,6 +38,8 @@ _DIVIDED, _PROMPT_CUT, _ANSWER_CUT, _DROPPED = (
     "with an answer left out, because its prompt does not fit",
 )  # fmt: skip
 _SHORT_TURN = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "a"}]
+_Encoded = tuple[Ids, Ids] | list[TrainingExample] | TemplateError | None
+"""A prompt and its completion, the examples of a whole chat, or why it is refused. None if it is far too long"""
 
 
 class ChatExamples:
@@ -60,6 +61,7 @@ class ChatExamples:
         self._template, self._completions = ChatTemplate(tokenizer, note=self._warn_once), AnswersObjective(length, end)
         self._train_on_inputs, self._cut_prompts = train_on_inputs, cut_prompts
         self._rendered = RenderedRows(tokenizer, self._template, self._warn_once)
+        self._cutter = TextCutter(tokenizer, length)
         self._warned: set[str] = set()
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
@@ -68,10 +70,15 @@ class ChatExamples:
         refusals: list[TemplateError] = []
         cuts: Counter[str] = Counter()
         num_long = num_made = 0
-        for chat, ids in self._read(groups):
+        for chat, encoded in self._read(groups):
             cut = set[str]()
             try:
-                examples = self._of_completion(chat, *ids, rng, cut) if ids else self._of_chat(chat, cut)
+                if isinstance(encoded, TemplateError):
+                    raise encoded
+                if isinstance(encoded, tuple):
+                    examples = self._of_completion(chat, *encoded, rng, cut)
+                else:
+                    examples = self._of_chat(chat, encoded, cut)
             except TemplateError as error:
                 refusals.append(error)
                 continue
@@ -99,29 +106,39 @@ class ChatExamples:
             self._warned.add(kind or text)
             self._warn(text)
 
-    def _read(self, groups: Sequence[SampleGroup]) -> Iterator[tuple[dict[str, Any], tuple[Ids, Ids] | None]]:
-        """Each chat, with the token ids of its prompt and completion if it has that form."""
+    def _read(self, groups: Sequence[SampleGroup]) -> Iterator[tuple[dict[str, Any], _Encoded]]:
         for start in range(0, len(groups), TOKENIZER_BATCH):
-            chats = [json.loads(group.samples[-1].text) for group in groups[start : start + TOKENIZER_BATCH]]
-            chats = [self._bounded(self._rendered.restore(chat)) for chat in chats]
-            pairs = [(chat["prompt"], chat["completion"]) for chat in chats if "completion" in chat]
-            prompts = tokenise_texts([prompt for prompt, _ in pairs], self._tokenizer)
-            ids = zip(prompts, tokenise_answers(pairs, self._tokenizer), strict=True)
+            chats = [self._parse(group.samples[-1].text) for group in groups[start : start + TOKENIZER_BATCH]]
+            completions = self._encode_completions([chat for chat in chats if "completion" in chat])
+            others = self._encode_chats([chat for chat in chats if "completion" not in chat])
             for chat in chats:
-                yield chat, next(ids) if "completion" in chat else None
+                yield chat, next(completions if "completion" in chat else others)
 
-    def _bounded(self, chat: dict[str, Any]) -> dict[str, Any]:
-        """The chat without the middle of each text that is far too long for a row. It is still too long afterwards."""
+    def _parse(self, text: str) -> dict[str, Any]:
+        chat = self._rendered.restore(json.loads(text))
+        return self._cutter.cut_all(chat) if "messages" in chat and len(text) > self._length else chat
 
-        def ends(text: str) -> str:
-            half = CHARS_PER_TOKEN * self._length // 2
-            return text if len(text) <= 2 * half else text[:half] + text[-half:]
+    def _encode_completions(self, chats: list[dict[str, Any]]) -> Iterator[_Encoded]:
+        pairs = []
+        for chat in chats:
+            prompt, completion = chat["prompt"], chat["completion"]
+            if prompt and not self._train_on_inputs:  # otherwise it continues in further rows
+                prompt, completion = self._cutter.cut(prompt), self._cutter.cut(completion)
+            pairs.append((prompt, completion))
+        prompts = tokenise_texts([prompt for prompt, _ in pairs], self._tokenizer)
+        return zip(prompts, tokenise_answers(pairs, self._tokenizer), strict=True)
 
-        if "completion" not in chat:
-            return {**chat, "messages": [{**one, "content": ends(one["content"])} for one in chat["messages"]]}
-        if not chat["prompt"] or "learnt" in chat or self._train_on_inputs:  # it continues in further rows
-            return chat
-        return {"prompt": ends(chat["prompt"]), "completion": ends(chat["completion"])}
+    def _encode_chats(self, chats: list[dict[str, Any]]) -> Iterator[_Encoded]:
+        written: list[list[ChatText] | TemplateError | None] = []
+        for chat in chats:
+            try:
+                texts = self._template.write({"messages": chat["messages"], "tools": chat.get("tools")})
+                written.append(None if any(self._cutter.is_far_too_long(text) for text, _ in texts) else texts)
+            except TemplateError as error:
+                written.append(error)
+        examples = iter(self._examples([text for texts in written if isinstance(texts, list) for text in texts]))
+        for found in written:
+            yield list(islice(examples, len(found))) if isinstance(found, list) else found
 
     def _of_completion(
         self, chat: dict[str, Any], prompt: Ids, answer: Ids, rng: np.random.RandomState, cut: set[str]
@@ -144,7 +161,7 @@ class ChatExamples:
     def _of_segments(self, chat: dict[str, Any], answer: Ids, cut: set[str]) -> list[TrainingExample]:
         """A completion whose prompt has passages to learn as well. It loses its end if it is too long."""
         edges = [0, *(edge for span in chat["learnt"] for edge in span), len(chat["prompt"])]
-        first, *later = (chat["prompt"][start:end] for start, end in pairwise(edges))
+        first, *later = (self._cutter.cut(chat["prompt"][start:end]) for start, end in pairwise(edges))
         parts = tokenise_texts([first], self._tokenizer)
         parts += tokenise_answers(list(pairwise([first, *later])), self._tokenizer)
         parts.append(np.append(answer, self._completions.end))
@@ -156,10 +173,11 @@ class ChatExamples:
             [TrainingExample(np.concatenate(parts)[: answers[-1][1]].astype(np.int32), 0, answers)] if answers else []
         )
 
-    def _of_chat(self, chat: dict[str, Any], cut: set[str]) -> list[TrainingExample]:
-        tools, turns = chat.get("tools"), Turns(chat["messages"])
-        examples = self._encode(chat["messages"], tools)
-        if not self._fit(examples):
+    def _of_chat(
+        self, chat: dict[str, Any], examples: list[TrainingExample] | None, cut: set[str]
+    ) -> list[TrainingExample]:
+        if examples is None or not self._fit(examples):
+            tools, turns = chat.get("tools"), Turns(chat["messages"])
             if len(turns) > 1:
                 cut.add(_DIVIDED)
             examples = [one for part in self._divide(turns, tools) for one in self._of_turns(turns, *part, tools, cut)]
@@ -230,8 +248,10 @@ class ChatExamples:
         return shorter
 
     def _encode(self, messages: list[Message], tools: Any) -> list[TrainingExample]:
-        texts = self._template.write({"messages": messages, "tools": tools})
-        encoded = (self._template.tokens.encode_answers(*text) for text in texts)
+        return self._examples(self._template.write({"messages": messages, "tools": tools}))
+
+    def _examples(self, texts: list[ChatText]) -> list[TrainingExample]:
+        encoded = self._template.tokens.encode_chats(texts)
         return [TrainingExample(np.asarray(ids, dtype=np.int32), 0, answers) for ids, answers in encoded]
 
     def _fit(self, examples: list[TrainingExample]) -> bool:

@@ -11,7 +11,8 @@ from swarm.config.objectives import OBJECTIVE_SPECS
 from swarm.data.base.sample import Objective, TrainingExample
 from swarm.data.examples.chat_examples import HOW_TO_KEEP, ChatExamples
 from swarm.data.examples.few_shot import SampleGroup, render_prompt_and_answer
-from swarm.data.examples.objectives import DENOISERS_BY_OBJECTIVE, CausalObjective, make_objective
+from swarm.data.examples.long_texts import TextCutter
+from swarm.data.examples.objectives import DENOISERS_BY_OBJECTIVE, CausalObjective, cuts_tasks, make_objective
 from swarm.data.examples.post_training import PairRows, PromptRows
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.examples.task_rows import TaskRowExamples
@@ -40,12 +41,15 @@ class WordedExamples:
         self._cut_prompts = cut_prompts
         self._objective, self._tokenizer, self._length = objective, tokenizer, length
         self._warn, self._has_warned = warn, False
+        self._cutter = TextCutter(tokenizer, length)
         self._end = str(tokenizer.convert_ids_to_tokens(end))
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
         """Warns once about tasks that are too long. Documents continue in further rows."""
         texts = [render_prompt_and_answer(group, rng) for group in groups]
         texts = [(asked, without_end(answer, self._tokenizer, self._end)) for asked, answer in texts]
+        if cuts_tasks(self._objective):
+            texts = [(self._cutter.cut(asked), self._cutter.cut(said) if asked else said) for asked, said in texts]
         # the prompt of a document is empty, and its text may begin with the start token
         heads = [asked or answer for asked, answer in texts]
         tails = [(asked, answer if head == asked else "") for (asked, answer), head in zip(texts, heads, strict=True)]

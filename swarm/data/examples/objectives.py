@@ -91,6 +91,11 @@ def make_objective(name: str, *, sequence_length: int, special: SpecialTokens) -
     return DenoisingObjective(DENOISERS_BY_OBJECTIVE[name], length=sequence_length, special=special)
 
 
+def cuts_tasks(objective: Objective) -> bool:
+    """Whether a long task keeps only the end of its prompt and the start of its answer, and has no further rows."""
+    return isinstance(objective, (AnswersObjective, PrefixLMObjective))
+
+
 def _task(text: Ids, prompt: int, end: int, length: int) -> tuple[Ids, int]:
     """Return (prompt, answer and end token in at most `length` tokens, the length of the prompt)."""
     text, prompt, ends = truncate_task(text, prompt, length - 1)

@@ -2,6 +2,7 @@
 
 import json
 import os
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 from typing import Any
@@ -13,9 +14,10 @@ from transformers import PreTrainedTokenizerBase
 from swarm.data.examples.answer_rows import Continuation, pack_groups, packed_length
 from swarm.data.examples.chat_examples import HOW_TO_KEEP
 from swarm.data.examples.few_shot import SampleGroup
+from swarm.data.examples.long_texts import LONGEST_ROW, TextCutter
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.text.chat_rows import is_learnt
-from swarm.data.text.chat_template import ChatTemplate
+from swarm.data.text.chat_template import ChatTemplate, ChatText
 from swarm.data.text.rendered_rows import RenderedRows
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
 from swarm.errors import ConfigError, one_line
@@ -27,7 +29,15 @@ Pair = tuple[Continuation, Continuation]
 class AnswerEncoder:
     """Tokenises prompts and answers as they are in supervised training and at inference."""
 
-    def __init__(self, tokenizer: PreTrainedTokenizerBase, *, warn: Callable[[str], None] = lambda text: None) -> None:
+    def __init__(
+        self,
+        tokenizer: PreTrainedTokenizerBase,
+        *,
+        length: int = LONGEST_ROW,
+        warn: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        """A prompt or an answer with far more than `length` tokens may lose its middle, and is still too long."""
+        self.cutter = TextCutter(tokenizer, length)
         self._tokenizer, self._warn, self._warned = tokenizer, warn, set[str]()
         self.template = ChatTemplate(tokenizer, note=self.warn_once)
         self._rendered = RenderedRows(tokenizer, self.template, self.warn_once)
@@ -41,42 +51,65 @@ class AnswerEncoder:
         """The prompt is the messages that both chats begin with. None, with a warning, if a chat cannot be used."""
         both = zip(record.get("messages", ()), record["rejected"].get("messages", ()), strict=False)
         shared = len(list(takewhile(lambda messages: messages[0] == messages[1], both)))
-        chosen, rejected = (self._encode(chat, given=shared) for chat in (record, record["rejected"]))
+        chosen, rejected = self._encode([record, record["rejected"]], given=shared)
         return (chosen, rejected) if chosen and rejected else None
 
     def prompt(self, record: dict[str, Any]) -> Continuation | None:
         """The prompt with its answer, or with a placeholder. None, with a warning, if it cannot be used."""
         answer = record["answer"] or "?"
         if "completion" in record:
-            return self._encode({**record, "completion": answer}, given=0)
+            return self._encode([{**record, "completion": answer}], given=0)[0]
         messages = [*record["messages"][:-1], {"role": "assistant", "content": answer}]
-        return self._encode({**record, "messages": messages}, given=len(messages) - 1)
+        return self._encode([{**record, "messages": messages}], given=len(messages) - 1)[0]
 
     def last_answer(self, chat: dict[str, Any]) -> Continuation | None:
         """The last answer of a chat, after all that precedes it. None, with a warning, if it cannot be used."""
         answers = [index for index, one in enumerate(chat.get("messages", ())) if is_learnt(one)]
-        return self._encode(chat, given=answers[-1] if answers else 0)
+        return self._encode([chat], given=answers[-1] if answers else 0)[0]
 
-    def _encode(self, chat: dict[str, Any], *, given: int) -> Continuation | None:
-        """`given`: the number of messages that belong to the prompt."""
-        chat = self._rendered.restore(chat)
+    def _encode(self, chats: list[dict[str, Any]], *, given: int) -> list[Continuation | None]:
+        """`given`: the number of messages that belong to the prompt. A cut keeps where the answers first differ."""
+        chats = [self._rendered.restore(chat) for chat in chats]
+        written = [self._write(chat, given) for chat in chats]
+        common = _common_length([one.text[one.answers[0][0] :] for one in written if one and one.answers])
+        return [
+            None if one is None else self._tokenise(one, common, is_completion="completion" in chat)
+            for chat, one in zip(chats, written, strict=True)
+        ]
+
+    def _write(self, chat: dict[str, Any], given: int) -> ChatText | None:
         if "completion" in chat:
-            (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer)
-            (answer,) = tokenise_answers([(chat["prompt"], chat["completion"])], self._tokenizer)
+            text = chat["prompt"] + chat["completion"]
+            return ChatText(text, ((len(chat["prompt"]), len(text)),))
+        messages = [{**one, "weight": 0} for one in chat["messages"][:given]] + chat["messages"][given:]
+        try:
+            texts = self.template.write({"messages": messages, "tools": chat.get("tools")})
+        except TemplateError as error:
+            self.warn_once(f"chats that the tokenizer's chat template refuses are left out: {one_line(error)}")
+            return None
+        return texts[-1] if texts else ChatText("", ())
+
+    def _tokenise(self, written: ChatText, common: int, *, is_completion: bool) -> Continuation | None:
+        places = [place for first, _ in written.answers[:1] for place in (first, first + common)]
+        text, answers = self.cutter.cut_around(written, places)
+        if is_completion:
+            asked, said = text[: answers[0][0]], text[answers[0][0] :]
+            (prompt,) = tokenise_texts([asked], self._tokenizer)
+            (answer,) = tokenise_answers([(asked, said)], self._tokenizer)
             ids, start = [*prompt.tolist(), *answer.tolist(), self._tokenizer.eos_token_id], len(prompt)
         else:
-            messages = [{**one, "weight": 0} for one in chat["messages"][:given]] + chat["messages"][given:]
-            try:
-                texts = self.template.write({"messages": messages, "tools": chat.get("tools")})
-            except TemplateError as error:
-                self.warn_once(f"chats that the tokenizer's chat template refuses are left out: {one_line(error)}")
-                return None
-            ids, spans = self.template.tokens.encode_answers(*texts[-1]) if texts else ([], ())
+            ids, spans = self.template.tokens.encode_answers(text, answers)
             start = spans[0][0] if spans else 0
         if not 0 < start < len(ids):
             self.warn_once("rows without a prompt, or without an answer of their own, are left out")
             return None
         return Continuation(tuple(ids[:start]), tuple(ids[start:]))
+
+
+def _common_length(texts: list[str]) -> int:
+    """As `os.path.commonprefix`, which takes seconds for a long text."""
+    lengths = range(1, min(map(len, texts), default=0) + 1)
+    return bisect_left(lengths, True, key=lambda length: not texts[-1].startswith(texts[0][:length]))
 
 
 class PairRows:
@@ -92,7 +125,7 @@ class PairRows:
         longest_row: int = 0,
         cut_prompts: bool = True,
     ) -> None:
-        self._encoder = AnswerEncoder(tokenizer, warn=warn)
+        self._encoder = AnswerEncoder(tokenizer, length=max(length, longest_row), warn=warn)
         self._usual_length = length
         self._length = max(length, longest_row)
         self._pad, self._cut_prompts = end, cut_prompts

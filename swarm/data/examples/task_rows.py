@@ -15,7 +15,8 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.data.base.sample import Ids, Objective, Sample, TrainingExample
 from swarm.data.examples.few_shot import MAX_LABELS, SampleGroup, Template, labels_of, sample_chars, spaced_answer
-from swarm.data.examples.objectives import AnswersObjective, PrefixLMObjective
+from swarm.data.examples.long_texts import TextCutter
+from swarm.data.examples.objectives import AnswersObjective, PrefixLMObjective, cuts_tasks
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts, without_end
 
 MAX_TASK_LABELS = 80
@@ -86,6 +87,7 @@ class TaskRowExamples:
         self._objective = objective
         self._tokenizer = tokenizer
         self._length = length
+        self._cutter = TextCutter(tokenizer, length)
         self._end = str(tokenizer.convert_ids_to_tokens(end))
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
@@ -105,7 +107,8 @@ class TaskRowExamples:
         if not preamble:
             leads[0] = leads[0].removeprefix(template.between)
         texts = [text for lead, one in zip(leads, group.samples, strict=True) for text in (lead, self._answer(one))]
-        head, *pieces, separator = self._tokenise([preamble, *texts, template.between + "x"])
+        parts = [self._cutter.cut(text) for text in (preamble, *texts, template.between + "x")]
+        head, *pieces, separator = self._tokenise(parts)
         ends = list(accumulate(map(len, pieces), initial=len(head)))
         answers = [span for span in zip(ends[1::2], ends[2::2], strict=True) if span[1] < self._length]
         if len(answers) < 2 or 2 * len(head) > self._length:
@@ -129,7 +132,8 @@ class TaskRowExamples:
         sample = group.samples[0]
         preamble = template._replace(has_definition=True).preamble(group)
         asked = template.between.join(filter(None, [preamble, template.lead(sample)]))
-        prompt, answer = self._tokenise([asked, self._answer(sample)])
+        parts = [asked, self._answer(sample)]
+        prompt, answer = self._tokenise(list(map(self._cutter.cut, parts)) if cuts_tasks(self._objective) else parts)
         return self._objective.examples(np.concatenate([prompt, answer]), rng, prompt=len(prompt))
 
     def _answer(self, sample: Sample) -> str:

@@ -9,6 +9,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
 from swarm.config.data import COPYING_REWARDS
+from swarm.data.examples.long_texts import LONGEST_ROW
 from swarm.data.examples.post_training import AnswerEncoder
 from swarm.data.rewards.answers import opens_thought, without_thought
 from swarm.data.rewards.reward import Completion, Reward, RewardRaised, RewardSource
@@ -52,7 +53,7 @@ class RolloutSampler:
         swarm_tokens: Callable[[], int] = lambda: 0,
     ) -> None:
         self._phase, self._tokenizer, self.reward = run.all_phases()[0], tokenizer, Reward(source)
-        self._encoder = AnswerEncoder(tokenizer, warn=warn)
+        self._encoder = AnswerEncoder(tokenizer, length=max(LONGEST_ROW, run.train.sequence_length), warn=warn)
         self.longest_row = run.train.sequence_length
         """Most tokens of a prompt and its answer"""
         self._train, self._swarm_tokens = run.train, swarm_tokens

@@ -56,6 +56,8 @@ SHORTEST_SENTENCE_CHARS = 30
 SHORTEST_PASSAGE_CHARS = 200
 """Unrelated texts share shorter ones, such as the opening of a fairy tale."""
 LONGEST_SENTENCE_CHARS = 1_000
+FOLDED_CHARS = 2**16
+_WHOLE_WORDS = re.compile(rf".{{1,{FOLDED_CHARS}}}\S*", re.DOTALL)
 _SENTENCE = re.compile(r"[^\r\n.!?\u3002]+[\r\n.!?\u3002]*|[\r\n.!?\u3002]+")
 _BETWEEN_EQUAL_LETTERS = re.compile(r"(\w) (?=\1)")
 """Cuts text without punctuation at the same places, wherever a copy of it begins."""
@@ -123,7 +125,15 @@ def content_key(sample: Sample, *, of_opening: bool = False) -> bytes:
 
     `of_opening`: a chat counts only up to its first long answer, so that its continuations have the same key."""
     prompt = _questions(json.loads(sample.text), of_opening) if sample.kind == "chat" else sample.prompt
-    return _digest(" ".join(prompt.casefold().split()) or sample.text.strip())
+    return _digest(_folded(prompt) or sample.text.strip())
+
+
+def _folded(text: str) -> str:
+    """In lower case and with single spaces. A list of all words of a long text would take 15 times its memory."""
+    if len(text) <= FOLDED_CHARS:
+        return " ".join(text.casefold().split())
+    parts = (" ".join(found[0].casefold().split()) for found in _WHOLE_WORDS.finditer(text))
+    return " ".join(filter(None, parts))
 
 
 def _questions(chat: dict[str, Any], of_opening: bool) -> str:

@@ -14,6 +14,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config import RunConfig, SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.base.spread_sample import spread_sample
+from swarm.data.examples.long_texts import LONGEST_ROW
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.block_layout import sample_source
 from swarm.data.sources.shards import find_shards
@@ -27,7 +28,6 @@ SAMPLE_CHARS = 1_000_000
 EXCERPT_CHARS = 1_000
 EXAMPLE_CHARS = 2**15
 """Of a longer example, only so much is tokenized."""
-LONGEST_ROW = 32_768
 OVERSIZE_BYTES_PER_TOKEN = 8
 """An example with more bytes for each token of a row could outweigh a sample, so it is counted by itself."""
 SIZE_STEP = 1.05
@@ -238,13 +238,15 @@ def _count_oversize(
 def _tokenise(excerpts: list[Sample], tokenizer: PreTrainedTokenizerBase) -> Iterator[_Measured]:
     template = ChatTemplate(tokenizer) if tokenizer.chat_template else None
     start = str(tokenizer.bos_token) if start_ids(tokenizer) else ""
+    parts, lengths = [], []
     for excerpt in excerpts:
         texts = [text.removeprefix(start) for text in _written(excerpt, template)]
-        written = "".join(texts)
-        part = written[:EXAMPLE_CHARS]
-        density = len(tokenise_texts([part], tokenizer, starts=False)[0]) / max(1, len(part))
-        longest = max(map(len, texts), default=0)
-        yield _Measured(excerpt, _size(excerpt), round(density * len(written)), density, round(density * longest))
+        parts.append("".join(text[:EXAMPLE_CHARS] for text in texts)[:EXAMPLE_CHARS])
+        lengths.append([*map(len, texts)] or [0])
+    tokenized = tokenise_texts(parts, tokenizer, starts=False)
+    for excerpt, part, ids, chars in zip(excerpts, parts, tokenized, lengths, strict=True):
+        density = len(ids) / max(1, len(part))
+        yield _Measured(excerpt, _size(excerpt), round(density * sum(chars)), density, round(density * max(chars)))
 
 
 def _tokens_per_byte(measured: Sequence[_Measured]) -> float:

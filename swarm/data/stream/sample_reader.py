@@ -36,8 +36,9 @@ class SampleFile:
     def __getitem__(self, index: int, /) -> Sample:
         start = int(self._ends[index - 1]) if index else 0
         record = self._file.read(start, int(self._ends[index]))
-        name, _, text = record.removeprefix(_CHAT_MARK).decode().partition("\0")
-        return Sample(name, text, CHAT if record.startswith(_CHAT_MARK) else "")
+        name = record[: record.index(0)]
+        text = str(memoryview(record)[len(name) + 1 :], "utf-8")  # without further copies of a long row
+        return Sample(name.removeprefix(_CHAT_MARK).decode(), text, CHAT if name.startswith(_CHAT_MARK) else "")
 
 
 def encode_samples(samples: Iterable[Sample]) -> Iterator[bytes]:

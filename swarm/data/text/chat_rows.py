@@ -56,8 +56,13 @@ def to_chat(columns: ChatColumns, row: dict[str, Any], where: str, note: Note = 
             _note_not_asked(chat, {name: row.get(name) for name in columns.not_asked}, note)
     except ConfigError as error:
         raise ConfigError(f"{where}: {error.what}", why=error.why, do=error.do) from None
-    text = json.dumps(chat, ensure_ascii=False, default=str) if chat else ""
-    return text.encode("utf-8", "replace").decode()  # a cut emoji can leave half a surrogate pair
+    return as_json(chat)
+
+
+def as_json(record: dict[str, Any] | None) -> str:
+    """The text of a sample; empty without a record."""
+    text = json.dumps(record, ensure_ascii=False, default=str) if record else ""
+    return text if text.isascii() else text.encode("utf-8", "replace").decode()  # a cut emoji leaves a lone surrogate
 
 
 def is_learnt(message: Message) -> bool:

@@ -4,13 +4,17 @@ that it has at inference, whatever follows it."""
 import json
 import re
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from tokenizers import Tokenizer
+from tokenizers import Encoding, Tokenizer
 from transformers import PreTrainedTokenizerBase
 
+from swarm.data.base.sample import utf8_size
+
+BATCH_BYTES = 2**18
+"""A tokenizer needs over 100 bytes of memory for each byte of text that it is given at once."""
 BREAK = "\ufdd0"
 """A Unicode noncharacter. Inside the name of a token it keeps the tokenizer from matching it, and is then removed."""
 _CONTENT_TAGS = re.compile(r"</?(think|tools|tool_call|tool_response)>")
@@ -38,25 +42,40 @@ class ChatTokens:
         return [self.escape(item) for item in value] if isinstance(value, list) else value
 
     def encode(self, text: str) -> EncodedText:
-        if BREAK in text:
-            encoding = self._spelling.encode(text, add_special_tokens=False)
-            return EncodedText(encoding.ids, encoding.offsets)
-        found = self._tokenizer(
-            text, add_special_tokens=False, split_special_tokens=False, return_offsets_mapping=True, verbose=False
-        )
-        return EncodedText(found["input_ids"], found["offset_mapping"])
+        (encoding,) = self._encodings([text])
+        return EncodedText(encoding.ids, encoding.offsets)
 
     def encode_answers(self, text: str, answers: Spans) -> tuple[list[int], Spans]:
         """(token ids, `answers` in tokens instead of characters). No token spans a prompt and its answer."""
-        ids, offsets = self.encode(text)
-        starts = [start for start, _ in offsets]
-        cuts = [first for first, _ in answers if _may_join(text, first, offsets[bisect_left(starts, first) - 1][1])]
-        if cuts:
-            ids, starts = [], []
-            for begin, end in zip([0, *cuts], [*cuts, len(text)], strict=True):
-                part = encode_continuation(text[begin:end], self.encode) if begin else self.encode(text[:end])
-                ids += part.ids
-                starts += [min(begin + start, end - 1) for start, _ in part.offsets]
+        return self.encode_chats([(text, answers)])[0]
+
+    def encode_chats(self, chats: Sequence[tuple[str, Spans]]) -> list[tuple[list[int], Spans]]:
+        """`encode_answers` of each, with few calls of the tokenizer."""
+        encodings = self._encodings([text for text, _ in chats])
+        return [self._with_answers(*chat, encoding) for chat, encoding in zip(chats, encodings, strict=True)]
+
+    def _encodings(self, texts: Sequence[str]) -> Iterator[Encoding]:
+        options: dict[str, Any] = {"split_special_tokens": False, "return_attention_mask": False, "verbose": False}
+        for batch in bounded_batches(texts):
+            plain = [text for text in batch if BREAK not in text]
+            found = iter(self._tokenizer(plain, add_special_tokens=False, **options).encodings if plain else ())
+            for text in batch:
+                yield self._spelling.encode(text, add_special_tokens=False) if BREAK in text else next(found)
+
+    def _with_answers(self, text: str, answers: Spans, encoding: Encoding) -> tuple[list[int], Spans]:
+        def token_at(character: int) -> int:  # without `encoding.offsets`, which takes longer than the template
+            return bisect_left(range(len(encoding)), character, key=lambda token: encoding.token_to_chars(token)[0])
+
+        spans = tuple((token_at(first), token_at(last)) for first, last in answers)
+        previous_ends = [encoding.token_to_chars((first - 1) % len(encoding))[1] for first, _ in spans]
+        cuts = [first for (first, _), end in zip(answers, previous_ends, strict=True) if _may_join(text, first, end)]
+        if not cuts:
+            return encoding.ids, spans
+        ids, starts = [], []
+        for begin, end in zip([0, *cuts], [*cuts, len(text)], strict=True):
+            part = encode_continuation(text[begin:end], self.encode) if begin else self.encode(text[:end])
+            ids += part.ids
+            starts += [min(begin + start, end - 1) for start, _ in part.offsets]
         return ids, tuple((bisect_left(starts, first), bisect_left(starts, last)) for first, last in answers)
 
     @cached_property
@@ -82,6 +101,20 @@ class ChatTokens:
         for token in core["added_tokens"]:
             token["normalized"] = False
         return Tokenizer.from_str(json.dumps(core))
+
+
+def bounded_batches(texts: Sequence[str]) -> Iterator[list[str]]:
+    """The texts in their order, in batches of at most `BATCH_BYTES`. A longer text is a batch by itself."""
+    batch: list[str] = []
+    size = 0
+    for text in texts:
+        size += utf8_size(text)
+        if batch and size > BATCH_BYTES:
+            yield batch
+            batch, size = [], utf8_size(text)
+        batch.append(text)
+    if batch:
+        yield batch
 
 
 def encode_continuation(text: str, encode: Callable[[str], EncodedText]) -> EncodedText:

@@ -26,7 +26,7 @@ from swarm.data.text.chat_columns import (
     find_chat_columns,
     find_field,
 )
-from swarm.data.text.chat_rows import to_chat
+from swarm.data.text.chat_rows import as_json, to_chat
 from swarm.data.text.layouts import TREE_COLUMNS, Derived, derive_layout, derive_nested, same_column
 from swarm.data.text.messages import REASONING
 from swarm.data.text.post_training_rows import prompt_text, to_pair, to_prompt
@@ -358,12 +358,12 @@ def to_sample(
         prompt = to_prompt(columns.chat, row, where, note)
         if columns.joins_rows:
             written = {column: value for column, value in written.items() if column != "replies"}
-        return Sample(name, _as_json(prompt and {**prompt, "row": written}), CHAT)
+        return Sample(name, as_json(prompt and {**prompt, "row": written}), CHAT)
     if columns.chat is not None and columns.chat.rejected:
         pair = to_pair(columns.chat, row, where, note)
         # with `held_out_by: name`, all pairs of one prompt belong on one side too
         name = name if pair is None else f"pair {hashlib.sha256(prompt_text(pair).encode()).hexdigest()[:16]}"
-        return Sample(name, _as_json(pair), CHAT)
+        return Sample(name, as_json(pair), CHAT)
     if columns.chat is not None:
         chat = to_chat(columns.chat, row, where, note)
         if not columns.is_task:
@@ -391,10 +391,6 @@ def to_sample(
     if columns.row_id and row.get(columns.row_id):
         name = f"{task}/{row[columns.row_id]}"  # the id alone is unique in its task at most
     return Sample(name, get(columns.text), get(columns.prompt), task, definition)
-
-
-def _as_json(record: dict[str, Any] | None) -> str:
-    return json.dumps(record, ensure_ascii=False, default=str).encode("utf-8", "replace").decode() if record else ""
 
 
 def _as_task(chat_json: str, name: str, task: str) -> Sample:

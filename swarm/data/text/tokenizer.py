@@ -8,7 +8,7 @@ per byte. It is made from parts of the `tokenizers` library, so an exported mode
 import copy
 import functools
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -17,9 +17,9 @@ from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedToken
 
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
-from swarm.data.base.sample import Ids
+from swarm.data.base.sample import Ids, utf8_size
 from swarm.data.text.chat_template import plain_template
-from swarm.data.text.chat_tokens import EncodedText, encode_continuation
+from swarm.data.text.chat_tokens import EncodedText, bounded_batches, encode_continuation
 from swarm.data.text.completion_template import original_template
 from swarm.data.text.template_traits import add_generation_prompt
 from swarm.data.text.tokenizer_files import (
@@ -40,7 +40,9 @@ from swarm.units import is_path, printable
 BYTES = "bytes"
 EOS = "<eos>"
 EOS_ID = 256
-BATCH_CHARS = 2**19
+LONGEST_WHOLE_BYTES = 2**19
+WINDOW_CHARS, OVERLAP_TOKENS = 2**16, 256
+"""A longer text is tokenized in overlapping windows"""
 UNTRAINED_TEMPLATE = "untrained_chat_template"
 """Key of tokenizer_config.json with a chat template that the model has tokens for, but has yet to learn"""
 PROBE = "Hello, world 12"
@@ -196,25 +198,36 @@ def tokenise_texts(texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, 
         return [np.frombuffer(text.encode("utf-8"), dtype=np.uint8).astype(np.int32) for text in texts]
     before = start_ids(tokenizer) if starts and texts else []
     found: list[Ids] = []
-    for batch in _bounded_batches(texts):
-        ids = tokenizer(batch, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
-        found += [np.asarray(one if one[:1] == before else before + one, np.int32) for one in ids]
-    return found
+    for batch in bounded_batches(texts):
+        if utf8_size(batch[0]) > LONGEST_WHOLE_BYTES:
+            found.append(_tokenise_in_windows(batch[0], tokenizer))
+        else:
+            ids = tokenizer(batch, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
+            found += [np.asarray(one, np.int32) for one in ids]
+    return [np.insert(ids, 0, before) if before and ids[:1].tolist() != before else ids for ids in found]
 
 
-def _bounded_batches(texts: Sequence[str]) -> Iterator[list[str]]:
-    """A tokenizer needs about 100 bytes for each character that it is given at once."""
-    batch: list[str] = []
-    chars = 0
-    for text in texts:
-        batch.append(text)
-        chars += len(text)
-        if chars >= BATCH_CHARS:
-            yield batch
-            batch = []
-            chars = 0
-    if batch:
-        yield batch
+def _tokenise_in_windows(text: str, tokenizer: PreTrainedTokenizerBase) -> Ids:
+    """The first and last tokens of a window may differ from those of the whole text. So each window begins with the
+    last tokens of the one before it, and takes over in their middle, at a character where both begin a token."""
+
+    def encode(start: int, end: int) -> tuple[Ids, Ids]:
+        found = tokenizer(text[start:end], add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+        starts = np.array([start + first for first, _ in found["offset_mapping"]], np.int64)
+        return np.asarray(found["input_ids"], np.int32), starts
+
+    parts, end = [], WINDOW_CHARS
+    ids, starts = encode(0, end)
+    while end < len(text):
+        overlap = starts[-OVERLAP_TOKENS:]
+        start = int(overlap[0]) if len(overlap) and overlap[0] > end - WINDOW_CHARS else end
+        next_ids, next_starts = encode(start, end + WINDOW_CHARS)
+        common = np.intersect1d(overlap, next_starts)
+        seam = common[len(common) // 2] if len(common) else end
+        parts.append(ids[starts < seam])
+        ids, starts = next_ids[next_starts >= seam], next_starts[next_starts >= seam]
+        end += WINDOW_CHARS
+    return np.concatenate([*parts, ids])
 
 
 def has_end(text: str, tokenizer: PreTrainedTokenizerBase, end: str = "") -> bool:
@@ -236,7 +249,7 @@ def tokenise_answers(pairs: Sequence[tuple[str, str]], tokenizer: PreTrainedToke
         return answers
 
     def encode(text: str) -> EncodedText:
-        return EncodedText(tokenizer.encode(text, add_special_tokens=False, verbose=False), [])
+        return EncodedText(tokenise_texts([text], tokenizer, starts=False)[0].tolist(), [])
 
     return [
         np.asarray(encode_continuation(answer, encode).ids, dtype=np.int32) if prompt else alone
