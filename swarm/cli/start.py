@@ -25,6 +25,7 @@ from swarm.cli.final_raft import add_raft_option, checked_raft_source, score_com
 from swarm.config import PeerConfig
 from swarm.config.peer import MODEL_OPTIONS
 from swarm.config.reader import load_yaml
+from swarm.data.files.listing import listing_once
 from swarm.errors import ConfigError
 from swarm.host.presets import run_file
 from swarm.host.program import confirm, guarded, print_stderr, start_words
@@ -96,8 +97,9 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     config = dataclasses.replace(config, lora="--full" not in flags, private="--open" not in flags)
     if is_new_model(config.model):
         config = dataclasses.replace(config, from_scratch=True, lora="--lora" in flags)
-    config = _ask_about_labels(config)
-    shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
+    with listing_once():  # the start lists the files again after these questions
+        config = _ask_about_labels(config)
+        shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
     return dataclasses.replace(config, share_text=shares)
 
 

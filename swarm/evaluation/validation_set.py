@@ -13,6 +13,7 @@ from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.files.listing import listing_once
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.answers import THOUGHT_TOKENS
 from swarm.data.stream.concatenated_stream import held_out_windows
@@ -47,6 +48,7 @@ SPARE_SHARE = 0.75
 class ValidationSet:
     """It is the same on all machines that have the same text."""
 
+    @listing_once()
     def __init__(
         self, run: RunConfig, *, files: LocalFiles, base: str | None, cache: Path | None, is_packed: bool = False
     ) -> None:

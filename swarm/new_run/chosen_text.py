@@ -117,7 +117,7 @@ def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -
             why=error.why,
             do=similar_path(data) or f"check the path of the {'training' if option == '--data' else option} text",
         ) from None
-    num_bytes = sum(file.stat().st_size for _, file in found)
+    num_bytes = sum(files.found().values())
     if not num_bytes:
         raise ConfigError(f"there is no text in {data}", why="its files are empty", do="name another folder or file")
     fixed, _ = split_pattern(str(path))

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 from swarm.config import PeerConfig, load_run
+from swarm.data.files.listing import file_size, listing_once
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.errors import ConfigError, did_you_mean
 from swarm.host.libraries.installation import require
@@ -17,6 +18,7 @@ from swarm.units import format_bytes, is_path
 LITTLE_TEXT_BYTES = 20_000
 
 
+@listing_once()
 def check_early(config: PeerConfig) -> str:
     """Return a warning or "". Raises ConfigError for an invalid run file, and for missing files and folders."""
     require_iroh(config.relay)
@@ -52,7 +54,7 @@ def check_run_file(config: PeerConfig) -> int:
         first = re.search(r"^# First (.+)$", file.read_text(encoding="utf-8", errors="replace"), re.MULTILINE)
         do = f"first {first[1]}" if first else error.do
         raise ConfigError(f"{file}: {error.what}", why=error.why, do=do) from None
-    return sum(path.stat().st_size for path in found)
+    return sum(map(file_size, found))
 
 
 def warn_of_little_text(num_bytes: int) -> str:

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from swarm.config import PeerConfig, SourceConfig
+from swarm.data.files.listing import file_size
 from swarm.errors import ConfigError, SwarmError
 from swarm.new_run.chosen_text import ChosenText
 from swarm.new_run.overrides import given_settings
@@ -95,5 +96,5 @@ def _table_readers(config: PeerConfig, text: ChosenText) -> list[Callable[[Note]
         return [shard.read_unfiltered for shard in find_shards(pinned(replace(source, hub=text.hub)))]
     tables = [path for path in text.paths if ROW_READERS.keys() & path.suffixes]
     tables = [path for path in tables if not ABOUT_THE_DATA.fullmatch(path.name)]
-    tables.sort(key=lambda path: -path.stat().st_size)
+    tables.sort(key=lambda path: -file_size(path))
     return [partial(read_samples, path, path.name, source) for path in tables]

@@ -18,6 +18,7 @@ from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.consent import NeedsConsent
 from swarm.config.optimizers import INNER_OPTIMIZERS
 from swarm.data.base.batch import Batch
+from swarm.data.files.listing import listing_once
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
 from swarm.data.sources.found_format import with_found_formats
@@ -74,7 +75,7 @@ DEFERRED = "16 bits are compared with fp32 at the start, once the weights are lo
 
 def preview_run(config: PeerConfig) -> Iterator[str]:
     """The lines to print. Raises SwarmError for a run that could not start."""
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch, listing_once():
         yield from _preview(config, Path(scratch))
 
 

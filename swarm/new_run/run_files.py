@@ -21,6 +21,7 @@ from pathlib import Path
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.peer import NEW_RUN, OPTIONS
 from swarm.config.reader import dataclass_from_dict
+from swarm.data.files.listing import file_status
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.hub_commits import commits_of, current_commits
 from swarm.errors import ConfigError
@@ -207,7 +208,7 @@ def inputs_path(run_file: Path) -> Path:
 
 def _stamp(text: ChosenText, options: RunOptions) -> str:
     validation = choose_text(options.eval_data, all_files=text.all_files).paths if options.eval_data else ()
-    stamps = [(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in sorted([*text.paths, *validation])]
+    stamps = [(str(path), *(file_status(path) or ())) for path in sorted([*text.paths, *validation])]
     return _digest(json.dumps(stamps).encode())
 
 

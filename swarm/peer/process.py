@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 from swarm.config import PeerConfig
 from swarm.config.consent import NeedsConsent, TextWithheld
+from swarm.data.files.listing import listing_once
 from swarm.errors import NetworkError, SwarmError, one_line
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host import operations, system
@@ -370,6 +371,7 @@ class Peer:
         if has_waited or self._config.ui != "json":  # for scripts, the checklist comes first
             self._bus.emit(Activity("starting"))
 
+    @listing_once()
     def _join(self, stack: contextlib.ExitStack) -> Participant:
         config, bus = with_mdns_choice(with_group_rendezvous(self._steering.config)), self._bus
         with watch_first_contact(config, bus):

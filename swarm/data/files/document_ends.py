@@ -34,6 +34,8 @@ BLANK_ROW = Boundary("at each blank row", re.compile(r"\s*\Z"))
 
 def text_boundary(start: str, *, is_complete: bool) -> Boundary:
     """The boundary in a text with this `start`. A few separators inside of lines are only mentions of that token."""
+    if not any(mark in start for mark in ("<", " = ")):  # many times faster than the patterns
+        return SEPARATOR
     rest, on_own_lines = SEPARATOR_LINE.pattern.subn("", start)
     inside_lines = len(SEPARATOR.pattern.findall(rest))
     if not on_own_lines and not inside_lines:

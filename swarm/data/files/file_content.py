@@ -1,7 +1,6 @@
 """Opens files: decompresses them, and decodes text by its byte-order mark. docs/data.md lists the limits."""
 
 import codecs
-import contextlib
 import io
 import re
 import zlib
@@ -39,7 +38,8 @@ PADDING = b"\0\r\n"
 
 def ending(path: Path) -> str:
     """The lower-case extension without that of the compression: "a.B.jsonl.ZST" -> ".jsonl"."""
-    return Path(path.stem if path.suffix.lower() in PACKED else path.name).suffix.lower()
+    suffix = path.suffix.lower()
+    return Path(path.stem).suffix.lower() if suffix in PACKED else suffix
 
 
 def compression_of(path: Path) -> str | None:
@@ -70,13 +70,15 @@ def read_prefix(path: Path, size: int) -> tuple[bytes, float]:
 
 def open_unpacked(path: Path) -> io.BufferedReader:
     """Open a file and decompress it. Raises OSError, and ConfigError for a Git LFS pointer."""
-    with contextlib.ExitStack() as on_error:
-        file = on_error.enter_context(path.open("rb", buffering=0))
+    file = path.open("rb", buffering=0)
+    try:
         stream = io.BufferedReader(_open_raw(path, file, BLOCK), BLOCK)
         if stream.peek().startswith(LFS_POINTER):
             why = "git has not fetched its content"
             raise ConfigError(f"{path} is a Git LFS pointer", why=why, do="run: git lfs pull")
-        on_error.pop_all()
+    except BaseException:
+        file.close()
+        raise
     return stream
 
 

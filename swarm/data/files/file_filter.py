@@ -9,6 +9,7 @@ import os
 import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
@@ -48,6 +49,17 @@ class Exclusion(enum.Enum):
     OUTSIDE = "links that lead outside the folder"
 
 
+class _Rules(NamedTuple):
+    """A .gitignore below or above the filtered folder."""
+
+    spec: GitIgnoreSpec
+    inner: str
+    """The path from the filtered folder down to it, with a trailing slash; or empty"""
+    outer: str
+    """The same from it down to the filtered folder"""
+    reason: Exclusion
+
+
 class FileFilter:
     """Filters the files and folders below `top`, and records those that it excludes."""
 
@@ -55,68 +67,77 @@ class FileFilter:
         self._top, self._real_top, self._waived = top.absolute(), top.resolve(), waived
         self.excluded: dict[str, Exclusion] = {}
         """Maps a path relative to `top`, with a trailing slash for a folder, to the reason for its exclusion."""
-        self._folders: dict[Path, bool] = {self._top: True}
-        self._rules: dict[Path, GitIgnoreSpec | None] = {}
-        self._rules_above = [] if Exclusion.IGNORED_ABOVE in waived else _rules_above(self._real_top)
+        self._folders = {str(self._top): True}
+        self._name_start = len(os.path.join(self._top, ""))
+        above = [] if Exclusion.IGNORED_ABOVE in waived else _rules_above(self._real_top)
+        self._rules = {"": [*self._own_rules(""), *above]}
 
     def allows_file(self, path: Path) -> bool:
         path = path.absolute()
-        return self.allows_folder(path.parent) and self._allows(path, is_folder=False)
+        return self._allows_folder(os.path.dirname(path)) and self._allows(path, is_folder=False)
 
     def allows_folder(self, folder: Path) -> bool:
-        folder, unknown = folder.absolute(), []
+        return self._allows_folder(str(folder.absolute()))
+
+    def _allows_folder(self, folder: str) -> bool:
+        unknown = []
         while folder not in self._folders:
-            if folder == folder.parent:
+            if folder == os.path.dirname(folder):
                 return False
             unknown.append(folder)
-            folder = folder.parent
+            folder = os.path.dirname(folder)
         is_allowed = self._folders[folder]
         for child in reversed(unknown):
-            is_allowed = self._folders[child] = is_allowed and self._allows(child, is_folder=True)
+            is_allowed = self._folders[child] = is_allowed and self._allows(Path(child), is_folder=True)
         return is_allowed
 
     def _allows(self, path: Path, *, is_folder: bool) -> bool:
-        name = path.relative_to(self._top)
-        reason = self._reason(name, is_folder=is_folder)
-        if reason is None and (path.name == ".." or path.is_symlink()):
+        reason = self._reason(path, is_folder=is_folder)
+        if reason is None and (path.name == ".." or path.info.is_symlink()):
             reason = self._reason_of_target(Path(os.path.realpath(path)), is_folder=is_folder)
         if reason is not None:
-            self.excluded[name.as_posix() + "/" * is_folder] = reason
+            self.excluded[self._name(path, is_folder=is_folder)] = reason
         return reason is None
+
+    def _name(self, path: Path, *, is_folder: bool) -> str:
+        return str(path)[self._name_start :].replace(os.sep, "/") + "/" * is_folder
 
     def _reason_of_target(self, target: Path, *, is_folder: bool) -> Exclusion | None:
         """A link must not bring in what is excluded under its own name."""
         if target.is_relative_to(self._real_top):
             name = target.relative_to(self._real_top)
             steps = [(name, is_folder), *((parent, True) for parent in name.parents)]
-            return next(filter(None, (self._reason(step, is_folder=kind) for step, kind in steps if step.parts)), None)
+            reasons = (self._reason(self._top / step, is_folder=kind) for step, kind in steps if step.parts)
+            return next(filter(None, reasons), None)
         if Exclusion.OUTSIDE not in self._waived:
             return Exclusion.OUTSIDE
         is_secret = not CREDENTIAL_FOLDERS.isdisjoint(target.parts) and "annex" not in target.parts
         return Exclusion.CREDENTIALS if is_secret or (not is_folder and holds_credentials(target)) else None
 
-    def _reason(self, name: Path, *, is_folder: bool) -> Exclusion | None:
-        path = self._top / name
-        if _is_environment(path) if is_folder else name.name.endswith(LOCK_FILE_ENDINGS):
+    def _reason(self, path: Path, *, is_folder: bool) -> Exclusion | None:
+        if _is_environment(path) if is_folder else path.name.endswith(LOCK_FILE_ENDINGS):
             return Exclusion.DEPENDENCY
         if _is_credential_folder(path) if is_folder else holds_credentials(path):
             return Exclusion.CREDENTIALS
-        return None if Exclusion.IGNORED in self._waived else self._ignored(name, "/" * is_folder)
+        return None if Exclusion.IGNORED in self._waived else self._ignored(self._name(path, is_folder=is_folder))
 
-    def _ignored(self, name: Path, slash: str) -> Exclusion | None:
+    def _ignored(self, name: str) -> Exclusion | None:
         """As in git, the nearest .gitignore with a matching line decides."""
-        for folder in name.parents:
-            if folder not in self._rules:
-                self._rules[folder] = _read_rules(self._top / folder)
-            rules = self._rules[folder]
-            verdict = rules.check_file(name.relative_to(folder).as_posix() + slash).include if rules else None
+        for spec, inner, outer, reason in self._rules_in(name.removesuffix("/").rpartition("/")[0]):
+            verdict = spec.check_file(outer + name.removeprefix(inner)).include
             if verdict is not None:
-                return Exclusion.IGNORED if verdict else None
-        for prefix, rules in self._rules_above:
-            verdict = rules.check_file((prefix / name).as_posix() + slash).include
-            if verdict is not None:
-                return Exclusion.IGNORED_ABOVE if verdict else None
+                return reason if verdict else None
         return None
+
+    def _rules_in(self, folder: str) -> list[_Rules]:
+        """Those that apply in a folder, which is named relative to `top`, nearest first."""
+        if folder not in self._rules:
+            self._rules[folder] = self._own_rules(folder) + self._rules_in(folder.rpartition("/")[0])
+        return self._rules[folder]
+
+    def _own_rules(self, folder: str) -> list[_Rules]:
+        spec = _read_rules(self._top / folder)
+        return [_Rules(spec, folder and f"{folder}/", "", Exclusion.IGNORED)] if spec else []
 
 
 def describe_excluded(excluded: Mapping[str, Exclusion]) -> str:
@@ -141,15 +162,15 @@ def _is_credential_folder(folder: Path) -> bool:
     return folder.name in CREDENTIAL_FOLDERS and not os.path.isdir(folder / "annex")
 
 
-def _rules_above(top: Path) -> list[tuple[Path, GitIgnoreSpec]]:
-    """(path to `top`, rules) of the parent folders in the same repository, nearest first. Rules that ignore all of
-    `top` do not count, since the user has chosen that folder."""
+def _rules_above(top: Path) -> list[_Rules]:
+    """The rules of the parent folders in the same repository, nearest first. Rules that ignore all of `top` do not
+    count, since the user has chosen that folder."""
     found = []
     for folder in (top, *top.parents):
         prefix = top.relative_to(folder)
         rules = _read_rules(folder) if folder != top else None
         if rules and not rules.match_file(f"{prefix.as_posix()}/any-name"):
-            found.append((prefix, rules))
+            found.append(_Rules(rules, "", f"{prefix.as_posix()}/", Exclusion.IGNORED_ABOVE))
         if os.path.exists(folder / ".git"):
             return found
     return []
@@ -188,6 +209,6 @@ def holds_credentials(path: Path) -> bool:
 
 @functools.lru_cache(maxsize=2**17)
 def _scan(path: str, size: int, modified_ns: int) -> bool:
-    """Cached by size and time of modification, because a start lists the same folder several times."""
+    """Cached by size and time of modification, because a peer lists its folder again to notice changes."""
     content = Path(path).read_bytes().replace(b"\0", b"")  # so that ASCII in UTF-16 is found too
     return has_credentials(content.decode("latin-1"))

@@ -7,13 +7,25 @@ Credentials and similar files are excluded (file_filter.py)."""
 import contextlib
 import glob
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import dropwhile, islice, takewhile
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from itertools import islice, takewhile
 from pathlib import Path
+from typing import NamedTuple
 
 from swarm.config import RunConfig, SourceConfig
 from swarm.config.local_paths import PLACEHOLDER
 from swarm.data.files.file_filter import Exclusion, FileFilter, describe_excluded
+from swarm.data.files.listing import (
+    ANY_FOLDERS,
+    file_size,
+    file_status,
+    is_open,
+    listing_once,
+    match_paths,
+    real_file,
+    real_folder,
+    remember,
+)
 from swarm.errors import ConfigError
 from swarm.host.remote_paths import names_below_root
 from swarm.units import format_bytes, printable
@@ -23,12 +35,17 @@ CHECK_PERMISSIONS = "check the owner and permissions"
 MAX_PATTERNS_SHOWN = 3
 MAX_FILES = 1_000_000
 """Limit on the files and folders that one pattern may match."""
-ANY_FOLDERS = "**"
 EVERYTHING_BELOW = "**/*"
 
 
 class NoFileMatches(ConfigError):
     pass
+
+
+class _Found(NamedTuple):
+    files: list[tuple[str, Path]]
+    sizes: dict[Path, int]
+    warnings: list[str]
 
 
 class LocalFiles:
@@ -61,36 +78,13 @@ class LocalFiles:
         Credentials, dependencies, what .gitignore names and links that lead outside are left out with a warning,
         unless the file itself is named or the run has `all_files`.
         Raises ConfigError for a pattern that matches nothing."""
-        found: dict[Path, tuple[str, Path]] = {}
-        for pattern in patterns:
-            top, matches, excluded = self._select(pattern, all_files=all_files)
-            readable = {path: path.resolve() for path in matches}
-            if closed := self._closed_folders(pattern, all_files=all_files):
-                if not readable:
-                    raise ConfigError(f"cannot read {closed}", why="permission denied", do=CHECK_PERMISSIONS)
-                warn(f"left out {closed}: permission denied; {CHECK_PERMISSIONS}")
-            if excluded and not readable:
-                raise ConfigError(
-                    f"every file that matches {pattern!r} is left out",
-                    why=describe_excluded(excluded),
-                    do=self._to_include,
-                )
-            if excluded:
-                warn(f"left out {describe_excluded(excluded)}; {self._to_include}")
-            if not readable:
-                raise NoFileMatches(
-                    f"no file matches {pattern!r}",
-                    why=f"looked for {printable(str(Path(*self._locate(pattern))))}",
-                    do=self._if_none,
-                )
-            real_top = top.resolve()
-            names = {path: path.relative_to(top) for path in readable}
-            # a file that is also the target of a link keeps its own name
-            for path in sorted(readable, key=lambda path: (readable[path] != real_top / names[path], path)):
-                found.setdefault(readable[path], (names[path].as_posix(), path.absolute()))
-        files = sorted(found.values())
-        self.count(path for _, path in files)
-        return files
+        with listing_once():
+            key = self._rules(), all_files, *map(os.path.expanduser, patterns)
+            found = remember(key, lambda: self._find(patterns, all_files=all_files))
+        for warning in found.warnings:
+            warn(warning)
+        self._sizes |= found.sizes
+        return list(found.files)
 
     def find_eval(self, patterns: Sequence[str], *, all_files: bool = False) -> list[tuple[str, Path]]:
         """As `find`, for the `eval_files` of a run."""
@@ -107,7 +101,7 @@ class LocalFiles:
 
     def may_read(self, path: Path) -> bool:
         """Whether this is a file that the run may read."""
-        return os.path.isfile(path)
+        return file_status(path) is not None
 
     def may_enter(self, folder: Path) -> bool:
         """Whether this folder may be searched."""
@@ -115,7 +109,7 @@ class LocalFiles:
 
     def count(self, paths: Iterable[Path]) -> None:
         """Count these files in the summary."""
-        self._sizes |= {path.absolute(): path.stat().st_size for path in paths}
+        self._sizes |= {path.absolute(): file_size(path) for path in paths}
 
     def found(self) -> dict[Path, int]:
         """The size of each file that was found so far."""
@@ -126,10 +120,42 @@ class LocalFiles:
         if not self._sizes:
             return ""
         count, home = len(self._sizes), Path.home().resolve()
-        folder = Path(os.path.commonpath([path.parent for path in self._sizes]))
+        folder = Path(os.path.commonpath({*map(os.path.dirname, self._sizes)}))
         where = Path("~", folder.relative_to(home)) if folder.is_relative_to(home) else folder
         size = format_bytes(sum(self._sizes.values()))
         return f"{count:,} file{'' if count == 1 else 's'} in {printable(str(where))}, {size}"
+
+    def _rules(self) -> Hashable:
+        """The same for all objects that find the same files for a pattern."""
+        return type(self)
+
+    def _find(self, patterns: Sequence[str], *, all_files: bool) -> _Found:
+        found: dict[str, tuple[str, Path]] = {}
+        warnings = []
+        for pattern in patterns:
+            top, readable, excluded = self._select(pattern, all_files=all_files)
+            if closed := self._closed_folders(pattern, all_files=all_files):
+                if not readable:
+                    raise ConfigError(f"cannot read {closed}", why="permission denied", do=CHECK_PERMISSIONS)
+                warnings.append(f"left out {closed}: permission denied; {CHECK_PERMISSIONS}")
+            if excluded and not readable:
+                raise ConfigError(
+                    f"every file that matches {pattern!r} is left out",
+                    why=describe_excluded(excluded),
+                    do=self._to_include,
+                )
+            if excluded:
+                warnings.append(f"left out {describe_excluded(excluded)}; {self._to_include}")
+            if not readable:
+                raise NoFileMatches(
+                    f"no file matches {pattern!r}",
+                    why=f"looked for {printable(str(Path(*self._locate(pattern))))}",
+                    do=self._if_none,
+                )
+            for real, file in _named_files(top, readable).items():
+                found.setdefault(real, file)
+        files = sorted(found.values())
+        return _Found(files, {path: file_size(path) for _, path in files}, warnings)
 
     def _select(self, pattern: str, *, all_files: bool) -> tuple[Path, list[Path], dict[str, Exclusion]]:
         """Return (the folder that names are relative to, the files to read, the excluded files)."""
@@ -147,7 +173,7 @@ class LocalFiles:
         return select(FileFilter(folder, waived=self._waived_if_empty))
 
     def _closed_folders(self, pattern: str, *, all_files: bool) -> str:
-        """Names the folders that a pattern leads into, but which the user may not read; `glob` skips them silently."""
+        """Names the folders that a pattern leads into, but which the user may not read. Matching skips them."""
         root, inner = self._locate(pattern)
         if self.may_read(Path(root, inner)):
             return ""
@@ -160,11 +186,12 @@ class LocalFiles:
             return self.may_enter(folder) and (chosen is None or chosen.allows_folder(folder))
 
         parts = Path(rest).parts
-        folders = {top}
+        folders = {top} if os.path.isdir(top) else set()
         for depth, part in enumerate(parts, 1):
             if depth < len(parts) or part == ANY_FOLDERS:
-                folders.update(filter(os.path.isdir, match_paths(top, os.path.join(*parts[:depth]), is_wanted)))
-        closed = sorted(one for one in folders if os.path.isdir(one) and not _is_open(one) and is_wanted(one))
+                matches = match_paths(top, os.path.join(*parts[:depth]), is_wanted)
+                folders.update(path for path in matches if path.info.is_dir())
+        closed = sorted(one for one in folders if not is_open(one) and is_wanted(one))
         shown = ", ".join(printable(f"{folder}/") for folder in closed[:MAX_PATTERNS_SHOWN])
         more = len(closed) - MAX_PATTERNS_SHOWN
         return f"{shown} and {more:,} more folders" if more > 0 else shown
@@ -260,14 +287,17 @@ class FilesBelow(LocalFiles):
 
     def may_read(self, path: Path) -> bool:
         is_named = self._only is None or path.resolve() == self._only.resolve()
-        return super().may_read(path) and is_named and self._is_inside(path)
+        return super().may_read(path) and is_named and self._is_inside(real_file(path))
 
     def may_enter(self, folder: Path) -> bool:
-        return self._is_inside(folder)
+        return self._is_inside(real_folder(str(folder)))
 
     def find_folder(self, name: str) -> Path | None:
         path = super().find_folder(name)
-        return path if path is not None and self._is_inside(path) else None
+        return path if path is not None and self.may_enter(path) else None
+
+    def _rules(self) -> Hashable:
+        return self
 
     def _filtered_folder(self, pattern: str, *, all_files: bool) -> Path | None:
         """Only the user can turn the filter off. The run cannot, neither with `all_files` nor by naming a file."""
@@ -291,8 +321,11 @@ class FilesBelow(LocalFiles):
         full = os.path.abspath(os.path.expanduser(pattern))
         return self._folder is not None and split_pattern(full)[0].is_relative_to(self._folder)
 
-    def _is_inside(self, path: Path) -> bool:
-        return self._folder is not None and path.resolve().is_relative_to(self._folder.resolve())
+    def _is_inside(self, real: str) -> bool:
+        if self._folder is None:
+            return False
+        inner, outer = (os.path.normcase(os.path.join(path, "")) for path in (real, real_folder(str(self._folder))))
+        return inner.startswith(outer)
 
     def _locate(self, pattern: str) -> tuple[str, str]:
         problem = self.problem()
@@ -304,6 +337,23 @@ class FilesBelow(LocalFiles):
         names, shared = names_below_root(pattern), self._num_shared
         is_elsewhere = names[:shared] != names_below_root(self._patterns[0])[:shared] if self._patterns else False
         return str(self._folder), str(Path(*(names[-1:] if is_elsewhere else names[shared:])))
+
+
+def _named_files(top: Path, paths: Iterable[Path]) -> dict[str, tuple[str, Path]]:
+    """(name, path) by real path. A file that is also the target of a link keeps its own name."""
+    start = len(os.path.join(top, "")) if top.parts else 0  # `Path.relative_to` would take longer than the listing
+    real_top = os.path.join(real_folder(str(top)), "")
+    found, linked = {}, []
+    for path in paths:
+        real, name = real_file(path), str(path)[start:]
+        file = name.replace(os.sep, "/"), path.absolute()
+        if real == real_top + name:
+            found[real] = file
+        else:
+            linked.append((path, real, file))
+    for _, real, file in sorted(linked):
+        found.setdefault(real, file)
+    return found
 
 
 def no_such_folder(folder: Path) -> ConfigError:
@@ -327,39 +377,3 @@ def split_pattern(pattern: str) -> tuple[Path, str]:
     parts = Path(pattern).parts
     fixed = list(takewhile(lambda name: not glob.has_magic(name), parts))
     return Path(*fixed), os.path.join("", *parts[len(fixed) :])
-
-
-def match_paths(top: Path, pattern: str, may_enter: Callable[[Path], bool]) -> Iterator[Path]:
-    """Matching files and folders below `top`, possibly with duplicates. Hidden ones need a pattern that starts with a
-    dot.
-
-    `may_enter`: whether `**` may descend into a folder."""
-    parts = Path(pattern).parts
-    if ANY_FOLDERS not in parts:
-        yield from (top / name for name in glob.glob(pattern, root_dir=top))
-        return
-    at = parts.index(ANY_FOLDERS)
-    rest = tuple(dropwhile(lambda name: name == ANY_FOLDERS, parts[at:])) or ("*",)
-    starts = match_paths(top, os.path.join(*parts[:at]), may_enter) if at else [top]
-    for start in starts:
-        for folder in _folders_from(start, may_enter):
-            yield from match_paths(folder, os.path.join(*rest), may_enter)
-
-
-def _is_open(folder: Path) -> bool:
-    return os.access(folder, os.R_OK | os.X_OK)
-
-
-def _folders_from(top: Path, may_enter: Callable[[Path], bool]) -> Iterator[Path]:
-    """`top` and the folders below it, each once, since links can form cycles. Links come last."""
-    starts, seen = [str(top)], set()
-    for start in starts:  # grows by the links that are found
-        for folder, names, _ in os.walk(start):
-            real = os.path.realpath(folder)
-            if real in seen or not _is_open(Path(folder)) or not may_enter(Path(folder)):
-                names.clear()
-                continue
-            seen.add(real)
-            names[:] = sorted(name for name in names if not name.startswith("."))
-            starts += [path for path in (os.path.join(folder, name) for name in names) if os.path.islink(path)]
-            yield Path(folder)

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config import RunConfig, SourceConfig
-from swarm.data.files.local_files import EVERYTHING_BELOW, FilesBelow, match_paths
+from swarm.data.files.listing import match_paths
+from swarm.data.files.local_files import EVERYTHING_BELOW, FilesBelow
 
 
 class MemberFiles(FilesBelow):

@@ -1,6 +1,5 @@
 """Tells the training, validation and test parts of a data set apart by their names."""
 
-import os
 import re
 from collections.abc import Sequence
 from itertools import compress
@@ -8,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarm.data.files.file_content import ending
+from swarm.data.files.listing import file_size, remember
 from swarm.data.files.saved_datasets import keep_data_files, splits_of
 
 VALIDATION_NAMES = ("validation", "valid", "val", "validate", "eval", "evaluation", "dev")
@@ -44,6 +44,10 @@ def divide_files(found: Sequence[NamedPath], split: str = "train", ignored_marks
 
     A name such as dev_notes.csv marks a split only beside a file that is named as the training split. Files that are
     all of one split were chosen on purpose, and are trained on. Raises the errors of `keep_data_files`."""
+    return remember(("splits", split, *ignored_marks, *found), lambda: _divide(found, split, ignored_marks))
+
+
+def _divide(found: Sequence[NamedPath], split: str, ignored_marks: Sequence[str]) -> SplitFiles:
     rows = keep_data_files(found, split)
     if saved := splits_of(found):
         names = [name for name in VALIDATION_NAMES if name in saved and name != split]
@@ -67,6 +71,10 @@ def divide_files(found: Sequence[NamedPath], split: str = "train", ignored_marks
 
 def doubtful_files(names: Sequence[str]) -> list[str]:
     """Those among the training files that are named like a validation or test split, beside another split."""
+    return remember(("doubtful", *names), lambda: _doubtful(names))
+
+
+def _doubtful(names: Sequence[str]) -> list[str]:
     places = {name: _split_of_place(name) for name in names}
     marks = places | {name: split_named(name) for name in names if ending(Path(name)) in TABLES + TEXTS}
     has_splits = "train" in marks.values() or {"validation", "test"} <= {*places.values()}
@@ -87,7 +95,7 @@ def _split_of_place(name: str) -> str:
 
 
 def _data_sizes(paths: list[Path]) -> list[int]:
-    return [os.path.getsize(one) if one.is_file() and not ABOUT_THE_DATA.fullmatch(one.name) else 0 for one in paths]
+    return [0 if ABOUT_THE_DATA.fullmatch(path.name) else file_size(path) for path in paths]
 
 
 def _weighed_marks(names: list[str], paths: list[Path]) -> list[str]:

@@ -30,13 +30,13 @@ class RangedFile:
         self._streams: list[_RangeStream] = []
 
     @classmethod
-    def local(cls, path: Path, location: str = "") -> RangedFile:
+    def local(cls, path: Path, location: str = "", *, size: int | None = None) -> RangedFile:
         def fetch(start: int, end: int) -> bytes:
             with path.open("rb") as file:
                 file.seek(start)
                 return file.read(end - start)
 
-        return cls(location or str(path), path.stat().st_size, fetch)
+        return cls(location or str(path), path.stat().st_size if size is None else size, fetch)
 
     def __str__(self) -> str:
         return self._location
@@ -64,6 +64,27 @@ class RangedFile:
     def position(self) -> int:
         """The offset of the oldest stream that is still open, or else the size. Later streams only probe the file."""
         return next((stream.tell() for stream in self._streams if not stream.closed), self.size)
+
+
+class SmallFile:
+    """Has the same interface, and holds the content of a file, which the readers open several times to probe it."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises OSError."""
+        self.name, self.stem, self.suffix, self.stat = path.name, path.stem, path.suffix, path.stat
+        self._location, self._content = str(path), path.read_bytes()
+
+    def __str__(self) -> str:
+        return self._location
+
+    def as_path(self) -> Path:
+        return cast(Path, self)
+
+    def is_utf8(self) -> bool:
+        return self._content.decode("utf-8", "ignore").encode() == self._content
+
+    def open(self, mode: str = "rb", buffering: int = 0) -> io.BytesIO:
+        return io.BytesIO(self._content)
 
 
 class _RangeStream(io.RawIOBase):

@@ -23,6 +23,8 @@ def keep_data_files(found: Sequence[tuple[str, Path]], split: str) -> list[tuple
     Raises ConfigError if a data set has no such split."""
     with_splits = {path.parent for _, path in found if path.name == SPLITS and _has_split(path, split)}
     listed = {path.parent: _data_files(path) for _, path in found if path.name == STATE}
+    if not (with_splits or listed):
+        return [(name, path) for name, path in found if path.name != SPLITS]
 
     def has_rows(path: Path) -> bool:
         if path.name == SPLITS or (path.parent.parent in with_splits and path.parent.name != split):

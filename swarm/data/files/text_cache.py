@@ -15,6 +15,7 @@ from concurrent.futures import CancelledError, Future
 from pathlib import Path
 from typing import IO
 
+from swarm.data.files.listing import FileStatus
 from swarm.errors import DiskFull
 from swarm.host.files import BINARY, read_at, replace_path
 
@@ -99,10 +100,12 @@ class CachedFile:
         return read_at(self._number, end - start, start)
 
 
-def stamp_of(path: Path) -> str:
-    """A string that changes when the file is modified."""
-    found = path.stat()
-    return f"{path} {found.st_size} {found.st_mtime_ns}"
+def stamp_of(path: Path, status: FileStatus | None = None) -> str:
+    """A string that changes when the file is modified. Without its `status`, the file is examined."""
+    if status is None:
+        found = path.stat()
+        status = FileStatus(found.st_size, found.st_mtime_ns)
+    return f"{path} {status.size} {status.modified_ns}"
 
 
 def _digest(parts: Sequence[object]) -> str:

@@ -16,7 +16,9 @@ from swarm.data.files.csv_rows import read_csv
 from swarm.data.files.file_content import BLOCK, begins_with, ending, explain
 from swarm.data.files.file_rows import Pick, Row, read_tables
 from swarm.data.files.json_rows import read_json
+from swarm.data.files.listing import file_size
 from swarm.data.files.office import EXTRACTORS, extract_text, read_workbook
+from swarm.data.files.ranged_file import SmallFile
 from swarm.data.files.task_files import JSON_READERS
 from swarm.data.files.text_documents import CONVERTERS
 from swarm.data.files.text_encoding import SEARCHED_BYTES, find_encoding
@@ -45,6 +47,8 @@ def read_samples(
     Raises ConfigError if the file cannot be read to its end."""
     try:
         kind = ending(path)
+        if kind not in BINARY and isinstance(path, Path) and file_size(path) <= BLOCK:
+            path = SmallFile(path).as_path()
         if not kind and begins_with(path, b'{"'):
             kind = JSON_LINES
         if source.documents and source.format == "chat" and (kind not in ROW_READERS or is_text_table(path, source)):
@@ -84,7 +88,8 @@ def without_credentials(
 
 def encoding_of(path: Path, source: SourceConfig, note: Note = ignore_note) -> str:
     """See `find_encoding`. `note` receives the name of a detected encoding."""
-    if ending(path) in BINARY:
+    file: object = path
+    if ending(path) in BINARY or (isinstance(file, SmallFile) and file.is_utf8()):
         return ""
     searched = BLOCK if source.streaming else SEARCHED_BYTES
     encoding = find_encoding(path, source.encoding, searched_bytes=searched)

@@ -93,9 +93,9 @@ class Divisible(Protocol):
         and their share of the file. For estimates only, since a document may be cut off. Raises NetworkError."""
 
 
-def content_size(file: RangedFile) -> int:
+def content_size(stored_size: int, suffix: str) -> int:
     """See `Divisible.size`."""
-    return file.size * COMPRESSION_RATIOS.get(file.suffix.lower(), 1)
+    return stored_size * COMPRESSION_RATIOS.get(suffix.lower(), 1)
 
 
 class FileSections:

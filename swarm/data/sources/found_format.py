@@ -13,6 +13,7 @@ from swarm.config import RunConfig, SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.base.spread_sample import spread_sample
 from swarm.data.files.file_content import PACKED, ending
+from swarm.data.files.listing import file_size
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.named_splits import ABOUT_THE_DATA, PROSE
 from swarm.data.sources.file_samples import ROW_READERS, is_text_table, read_samples
@@ -66,10 +67,10 @@ def holds_pairs(source: SourceConfig) -> bool:
         except MissingColumn:
             return False
     paths = [path for _, path in find_paths(source, LocalFiles()) if ending(path) in ("", *ROW_READERS)]
-    for path in sorted(paths, key=lambda path: path.stat().st_size, reverse=True)[:FILES_PROBED]:
+    for path in sorted(paths, key=file_size, reverse=True)[:FILES_PROBED]:
         if not ABOUT_THE_DATA.fullmatch(path.name):
             is_read = _reading_of(partial(read_samples, path, path.name, pairs), pairs) is not None
-            votes += path.stat().st_size * (1 if is_read else -1)
+            votes += file_size(path) * (1 if is_read else -1)
     return votes > 0
 
 
@@ -99,7 +100,7 @@ def _reading_on_hub(source: SourceConfig) -> _Reading | None:
 
 def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None:
     """The format that fits the most bytes of the largest files. Files that describe a data set are ignored."""
-    sizes = {path: path.stat().st_size for path in paths if not ABOUT_THE_DATA.fullmatch(path.name)}
+    sizes = {path: file_size(path) for path in paths if not ABOUT_THE_DATA.fullmatch(path.name)}
     votes: Counter[_Reading | None] = Counter()
     tables = [path for path in sizes if ending(path) in ("", *ROW_READERS)]
     for path in sorted(tables, key=sizes.__getitem__, reverse=True)[:FILES_PROBED]:

@@ -288,7 +288,7 @@ def own_part(file: RangedFile, name: str, source: SourceConfig) -> HubPart:
     def read(note: Note) -> Iterator[Sample | ConfigError]:
         return read_samples(file.copy().as_path(), name, source, note=note)
 
-    size = content_size(file)
+    size = content_size(file.size, file.suffix)
     return HubPart(name, read, size, str(file), file=FileSections(file, name, size, lambda: source))
 
 

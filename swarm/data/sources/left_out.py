@@ -82,6 +82,8 @@ class LeftOut:
         self._good: set[int] = set()
         self._weights, self._may_lose_most = weights, may_lose_most
         self._num_problems = 0
+        self._is_sound = False
+        """Whether all files have been read, and the last check has passed."""
         self._warn_at = 1
         self._remarks: dict[int, Counter[str]] = {}
         self._reported: set[str] = set()
@@ -96,6 +98,7 @@ class LeftOut:
         good, bad, chars = passed, 0, 0
         error: ConfigError | None = None
         is_cut, count_at = False, 1
+        before = self._tallies.get(file)
         remarks: Counter[str] = Counter()
 
         def note(remark: str) -> None:
@@ -126,8 +129,13 @@ class LeftOut:
                     break
         except ConfigError as problem:
             error, is_cut = error or problem, True
-        self._count(file, Tally(good, bad, error, is_cut, chars), has_ended=True)
-        self._check(file)
+        tally = Tally(good, bad, error, is_cut, chars)
+        self._count(file, tally, has_ended=True)
+        # A check looks at all files, so a further pass must not repeat it after each one.
+        if not (self._is_sound and before and before._replace(error=error) == tally):
+            self._is_sound = False
+            self._check(file)
+            self._is_sound = self._has_read_all()
         self._warn_if_new()
         self._count_remarks(file, remarks)
 

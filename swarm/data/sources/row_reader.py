@@ -2,7 +2,7 @@
 
 import contextlib
 import copy
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, islice
 
@@ -10,6 +10,7 @@ from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.files.document_ends import SAMPLED_ROWS, Boundary, join_lines, row_boundary
 from swarm.data.files.file_rows import Pick, Row
+from swarm.data.files.listing import remember
 from swarm.data.files.named_splits import is_split_column, split_named
 from swarm.data.text.cell_values import Note, cell_text, is_verdict_column, normalise_key
 from swarm.data.text.chat_columns import POSSIBLE_VERDICTS
@@ -63,7 +64,7 @@ class RowReader:
                 ignored_marks=source.ignored_marks,
             )
 
-        self._columns = find()
+        self._columns = remember(("columns", tuple(fields), self._settings()), find)  # alike in many small files
         label = "" if self._columns.chat is None or "label" in named else self._columns.chat.verdict
         if normalise_key(label) in POSSIBLE_VERDICTS and not self._holds_verdicts(label):
             named = {**named, "label": ""}
@@ -119,6 +120,12 @@ class RowReader:
             except ConfigError as error:
                 sample = error
             yield sample if isinstance(sample, ConfigError) or self._is_wanted(row, note) else Sample(sample.name, "")
+
+    def _settings(self) -> tuple[Hashable, ...]:
+        """What the choice of the columns depends on, besides their names."""
+        source = self._source
+        named = source.text_field, source.prompt_field, tuple(source.columns.items())
+        return source.format, named, source.system_prompt, tuple(source.ignored_marks)
 
     def _is_wanted(self, row: dict[str, object], note: Note) -> bool:
         """Whether the row is in the split of the source. Without a validation split, the next best stands for it."""

@@ -17,6 +17,7 @@ from swarm.config import SourceConfig
 from swarm.config.data import ConcatenatedSource
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending
+from swarm.data.files.listing import FileStatus, file_status, real_file, remember
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.named_splits import (
     ABOUT_THE_DATA,
@@ -36,6 +37,7 @@ from swarm.data.files.text_cache import stamp_of
 from swarm.data.sources.block_layout import sample_blocks
 from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples, without_credentials
 from swarm.data.sources.file_sections import Divisible, FileSections, ReadAll, Section, Shard, content_size
+from swarm.data.sources.kept_samples import read_once
 from swarm.data.sources.left_out import MAX_SHOWN, LeftOut, Weight
 from swarm.data.text.cell_values import Note
 from swarm.data.text.row_formats import is_scored_task
@@ -53,6 +55,8 @@ _RARE_KEYS = (
     "commit", "files_digest", "fill_rows", "classification_share", "encoding", "documents", "held_out_by",
     "ignored_marks", "cut_prompts", "longest_example",
 )  # fmt: skip
+_NOT_FOR_READERS = ("files", "held_out_percent", "longest_example")
+"""Keys that a start still changes after it has first read the text."""
 _CACHE_SALT = {"run_format": 8}
 """The names of stored caches are hashes that include this."""
 _ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".lz4")
@@ -154,19 +158,29 @@ def _local_files(paths: list[NamedPath], source: SourceConfig, files: LocalFiles
     readings = files.readings(source)
     first = readings[0]
     columns = "" if first == source else repr((first.text_field, first.prompt_field, first.columns)) + first.encoding
-    found = []
-    for name, path in paths:
-        ranged = RangedFile.local(path)
-        size = content_size(ranged)
-        file = ShardFile(name, stamp_of(path) + columns, partial(_read_file, path, name, readings), size=size)
+    form = repr([value for one in readings for key, value in vars(one).items() if key not in _NOT_FOR_READERS])
+
+    def describe(name: str, path: Path) -> ShardFile:
+        status = file_status(path) or FileStatus(0, 0)  # its reader reports a file that has gone
+        size, sections = content_size(status.size, path.suffix), None
         if source.streaming:
-            file = file._replace(file=FileSections(ranged, name, size, partial(_reading_of, path, name, readings)))
-        found.append(file)
-    return found
+            ranged = RangedFile.local(path, size=status.size)
+            sections = FileSections(ranged, name, size, partial(_reading_of, path, name, readings))
+        stamp = stamp_of(path, status) + columns
+        return ShardFile(name, stamp, partial(_read_file, path, name, readings, form), sections, size)
+
+    return [describe(name, path) for name, path in paths]
 
 
-def _read_file(path: Path, name: str, readings: list[SourceConfig], note: Note) -> Iterator[Sample | ConfigError]:
-    return read_samples(path, name, _reading_of(path, name, readings), note)
+def _read_file(
+    path: Path, name: str, readings: list[SourceConfig], form: str, note: Note
+) -> Iterator[Sample | ConfigError]:
+    """`form`: the same for `readings` that give the same samples."""
+
+    def read(note: Note) -> Iterator[Sample | ConfigError]:
+        return read_samples(path, name, _reading_of(path, name, readings), note)
+
+    return read_once((path, name, form), read, note)
 
 
 def _reading_of(path: Path, name: str, readings: list[SourceConfig]) -> SourceConfig:
@@ -182,7 +196,9 @@ def _as_shards(
     found: list[ShardFile], source: SourceConfig, *, warn: Callable[[str], None], max_tried: int | None = None
 ) -> list[Shard]:
     names = [file.name for file in found]
-    weights = [_weight_of(file, source) for file in found]
+    sizes = [file.size for file in found]
+    key = "weights", source.hub, source.format, *names, *sizes
+    weights = remember(key, lambda: [_weight_of(file, source) for file in found])
     left_out = LeftOut(
         names,
         is_streamed=source.streaming,
@@ -258,7 +274,9 @@ def find_paths(
     """(name, path) of the training files of a source on this machine. The arguments are those of `find_shards`."""
     splits = _divided_files(source, files, warn)
     validation = {path.resolve() for _, path in _eval_paths(source, files)}
-    found = [file for split in splits for file in split.train if not validation or file[1].resolve() not in validation]
+    found = [file for split in splits for file in split.train]
+    if reals := set(map(str, validation)):
+        found = [(name, path) for name, path in found if real_file(path) not in reals]
     if validation and not found:
         raise ConfigError(
             "all training files are validation files as well",
