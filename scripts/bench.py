@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from benches import codec
+from benches import codec, inputs
 from benches.gpu import compare as gpu
 from benches.pipeline import bench as pipeline
 from benches.quality import late_gradients, stage_bits
@@ -39,6 +39,7 @@ BENCHES = (
     seats,
     count,
     codec,
+    inputs,
 )
 
 
