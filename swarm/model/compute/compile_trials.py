@@ -24,7 +24,9 @@ from swarm.model.compute import compiled
 from swarm.model.compute.comparison import mismatch
 
 REPAYING_S = 400.0
-"""A compilation takes about 40 seconds, and saves a tenth of the time or more"""
+"""For all work together. The first compilation takes about 40 seconds, and saves a tenth of the time or more"""
+KIND_REPAYING_S = 100.0
+"""For each kind. Further compilations are shorter, since the compiler has started and has its headers"""
 MAX_TRIALS = 6
 """The step of a slow peer has ever new sizes"""
 TIMED_PASSES = 5
@@ -97,8 +99,7 @@ class CompileTrials:
     def try_if_due(self, kind: str, compute: Compute) -> None:
         if not self.is_open or kind in self._verdicts:
             return
-        expected_s = self._seconds[kind] / self._tokens * self._remaining_tokens() if self._tokens else 0.0
-        if expected_s < REPAYING_S and not self._is_forced:
+        if not self._is_forced and not self._repays(kind):
             return
         assert self._cache is not None
         if not self._has_begun:
@@ -138,6 +139,11 @@ class CompileTrials:
             self._emit(Warning(f"torch.compile failed, so the model is trained without it: {why}"))
         else:
             self._emit(Check("compile", f"training without torch.compile: {why}", 0.0))
+
+    def _repays(self, kind: str) -> bool:
+        """Packed text alternates between two kinds, with and without a mask, so neither has all of the time."""
+        repeats = self._remaining_tokens() / self._tokens if self._tokens else 0.0
+        return repeats * self._seconds[kind] >= KIND_REPAYING_S and repeats * sum(self._seconds.values()) >= REPAYING_S
 
     def _speedup(self, compute: Compute) -> float | None:
         """None if the trial has no verdict. Raises ArithmeticError if the compiled results are wrong."""

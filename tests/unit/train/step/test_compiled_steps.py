@@ -1,4 +1,5 @@
 import os
+from collections import Counter
 from dataclasses import replace
 from unittest import mock
 
@@ -185,6 +186,24 @@ def due_trials(machine, remaining):
     trials = compile_trials.CompileTrials(CPU, machine.home, remaining_tokens=remaining, emit=machine.said.append)
     with trials.timing(tokens=1), trials.running("work"):
         return trials
+
+
+@pytest.mark.parametrize(
+    ("steps", "remaining", "expected"),
+    [
+        ({"plain": 1, "masked": 1}, 500, {"plain", "masked"}),
+        ({"plain": 1, "masked": 1}, 300, set()),
+        ({"plain": 9, "masked": 1}, 500, {"plain"}),
+    ],
+)
+def test_all_work_repays_the_compiler_and_each_kind_its_own_trial(machine, steps, remaining, expected):
+    trials = compile_trials.CompileTrials(CPU, machine.home, remaining_tokens=lambda: remaining)
+    for kind in Counter(steps).elements():
+        with trials.timing(tokens=1), trials.running(kind):
+            pass
+    for kind in steps:
+        trials.try_if_due(kind, lambda: [compiled.if_enabled(torch.ones)(2)])
+    assert set(filter(trials.is_compiled, steps)) == expected
 
 
 def test_an_overflow_postpones_the_trial(machine):
