@@ -6,11 +6,11 @@ A measurement is filled in place, so an interrupted one keeps its results, and a
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, batched, chain, groupby
 
 import torch
 
-from swarm.data.base.batch import Batch, packed_batch
+from swarm.data.base.batch import Batch, packed_batch, stacked_batch
 from swarm.data.rewards.answers import exact_reward
 from swarm.data.rewards.reward import Completion, Reward, RewardRaised
 from swarm.evaluation.dataset import Dataset, Example, Subset
@@ -122,15 +122,19 @@ def _packed_tokens(model: InferenceModel) -> int:
 def _log_probs(
     model: InferenceModel, rows: list[Batch], tokens: int, between: Callable[[], None]
 ) -> Iterator[list[float]]:
-    """A local model gets rows packed up to `tokens`, so that it computes a shared system prompt once."""
-    for batch in _packs(rows, tokens if isinstance(model, LocalModel) else 0):
-        between()
-        if not isinstance(model, LocalModel):
-            yield [-model.loss(batch[0])[0]] * batch[0].num_targets
-            continue
-        with torch.no_grad():
-            log_probs = predictions_of(model.module, packed_batch(batch)).log_probs().cpu()
-        yield from (part.tolist() for part in torch.split(log_probs, [row.num_targets for row in batch]))
+    """A local model gets rows packed up to `tokens`, so that it computes a shared system prompt once. If its context is
+    too short for a pass at full speed, it gets several packs of one length together."""
+    if not isinstance(model, LocalModel):
+        for row in rows:
+            between()
+            yield [-model.loss(row)[0]] * row.num_targets
+        return
+    for _, alike in groupby(_packs(rows, tokens), key=lambda pack: sum(map(Batch.numel, pack))):
+        for packs in batched(alike, _packed_tokens(model) // tokens, strict=False):
+            between()
+            with torch.no_grad():
+                log_probs = predictions_of(model.module, stacked_batch([*map(packed_batch, packs)])).log_probs().cpu()
+            yield from (part.tolist() for part in torch.split(log_probs, [row.num_targets for row in chain(*packs)]))
 
 
 def _packs(rows: list[Batch], tokens: int) -> Iterator[list[Batch]]:

@@ -84,8 +84,18 @@ class Batch:
 
 def packed_batch(rows: Sequence[Batch]) -> Batch:
     """The tokens and segments of single-sequence batches, end to end in one sequence."""
-    segments = tuple(one for row in rows for one in (row.segments[0] if row.segments else [(0, row.numel())]))
+    segments = tuple(one for row in rows for one in _segments_of(row))
     return rows[0] if len(rows) == 1 else Batch(torch.cat([row.tokens for row in rows], dim=1), (segments,))
+
+
+def stacked_batch(rows: Sequence[Batch]) -> Batch:
+    """The tokens and segments of single-sequence batches of one length, as the sequences of one batch."""
+    segments = tuple(map(_segments_of, rows)) if any(row.segments for row in rows) else None
+    return Batch(torch.cat([row.tokens for row in rows]), segments)
+
+
+def _segments_of(row: Batch) -> tuple[Segment, ...]:
+    return row.segments[0] if row.segments else ((0, row.numel()),)
 
 
 def is_valid_row(row: Sequence[Segment], length: int) -> bool:

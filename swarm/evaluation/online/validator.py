@@ -55,7 +55,7 @@ from swarm.train.storage.validation_record import (
 )
 from swarm.units import format_bytes
 
-EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.02, 20.0
+EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.01, 20.0
 """for measurements between two milestones"""
 SAMPLE_TIME_SHARE, SAMPLES_S = 0.015, 3.0
 """samples that are not scored get this share of the time, and this many seconds more"""

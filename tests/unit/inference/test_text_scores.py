@@ -4,6 +4,7 @@ import math
 
 import pytest
 import torch
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
@@ -12,6 +13,8 @@ from swarm.evaluation.dataset import Dataset, Subset, text_example
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.host.store.run_store import RunStore
+from swarm.inference.generation import PromptFormat
+from swarm.inference.local_model import LocalModel
 from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.ui.trackers import metrics_of
 
@@ -46,3 +49,25 @@ def test_bits_per_byte_and_source_losses_are_reported_and_stored(tmp_path):
     record = ValidationRecord("", result, result, result, (result,))
     write_validations(RunStore(tmp_path), record)
     assert read_validations(RunStore(tmp_path)) == record
+
+
+@pytest.mark.parametrize(
+    ("context", "shapes"), [(64, [(4, 64), (1, 64), (1, 40), (2, 64)]), (512, [(1, 64)] * 5 + [(1, 40), (1, 128)])]
+)
+def test_rows_of_a_short_context_share_a_pass_and_keep_their_losses(context, shapes):
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = LocalModel(LlamaForCausalLM(LlamaConfig(**sizes, vocab_size=257, max_position_embeddings=context)))
+    rows = [Batch(torch.randint(97, 123, (1, length))) for length in (64, 64, 64, 64, 64, 40, 64, 64)]
+    rows[-1] = Batch(rows[-1].tokens, (((0, 20), (5, 44)),))
+    dataset = Dataset(TOKENIZER, [text_example(row, TOKENIZER) for row in rows])
+    together, singly = Measurement(dataset), Measurement(dataset)
+    prompt_format = PromptFormat(sequence_length=64, end=256, num_tokens=257)
+    for index in range(len(rows)):
+        singly.measure(model, prompt_format, Subset([index], []))
+    passes = []
+    model.module.get_input_embeddings().register_forward_pre_hook(lambda _, args: passes.append(args[0].shape))
+    together.measure(model, prompt_format, Subset(list(range(len(rows))), []))
+    assert passes == shapes
+    for index in range(len(rows)):
+        assert together.log_probs[index][0] == pytest.approx(singly.log_probs[index][0], abs=1e-5)

@@ -96,12 +96,12 @@ def test_an_interrupted_scorecard_keeps_its_rows(tmp_path, weights):
 
 def test_a_stop_ends_the_baseline_at_the_next_pass_and_the_next_start_continues_it(tmp_path, monkeypatch):
     peer, passes, predict = Peer(tmp_path, make_weights(tmp_path)), [], measurement.predictions_of
-    monkeypatch.setattr(measurement, "predictions_of", lambda *args: passes.append(1) or predict(*args))
+    monkeypatch.setattr(measurement, "predictions_of", lambda *args: passes.append(len(args[1])) or predict(*args))
     with Validator(peer, should_stop=lambda: len(passes) == 2) as validator:
         validator.finish()
     assert len(passes) == 2
     (first,) = peer.train()
-    assert len(passes) == len(first.rows["loss"]) > 2 and len(first.samples) == 3
+    assert len(passes) > 2 and sum(passes) == len(first.rows["loss"]) and len(first.samples) == 3
 
 
 def test_a_measurement_on_the_training_thread_waits_while_the_peer_stops_training(tmp_path, monkeypatch):
@@ -117,7 +117,7 @@ def test_a_measurement_on_the_training_thread_waits_while_the_peer_stops_trainin
 
     evaluator.between = advance
     assert evaluator.validate(weights.states, evaluator.original, None).left_out == 0
-    assert rows[:6] == [0, 1, 1, 1, 1, 2]
+    assert rows[:6] == [0, 2, 2, 2, 2, 4], "a pass has two rows"
 
 
 @pytest.mark.slow_repeats
