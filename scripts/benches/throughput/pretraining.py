@@ -28,7 +28,7 @@ from transformers import AutoModelForCausalLM, GPT2Config, LlamaConfig
 from benches import options as common
 from benches.commands import ROOT, unpacked
 from benches.labpeer import DidNotFinish
-from benches.worth.corpus import Corpus, split_parameters, write_tokenizer
+from benches.worth.corpus import Corpus, Loop, split_parameters, write_tokenizer
 from swarm.config import TrainConfig
 from swarm.host.saved_run import saved_runs
 from swarm.train.loop.trainer import lower_thread_priority
@@ -165,7 +165,7 @@ def compare_loss(folder: Path, text: Path, test: Path, tokens: int) -> None:
     ours = corpus.loss_of(AutoModelForCausalLM.from_pretrained(folder / "export").float())
     (run,) = saved_runs(folder / "home")
     print(f"{run.train.step_tokens:,} tokens a step: the peer's export has a loss of {ours:.3f}", flush=True)
-    theirs, _ = corpus.train_alone(tokens, run.train.learning_rate, run.train.step_tokens, out=folder / "alone")
+    theirs = corpus.train_alone(Loop(tokens, run.train.learning_rate, run.train.step_tokens), out=folder / "alone")
     print(f"the loop has {theirs:.3f}; the peer differs by {ours / theirs - 1:+.1%}")
 
 

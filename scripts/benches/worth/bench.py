@@ -4,13 +4,16 @@ Its worth is the tokens that one tuned process needs for the same test loss, div
 The process is trained to the end of its schedule at several lengths, and its tokens are interpolated between them.
 
 The worth *by the clock* of real peers is the CPU time of that process, divided by the time that the busiest peer would
-take on a core of its own: its CPU time, with rounds and validation, and its waits. Neither includes compilation.
+take on a core of its own: its CPU time, with rounds and validation, and its waits. Neither includes compilation. The
+process is timed while the peers train. Data parallelism is the same process on the tokens of all peers, with a step as
+large as theirs together.
 """
 
 import argparse
 import itertools
+import math
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,7 +27,7 @@ from benches import table as tables
 from benches.kept import Kept
 from benches.simulation import Line, PeerPlan, Simulation
 from benches.worth import real
-from benches.worth.corpus import VOCABULARY, Corpus, write_architecture
+from benches.worth.corpus import VOCABULARY, Corpus, Loop, write_architecture
 from swarm.averaging.decisions.trainer_count import upload_share
 from swarm.averaging.methods.long_run import LongRun
 from swarm.cli.start import start_config
@@ -47,6 +50,8 @@ from swarm.train.step.training_step import TrainingStep
 NAME = "worth"
 HELP = "how many machines a swarm is worth in a long run, from random or trained weights"
 QUICK_TOKENS = 8192
+PARALLEL_ROUNDING = 20
+"""Data parallelism gets whole parts of this many in a run's length, so that similar swarms share its result"""
 METHOD_SETTINGS = {
     "lookahead": ["long_run=true"],
     "long-run": ["long_run=true", "lookahead=false"],
@@ -76,10 +81,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--step-s", type=float, default=0.0, help="duration of an inner step (simulated: 1)")
     parser.add_argument(
         "--alone",
+        type=Loop.parse,
         nargs="+",
         default=[],
         metavar="TOKENS:RATE:STEP[:DECAY]",
         help="single processes; the best of a length counts. DECAY is learning rate times weight decay times steps",
+    )
+    parser.add_argument(
+        "--data-parallel",
+        type=float,
+        nargs="+",
+        default=[],
+        metavar="RATE",
+        help="data parallelism on the tokens of each swarm; the best rate counts",
     )
 
 
@@ -123,6 +137,7 @@ def simulate(corpus: Corpus, *, peers: int, settings: list[str], line: str | Non
             return {
                 "loss": corpus.loss_of(swarm.model()),
                 "tokens": [one.trained_tokens for one in swarm.trainers.values()],
+                "step_tokens": run.train.step_tokens,
                 "rounds": swarm.states[0].version,
                 "seconds": round(swarm.now_s),
                 "delay_s": round(statistics.mean(one.seconds for one in rounds), 2),
@@ -153,13 +168,15 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         print(f"  {name}: {found['value']}", flush=True)
         return found["value"]
 
-    runs = []
-    for alone in options.alone:
-        length, rate, step, *decay = alone.split(":")
-        train = partial(corpus.train_alone, int(length), float(rate), int(step), *map(float, decay))
-        loss, seconds = kept(alone, partial(train, out=folder / f"alone-{options.train.stem}-{length}"))
-        runs.append((int(length), loss, seconds))
-    best = [min(alike) for _, alike in itertools.groupby(sorted(runs), key=lambda run: run[0])]
+    def best_of(loops: Iterable[Loop]) -> dict[str, Any]:
+        losses = {}
+        for loop in loops:
+            out = folder / f"alone-{options.train.stem}-{loop.tokens}"
+            losses[loop] = kept(str(loop), partial(corpus.train_alone, loop, out=out))
+        best = min(losses, key=losses.__getitem__)
+        return {**best._asdict(), "loss": losses[best]}
+
+    alone = [best_of(alike) for _, alike in itertools.groupby(sorted(options.alone), key=lambda loop: loop.tokens)]
     swarms = {
         f"{peers} simulated": partial(simulate, peers=peers, step_s=options.step_s or 1.0)
         for peers in options.simulated
@@ -172,6 +189,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             tokens=tokens,
             step_s=options.step_s,
             faults=options.faults,
+            loop_steps={one["step_tokens"] for one in alone},
             out=folder / f"real-{peers}",
         )
     settings = [f"total_tokens={tokens}", *options.set]
@@ -182,11 +200,12 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         name: kept(f"{name} {inputs}", partial(train, corpus, settings=settings, line=options.line))
         for name, train in swarms.items()
     }
-    return {
-        "alone": [(length, loss) for length, loss, _ in best],
-        "alone_s": [(seconds, loss) for _, loss, seconds in best],
-        "swarms": found,
-    }
+    parallel = {}
+    for name, swarm in found.items() if options.data_parallel else ():
+        length = math.ceil(sum(swarm["tokens"]) / tokens * PARALLEL_ROUNDING) * tokens // PARALLEL_ROUNDING
+        step_tokens = len(swarm["tokens"]) * swarm["step_tokens"]
+        parallel[name] = best_of(Loop(length, rate, step_tokens) for rate in options.data_parallel)
+    return {"alone": alone, "swarms": found, "data_parallel": parallel}
 
 
 def tokens_alone(curve: Sequence[Sequence[float]], loss: float) -> float | None:
@@ -198,19 +217,42 @@ def tokens_alone(curve: Sequence[Sequence[float]], loss: float) -> float | None:
 
 
 def table(result: Mapping[str, Any]) -> str:
-    rows = [["one process", f"{tokens:,}", f"{loss:.3f}", "1", "", "1"] for tokens, loss in result["alone"]]
+    curve = [(one["tokens"], one["loss"]) for one in result["alone"]]
+    rows = [["one process", f"{tokens:,}", f"{loss:.3f}", "1", ""] for tokens, loss in curve]
     for name, found in result["swarms"].items():
         peers = len(found["tokens"])
         busiest = max(found["tokens"])
-        needed = tokens_alone(result["alone"], found["loss"])
         saving = ""
         if peers > 1 and "parameters" in found:
             ring_bytes = 2 * (peers - 1) / peers * found["parameters"] * DDP_VALUE_BYTES
             saving = f"{busiest / found['step_tokens'] * ring_bytes / found['bytes_sent']:.0f}"
-        worth = f"{needed / busiest:.1f}" if needed else "out of range"
-        needed_s = tokens_alone(result.get("alone_s", []), found["loss"])
-        by_clock = f"{needed_s / found['own_s']:.1f}" if needed_s and "own_s" in found else ""
-        rows.append([name, f"{busiest:,}", f"{found['loss']:.3f}", worth, saving, by_clock])
-    return tables.markdown(
-        ["peers", "tokens of the busiest", "loss", "worth", "times fewer bytes than bf16 DDP", "by the clock"], rows
-    )
+        rows.append([name, f"{busiest:,}", f"{found['loss']:.3f}", _gain(curve, found["loss"], busiest), saving])
+        if parallel := result["data_parallel"].get(name):
+            each = parallel["tokens"] // peers
+            loss = f"{parallel['loss']:.3f} (the swarm: {found['loss'] / parallel['loss'] - 1:+.1%})"
+            rows.append([f"{peers} data-parallel", f"{each:,}", loss, _gain(curve, parallel["loss"], each), "1"])
+    header = ["peers", "tokens of the busiest", "loss", "worth", "times fewer bytes than bf16 DDP"]
+    timed = {name: found for name, found in result["swarms"].items() if "own_s" in found}
+    clocks = [_clock_table(name, found, result["alone"]) for name, found in timed.items()]
+    return "\n\n".join([tables.markdown(header, rows), *clocks])
+
+
+def _gain(curve: Sequence[Sequence[float]], loss: float, spent: float) -> str:
+    needed = tokens_alone(curve, loss)
+    return f"{needed / spent:.2f}" if needed else "out of range"
+
+
+def _clock_table(name: str, found: Mapping[str, Any], alone: Sequence[Mapping[str, Any]]) -> str:
+    """The seconds of the peer that has most, by cause, and those of the single processes."""
+    causes, tokens = max(zip(found["own_s"], found["tokens"], strict=True), key=lambda peer: sum(peer[0].values()))
+    own_s = sum(causes.values())
+    rows = [(cause, seconds, seconds / tokens) for cause, seconds in [*causes.items(), ("the whole peer", own_s)]]
+    token_s = dict(found["loop_token_s"])
+    curve = []
+    for one in alone:
+        if seconds := token_s.get(one["step_tokens"]):  # a kept swarm may have been timed beside other steps
+            rows.append((f"one process, {one['tokens']:,} tokens", one["tokens"] * seconds, seconds))
+            curve.append((one["tokens"] * seconds, one["loss"]))
+    cells = [[what, f"{seconds:.1f}", f"{each * 1e6:.1f}"] for what, seconds, each in rows]
+    by_clock = _gain(curve, found["loss"], own_s)
+    return f"{tables.markdown([name, 'seconds', 'µs a token'], cells)}\n\nworth by the clock: {by_clock}"

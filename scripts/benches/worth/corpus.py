@@ -4,10 +4,10 @@ import functools
 import json
 import math
 import sys
-import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from tokenizers import ByteLevelBPETokenizer
@@ -24,8 +24,21 @@ VOCABULARY = 1024
 TEST_ROWS = 800
 COMPILED_STEPS = 200
 EMBEDDING_RATE = 2.0
-DECAY_PER_RUN = 0.5
-"""Learning rate times weight decay times steps"""
+
+
+class Loop(NamedTuple):
+    """The settings of the plain loop."""
+
+    tokens: int
+    rate: float
+    step_tokens: int
+    decay_per_run: float = 0.5
+    """Learning rate times weight decay times steps"""
+
+    @classmethod
+    def parse(cls, text: str) -> Loop:
+        tokens, rate, step_tokens, *decay = text.split(":")
+        return cls(int(tokens), float(rate), int(step_tokens), *map(float, decay))
 
 
 @functools.cache
@@ -107,38 +120,42 @@ class Corpus:
         model.eval()
         return sum(model(batch, labels=batch).loss.item() * len(batch) for batch in rows.split(16)) / len(rows)
 
-    def train_alone(
-        self, tokens: int, rate: float, step_tokens: int, decay_per_run: float = DECAY_PER_RUN, *, out: Path
-    ) -> tuple[float, float]:
-        """The test loss and CPU seconds of one process with Muon, a warm-up of 3 %, and a decay over the last 60 %.
-
-        Its settings are independent of swarm's defaults, which have to tolerate late results. `out` gets the model."""
+    def first_model(self) -> Any:
         torch.manual_seed(0)
         if self.is_pretrained:
-            model = AutoModelForCausalLM.from_pretrained(self.model).float().train()
-        else:
-            model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(self.model))
+            return AutoModelForCausalLM.from_pretrained(self.model).float().train()
+        return AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(self.model))
+
+    def train_alone(self, loop: Loop, *, out: Path) -> float:
+        """The test loss of one process. `out` gets the model."""
+        model = self.first_model()
+        for _ in self.steps(model, loop):
+            pass
+        model.save_pretrained(out)
+        AutoTokenizer.from_pretrained(self.model).save_pretrained(out)
+        return self.loss_of(model)
+
+    def steps(self, model: Any, loop: Loop) -> Iterator[None]:
+        """Take one step for each item, with Muon, a warm-up of 3 %, and a decay over the last 60 %.
+
+        The settings are independent of swarm's defaults, which have to tolerate late results."""
         matrices, others = split_parameters(model)
-        steps = tokens // step_tokens
-        weight_decay = min(0.1, decay_per_run / steps / rate)
+        steps = loop.tokens // loop.step_tokens
+        weight_decay = min(0.1, loop.decay_per_run / steps / loop.rate)
         muon = Muon(matrices, TrainConfig(weight_decay=weight_decay), bits=32)
         groups = [{"params": [one for one in others if one.ndim == ndim]} for ndim in (1, 2)]
         adamw = torch.optim.AdamW(groups, betas=(0.8, 0.998), weight_decay=0.0, fused=True)
         norms, embeddings = adamw.param_groups
         rows = self.train_rows
-        order = torch.cat([torch.randperm(len(rows)) for _ in range(math.ceil(tokens / rows.numel()))])
+        order = torch.cat([torch.randperm(len(rows)) for _ in range(math.ceil(loop.tokens / rows.numel()))])
         forward = torch.compile(model, dynamic=False) if steps >= COMPILED_STEPS and can_compile() else model
-        ends = []
-        for step, batch in enumerate(order.split(step_tokens // self.row_tokens)[:steps]):
+        for step, batch in enumerate(order.split(loop.step_tokens // self.row_tokens)[:steps]):
             forward(rows[batch], labels=rows[batch], use_cache=False).loss.backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            scheduled = rate * min((step + 1) / (0.03 * steps), 1.0, (1 - step / steps) / 0.6)
+            scheduled = loop.rate * min((step + 1) / (0.03 * steps), 1.0, (1 - step / steps) / 0.6)
             muon.step([one.grad for one in matrices], scheduled)
             norms["lr"] = scheduled
             embeddings["lr"] = scheduled * EMBEDDING_RATE
             adamw.step()
             model.zero_grad()
-            ends.append(time.process_time())
-        model.save_pretrained(out)
-        AutoTokenizer.from_pretrained(self.model).save_pretrained(out)
-        return self.loss_of(model), ends[-1] - ends[0]
+            yield

@@ -1,5 +1,5 @@
 """`python -m benches.worth.gated_peer FILE STEP_S MODULE ...` is `python -m MODULE ...`, but takes no step until FILE
-exists, and then at most one in STEP_S seconds. At the end it prints its CPU time plus its waits.
+exists, and then at most one in STEP_S seconds. At the end it prints its CPU time and its waits, by cause.
 
 A real run takes hours, so it hardly matters who starts first. In one of minutes, the owner would train much of it while
 the friends import torch on the same cores.
@@ -8,60 +8,45 @@ the friends import torch on the same cores.
 import json
 import runpy
 import sys
-import time
-from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-
-import psutil
 
 from benches.step_hooks import wrap_passes
 from benches.tuning.paced_peer import Pace
+from benches.worth.causes import Causes
 from swarm.host.program import quiet_libraries
 from swarm.peer.supervision.restart import load_libraries
 
 
-@dataclass
-class Stopwatch:
-    clock: Callable[[], float]
-    seconds: float = 0.0
-
-    def timed(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*args: Any) -> Any:
-            began = self.clock()
-            result = function(*args)
-            self.seconds += self.clock() - began
-            return result
-
-        return call
-
-
-def cpu_seconds() -> float:
-    """Of this process and its network daemon."""
-    return time.process_time() + sum(sum(child.cpu_times()[:2]) for child in psutil.Process().children())
-
-
 def wait_before_training(gate: Path, step_s: float) -> None:
+    from swarm.evaluation.online.evaluator import Evaluator
+    from swarm.model.compute import compiled
     from swarm.model.compute.compile_trials import CompileTrials
+    from swarm.train.loop.boundary import Boundary
     from swarm.train.loop.trainer import Trainer
+    from swarm.train.step.fragment_set import FragmentSet
 
     train = Trainer._train
 
     def gated(trainer: Trainer) -> None:
         while not gate.exists() and not trainer._stop.is_set():
             trainer._idle(0.2)
-        wrap_passes(lambda passes: Pace(1.0).slowed(passes, lambda step, batch: step_s))
-        waits = Stopwatch(time.monotonic)
-        trainer._idle = waits.timed(trainer._idle)
-        compilation = Stopwatch(time.thread_time)
-        CompileTrials._speedup = compilation.timed(CompileTrials._speedup)
-        began = cpu_seconds()
+        causes = Causes()
+        wrap_passes(lambda passes: Pace(1.0).slowed(causes.timed("passes", passes), lambda step, batch: step_s))
+        FragmentSet.step = causes.timed("optimizer", FragmentSet.step)
+        Boundary.run_pending = causes.timed("rounds", Boundary.run_pending)
+        Evaluator._held_model = causes.timed("validation", Evaluator._held_model)
+        Evaluator._fill = causes.timed("validation", Evaluator._fill)
+        CompileTrials._speedup = causes.timed("compilation", CompileTrials._speedup)
+        if trainer._stream is not None:
+            trainer._stream.next_batch = causes.timed("text", trainer._stream.next_batch)
+        trainer._idle = causes.waiting(trainer._idle)
         train(trainer)
-        seconds = cpu_seconds() - began + waits.seconds - compilation.seconds
+        seconds = causes.seconds()
+        seconds.pop("compilation", None)
         print(json.dumps({"event": "own_time", "seconds": seconds}), flush=True)
 
     Trainer._train = gated
+    compiled.set_cache = lambda folder: None  # the peers share torch's own, so that only the first one compiles
 
 
 if __name__ == "__main__":

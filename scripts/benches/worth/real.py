@@ -7,7 +7,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from wanlab.topology import parse
 from benches import options as common
 from benches.labpeer import DidNotFinish, Peer, popen
 from benches.worth.corpus import DATASET, Corpus
+from benches.worth.loop_clock import LoopClock
 from swarm.forecast.topology import parse_line
 from swarm.host.saved_run import saved_runs
 
@@ -97,9 +98,12 @@ def train(
     line: str | None,
     step_s: float,
     faults: bool,
+    loop_steps: Collection[int],
     out: Path,
 ) -> dict[str, Any]:
-    """`out` receives the owner's export, and the events and the log of each peer. Raises DidNotFinish."""
+    """The plain loop is timed meanwhile, with steps of each size in `loop_steps`. `out` receives the owner's export,
+    and the events and the log of each peer. Raises DidNotFinish."""
+    loop_clock = LoopClock(corpus, loop_steps)
     home = parse_line(line or HOME_LINE)
     rates = {"up": f"{home.up_bits_per_s / 1e3:.0f}kbit", "down": f"{home.down_bits_per_s / 1e3:.0f}kbit"}
     link = rates | {"latency": f"{home.latency_s * 1e3:g}ms"}
@@ -121,8 +125,9 @@ def train(
                 homes.start("swarm.peer", "--initial-peers", *owner.last("ready", "maddrs"))
             homes.wait(lambda: all(peer.is_ready() for peer in homes.peers))
             (folder / "go").touch()
-            counts = homes.disturb(tokens) if faults else []
-            homes.wait(lambda: not owner.is_running())
+            with loop_clock.running():
+                counts = homes.disturb(tokens) if faults else []
+                homes.wait(lambda: not owner.is_running())
             if not homes.ask("export", str(out / "export"))["is_complete"]:
                 raise DidNotFinish("the export is incomplete", why=owner.how_it_ended())
         finally:
@@ -134,7 +139,8 @@ def train(
         "loss": corpus.loss_of(model),
         "tokens": [peer.last("progress", "tokens") for peer in homes.peers],
         "bytes_sent": max(peer.last("progress", "bytes_sent") for peer in homes.peers),
-        "own_s": max(peer.last("own_time", "seconds") for peer in homes.peers),
+        "own_s": [peer.last("own_time", "seconds", {}) for peer in homes.peers],
+        "loop_token_s": loop_clock.token_seconds(),
         "owner_wire_bytes": wire_bytes,
         "step_tokens": run.train.batch_sequences * run.train.sequence_length,
         "parameters": model.num_parameters(),
