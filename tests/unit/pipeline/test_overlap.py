@@ -1,10 +1,13 @@
 """An origin that runs one step ahead: stages stay busy, the last one has fresh weights, and tokens stay exact."""
 
 import asyncio
+import functools
+import math
 import random
 from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,6 +19,7 @@ from swarm.participant.text.training_text import CountedText
 from swarm.train.holding.plan.memory_planner import planner_of
 from swarm.train.holding.plan.microbatches import own_in_flight, steps_ahead
 from swarm.train.loop.stage_steps import AdaptiveSteps
+from swarm.train.loop.trainer import DRAIN_S, Trainer
 from swarm.train.optim.step_size import OwnStep
 from tests.seeds import some
 from tests.unit.pipeline import chains
@@ -110,6 +114,37 @@ def test_stages_stay_busy_and_the_last_one_has_fresh_weights() -> None:
         assert [set(stage.ages) for stage in stages] == [{0, 1}, {0, 1}, {0}]
 
     play(scenario())
+
+
+@pytest.mark.parametrize("rows", [2, 8])
+def test_a_stage_keeps_no_more_rows_weights_and_gradients_than_two_microbatches_are_planned_for(rows) -> None:
+    async def scenario() -> None:
+        stages = chain(last_limits=LIMITS.model_copy(update={"tokens": rows * LENGTH}))
+        seen = []
+
+        def record(compute) -> None:
+            graphs = compute.graphs._kept()
+            separate = sum(one.is_separate for one in compute.gradients._pending.values())
+            seen.append((sum(one.batch.numel() for one in graphs), len({one.weights for one in graphs}), separate))
+
+        for stage in stages:
+            stage.compute.gradients.subscribe(functools.partial(record, stage.compute))
+        await seconds_of(stages)
+        tokens, versions, separate = map(max, zip(*seen, strict=True))
+        assert LENGTH < tokens <= 2 * LENGTH and (versions, separate) == (2, 0)
+
+    play(scenario())
+
+
+@pytest.mark.parametrize(("is_complete", "deadline_s", "passes"), [(False, DRAIN_S, 3), (True, 0.0, 0)])
+def test_a_leaving_stage_finishes_its_microbatches_unless_the_run_is_complete(is_complete, deadline_s, passes) -> None:
+    trainer = Mock(_worked_at=0.0)
+    trainer._averager.is_complete.return_value = is_complete
+    compute = trainer.serving.compute = SimpleNamespace(in_flight=3)
+    trainer._work_for_others = lambda: setattr(compute, "in_flight", compute.in_flight - 1)
+    Trainer.stop(trainer)
+    Trainer._drain(trainer, deadline=math.inf)
+    assert trainer.stop_origin.call_args.kwargs == {"deadline_s": deadline_s} and compute.in_flight == 3 - passes
 
 
 @pytest.mark.parametrize(
