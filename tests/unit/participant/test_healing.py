@@ -79,6 +79,23 @@ def test_work_that_is_in_no_round_yet_is_averaged_at_once_before_a_move(seed):
     play(scenario())
 
 
+@pytest.mark.parametrize("seed", [0, slow(1), slow(2)])
+def test_of_two_peers_with_slow_lines_only_one_moves(seed):
+    """Their claims take longer to arrive than a claim lasts. If both moved, their own layers would be left."""
+
+    async def scenario():
+        stages = await three_stages(tokens_per_round=50_000, seed=seed)
+        await make_first_rounds(stages)
+        stages.append(await add_stage(stages[0], (2, 4)))
+        await asyncio.sleep(10)
+        stages[0].world.queues_s = {stages[1].id: 1.5, stages[3].id: 1.5}
+        await stages.pop(2).kill()
+        await seconds_until_training(stages[0], limit_s=90)
+        assert count_moves(stages) == 1
+
+    play(scenario())
+
+
 def copy_from(holder, keeper, index):
     """Give a peer the holder's present state as a spare copy, without the commits that led to it."""
     [state] = [state for state in holder.averager.states() if state.fragment == index]
