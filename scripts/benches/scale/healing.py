@@ -65,6 +65,7 @@ class Kills:
         for _ in range(STAGES - 1):
             self._join()
         self._wait(lambda: all(peer.tips for peer in self._peers), "a round at each stage")
+        self._join()
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
         self._swarm.wait_for(condition, timeout_s=PATIENCE_S, what=what)
@@ -76,10 +77,9 @@ class Kills:
         self._wait(lambda: "ready" in peer.newest, "a peer to start")
         return peer
 
-    def _join(self) -> LocalPeer:
-        peer = self._start("--initial-peers", *self._rng.choice(self._peers).last("ready", "maddrs"), *ALL_FILES)
+    def _join(self) -> None:
+        self._start("--initial-peers", *self._rng.choice(self._peers).last("ready", "maddrs"), *ALL_FILES)
         self.observer.ask_everybody(at_least=len(self._peers))
-        return peer
 
     def _statuses(self) -> dict[int, Any]:
         """By the number of the peer."""
@@ -107,8 +107,8 @@ class Kills:
                 choices.append((peer, place, sole))
         return min(choices, key=lambda choice: (self._places[choice[1]], self._rng.random()))
 
-    def kill_one(self, *, is_early: bool) -> dict[str, Any]:
-        newcomer = self._join()
+    def kill_one(self, *, is_early: bool, is_last: bool) -> dict[str, Any]:
+        newcomer = self._peers[-1]
         self._wait(self._is_ready, "the newcomer's layers")
         ready_at = time.monotonic()
         self._wait(lambda: time.monotonic() > ready_at + JUST_JOINED_S, "some seconds")
@@ -136,10 +136,13 @@ class Kills:
                     process.kill()
         events = [(at, event) for at, peer, event in self._events[since:] if peer is not victim]
         moved_at = [at for at, event in events if event.get("name") == "moving"]
+        flowed_at = self._flowed_at(since, len(sole)) or 0.0
+        if not is_last:
+            self._join()  # the successor's first rounds come meanwhile
         return {
             "victim": place,
             "just_joined": is_early,
-            "seconds": round((self._flowed_at(since, len(sole)) or 0.0) - killed_at, 1),
+            "seconds": round(flowed_at - killed_at, 1),
             "seconds_until_move": round(moved_at[0] - killed_at, 1),
             "moves": len(moved_at),
             "lost_rounds": self._lost_rounds(since, victim, copied),
@@ -188,7 +191,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         kills = Kills(swarm, options)
         with kills.observer:
             for number in range(options.kills):
-                results.append(kills.kill_one(is_early=number % 2 == 0))
+                results.append(kills.kill_one(is_early=number % 2 == 0, is_last=number == options.kills - 1))
                 print(json.dumps(results[-1]), flush=True)
     seconds = [result["seconds"] for result in results]
     lost = sum(result["lost_rounds"] for result in results)

@@ -299,7 +299,7 @@ def waiting_activity(averager: Averager, own: Status, others: Mapping[str, Statu
     working = {peer_id: status for peer_id, status in others.items() if not status.is_stuck}
     missing = missing_fragments(averager.context.run.fragments, averager.held(), working)
     if not missing:
-        return None
+        return opening_activity([own, *working.values()])
     if activity := loading_activity([own, *working.values()], missing, blocks):
         return activity
     awaited = f"for a peer with {format_stage(missing, blocks)}"
@@ -322,6 +322,15 @@ def loading_activity(
     dropping = {dropped for index in missing for dropped in loaders[index].dropping}
     first = f"hand over {format_stage(dropping, blocks)}, and then to " if dropping else ""
     return Activity("waiting", f"for {names} to {first}load {format_stage(missing, blocks)}")
+
+
+def opening_activity(statuses: Collection[Status]) -> Activity | None:
+    """The activity while the successor of the only first stage has its layers, but no text yet."""
+    if any(status.serving and status.serving[0] == 0 for status in statuses):
+        return None
+    movers = [status for status in statuses if status.target and status.target[0] == 0 and status.tip(0)]
+    names = format_names(one.name for one in movers if not (one.stands_by or one.leaving or one.is_returning))
+    return Activity("waiting", f"for {names} to open the text") if names else None
 
 
 def standby_activity(averager: Averager) -> Activity | None:

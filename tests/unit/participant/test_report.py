@@ -181,6 +181,14 @@ def test_status_does_not_say_that_a_peer_loads_while_it_does_not(fields, text):
     assert (activity and activity.text) == text
 
 
+def test_status_names_the_new_first_stage_until_it_has_opened_the_text():
+    mover = holding(0, 1).model_copy(update={"serving": [1, 2], "target": [0, 2]})
+    first = holding(0).model_copy(update={"serving": [0, 1]})
+    assert report.opening_activity([mover]).text == "for x to open the text"
+    assert report.opening_activity([mover, first]) is None
+    assert report.opening_activity([mover.model_copy(update={"duty": "surplus"})]) is None
+
+
 @pytest.mark.parametrize("is_computing, state", [(True, "training"), (False, "waiting")])
 def test_a_long_step_is_not_reported_as_waiting(is_computing, state):
     trainer = Trainer()
