@@ -43,14 +43,13 @@ class TextCutter:
         return [self.cut_all(item) for item in value] if isinstance(value, list) else value
 
     def cut_around(self, written: ChatText, places: Iterable[int]) -> ChatText:
-        """Cut the parts between these characters separately. Answers that begin in a removed part are dropped."""
+        """Cut the parts between these characters separately."""
         text, answers = written
         for start, end in reversed(list(pairwise(sorted({0, *places, len(text)})))):
             if middle := self._middle(text[start:end]):
                 removed = range(start + middle.start, start + middle.stop)
                 text = text[: removed.start] + text[removed.stop :]
-                kept = [(first, last) for first, last in answers if first not in removed]
-                answers = tuple((_moved(first, removed), _moved(last, removed)) for first, last in kept)
+                answers = tuple((_moved(first, removed), _moved(last, removed)) for first, last in answers)
         return ChatText(text, answers)
 
     def _middle(self, text: str) -> range:

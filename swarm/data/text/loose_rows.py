@@ -3,7 +3,7 @@
 from typing import Any
 
 from swarm.data.text.cell_values import Note, normalise_key, parse_cell
-from swarm.data.text.messages import CONTENT_KEYS, ROLE_KEYS, Message
+from swarm.data.text.messages import CONTENT_KEYS, ROLE_KEYS, Message, is_plain
 from swarm.data.text.row_formats import Columns
 
 _OTHER_CONTENT_KEYS = ("message", "utterance")
@@ -26,6 +26,8 @@ def with_usual_cells(columns: Columns, row: dict[str, Any], note: Note) -> dict[
 
 def _with_roles(items: list[Any], note: Note) -> list[Any]:
     """Items that cannot be understood stay as they are, for `read_messages` to report."""
+    if all(map(is_plain, items)):
+        return items
     parsed = [_with_content(parse_cell(item)) for item in items]
     if any(isinstance(item, dict) and item.keys() & {*ROLE_KEYS, "type"} for item in parsed):
         return parsed

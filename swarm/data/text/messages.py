@@ -48,6 +48,13 @@ def is_message(value: object) -> bool:
     return says and normalise_key(_pop(keys, *ROLE_KEYS, "type")) in _ROLES
 
 
+def is_plain(item: object) -> bool:
+    """Whether this is a message in the usual form, with nothing but its role and a text."""
+    if not isinstance(item, dict) or len(item) != 2:
+        return False
+    return isinstance(item.get("content"), str) and item.get("role") in ("user", "assistant", "system")
+
+
 def pop_mark(keys: dict[str, Any]) -> bool | None:
     """Remove the marks of a message or a segment, and return whether it is to be learnt; None if it has none."""
     marks = [parse_verdict(keys.pop(key)) for key in (*WEIGHT_KEYS, "label") if key in keys]
@@ -78,6 +85,9 @@ def read_messages(items: Sequence[object], note: Note) -> list[Message]:
                 why=f"it is a {type(item).__name__}",
                 do='write each as {"role": "user", "content": "..."}',
             )
+        if is_plain(item):
+            messages.append({"role": item["role"], "content": item["content"]})
+            continue
         keys = _by_key(item)
         role = _role(_pop(keys, *ROLE_KEYS, "type"))
         new = _read_message(role, keys, note)

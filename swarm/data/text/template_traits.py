@@ -9,8 +9,9 @@ from typing import Any
 
 from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
+from transformers.utils.chat_template_utils import _compile_jinja_template
 
-from swarm.data.text.messages import REASONING, Message
+from swarm.data.text.messages import REASONING, Message, is_plain
 from swarm.errors import ConfigError, one_line
 
 TEMPLATE_DATE = datetime.datetime(2025, 1, 1, 12)
@@ -132,6 +133,10 @@ class TemplateTraits:
         text = self._try([_ASKED, {**_SAID, "content": content}])
         return content in text and text.startswith(asked) and "think>" not in asked and self.reasoning_options is None
 
+    @cached_property
+    def _special_tokens(self) -> dict[str, Any]:
+        return self._tokenizer.special_tokens_map
+
     def _has_results(self, before: Message) -> bool:
         result = {"role": "tool", "content": "probe-result", "tool_call_id": "call00000", "name": "probe_tool"}
         return "probe-result" in self._try([_ASKED, before, result], is_question=True)
@@ -147,9 +152,16 @@ class TemplateTraits:
             messages = [{**message, "content": [{"type": "text", "text": message["content"]}]} for message in messages]
         try:
             source = with_fixed_date(self._tokenizer.get_chat_template(tools=tools))
-            text = self._tokenizer.apply_chat_template(
-                messages, tools=tools, chat_template=source, tokenize=False, **options
-            )
+            if tools is None and options.keys() <= {"add_generation_prompt"} and all(map(is_plain, messages)):
+                # `apply_chat_template` spends most of its time on converting objects, of which there are none here
+                variables = {"add_generation_prompt": False, **self._special_tokens, **options}
+                text = _compile_jinja_template(source).render(
+                    messages=messages, tools=None, documents=None, **variables
+                )
+            else:
+                text = self._tokenizer.apply_chat_template(
+                    messages, tools=tools, chat_template=source, tokenize=False, **options
+                )
         except (TypeError, ValueError, LookupError, AttributeError, ArithmeticError, RecursionError) as error:
             raise TemplateError(one_line(error)) from None  # Jinja passes on what an expression raises
         assert isinstance(text, str)

@@ -7,7 +7,7 @@ from transformers import PreTrainedTokenizerFast
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.data.text.chat_template import TURNS_AT_ONCE, ChatTemplate
-from swarm.data.text.template_traits import add_generation_prompt
+from swarm.data.text.template_traits import TemplateTraits, add_generation_prompt
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from tests.unit.data.chat_support import CHATML, examples_of, letter_tokenizer
@@ -127,8 +127,13 @@ def numbered(turns):
 
 def test_a_chat_of_many_turns_is_one_text_and_takes_linear_time(monkeypatch):
     tokenizer, rendered = letter_tokenizer(), []
-    apply = tokenizer.apply_chat_template
-    monkeypatch.setattr(tokenizer, "apply_chat_template", lambda m, **more: rendered.append(len(m)) or apply(m, **more))
+    apply, render = tokenizer.apply_chat_template, TemplateTraits._render
+
+    def count(traits, messages, *arguments, **options):
+        rendered.append(len(messages))
+        return render(traits, messages, *arguments, **options)
+
+    monkeypatch.setattr(TemplateTraits, "_render", count)
     costs = []
     for turns in (2 * TURNS_AT_ONCE + 1, 8 * TURNS_AT_ONCE + 1):
         ((text, answers),) = ChatTemplate(tokenizer).write({"messages": numbered(turns)})
@@ -183,3 +188,12 @@ def test_the_header_is_no_part_of_the_answer_if_the_template_lacks_a_generation_
     tokenizer = letter_tokenizer(template)
     add_generation_prompt(tokenizer)
     assert tokenizer.chat_template == template, "an export's template is complete"
+
+
+@pytest.mark.parametrize("is_question", [False, True])
+@pytest.mark.parametrize("more", [{}, {"name": None}, {"reasoning_content": "Hm."}])
+def test_a_template_sees_what_transformers_would_show_it(is_question, more):
+    tokenizer = letter_tokenizer("{{ [messages, tools, documents, add_generation_prompt, bos_token] | tojson }}")
+    messages = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello", **more}]
+    expected = tokenizer.apply_chat_template(messages, add_generation_prompt=is_question, tokenize=False)
+    assert TemplateTraits(tokenizer).render(messages, is_question=is_question) == expected
