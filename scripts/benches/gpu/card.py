@@ -9,7 +9,6 @@ import collections
 import functools
 import gc
 import json
-import random
 import statistics
 import time
 import warnings
@@ -19,7 +18,7 @@ from typing import Any
 
 import torch
 
-from benches.gpu.cases import CARD_CASES, Case
+from benches.gpu.cases import CARD_CASES
 from benches.gpu.worker import plain_loop
 from swarm.config import PeerConfig
 from swarm.data.base.batch import Batch
@@ -32,20 +31,6 @@ from swarm.train.holding.checks.precision_check import all_modules
 
 REMEDIES = {"float16": torch.float16, "fp32": torch.float32}
 WARM_UP_STEPS = 2
-
-
-def chats(case: Case) -> tuple[tuple[tuple[int, int], ...], ...]:
-    """The segments of rows with chats of 30 to 500 tokens, of which a third is the prompt."""
-    dice = random.Random(0)
-    rows = []
-    for _ in range(case.sequences):
-        row = []
-        left = case.length
-        while (size := min(500, max(30, int(dice.lognormvariate(5, 0.6))))) <= left:
-            row += [(0, 1), (-(size // 3), size - 1)]
-            left -= size
-        rows.append(tuple(row + [(left, left)] * bool(left)))
-    return tuple(rows)
 
 
 def measure(step: Callable[[], Any], steps: int) -> dict[str, Any]:
@@ -85,7 +70,7 @@ def main() -> None:
     case = CARD_CASES[options.case]
     device, _ = choose_device("cuda", 0)
     tokens = torch.randint(case.config["vocab_size"], (case.sequences, case.length))
-    batch = Batch(tokens, chats(case) if case.is_packed else None)
+    batch = Batch(tokens, case.chats() if case.is_packed else None)
 
     def report(loop: str, step: Callable[[], Any], **facts: Any) -> None:
         print(json.dumps({"case": options.case, "loop": loop, **measure(step, options.steps), **facts}), flush=True)

@@ -1,5 +1,6 @@
 """The models and cards of the GPU benchmarks. They have the shapes of published models, some with fewer layers."""
 
+import random
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -27,6 +28,19 @@ class Case:
             phases=[PhaseConfig(objective="prefix")] * self.is_packed,
             train=TrainConfig(sequence_length=self.length, batch_sequences=self.sequences),
         )
+
+    def chats(self) -> tuple[tuple[tuple[int, int], ...], ...]:
+        """The segments of rows with chats of 30 to 500 tokens, of which a third is the prompt."""
+        dice = random.Random(0)
+        rows = []
+        for _ in range(self.sequences):
+            row = []
+            left = self.length
+            while (size := min(500, max(30, int(dice.lognormvariate(5, 0.6))))) <= left:
+                row += [(0, 1), (-(size // 3), size - 1)]
+                left -= size
+            rows.append(tuple(row + [(left, left)] * bool(left)))
+        return tuple(rows)
 
 
 def _shape(family: str, layers: int, width: int, inner: int, heads: int, vocabulary: int, **more: Any) -> Any:
@@ -96,3 +110,8 @@ CARD_CASES = {
     "gptj-all-24gb": replace(_GPT_J, title="GPT-J-6B, all weights", gpu_bytes=24_000_000_000),
 }
 """For a real card, of whose memory they use `gpu_bytes`"""
+STEP_CASES |= {
+    name: replace(case, title=f"4 layers of {case.title}", config=case.config | {"num_hidden_layers": 4})
+    for name, case in CARD_CASES.items()
+    if case.is_packed
+}

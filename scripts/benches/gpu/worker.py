@@ -20,9 +20,10 @@ from swarm.config import PeerConfig
 from swarm.data.base.batch import Batch
 from swarm.evaluation.device_benchmark import peer_step, plain_step
 from swarm.model.architecture import architecture
+from swarm.model.support.trial import check_structure
 from swarm.participant.entry.first_part import plan_part
 from swarm.testing.gpu.meter import meter
-from swarm.train.holding.checks.device_check import check_device, training_step_on
+from swarm.train.holding.checks.device_check import check_device, fastest_mode, training_step_on
 
 SMALL_VALUES = 64
 """such products are computed, since the planner tries whether bfloat16 works"""
@@ -94,10 +95,10 @@ def measure_memory(case: Case, device: torch.device) -> Iterator[dict[str, Any]]
 
 def measure_step(case: Case, device: torch.device) -> Iterator[dict[str, Any]]:
     tokens, theirs = batch_of(case).tokens, "transformers with PEFT" if case.base else "transformers"
-    for loop, make in {
-        "swarm": lambda: peer_step(case.run(), device),
-        theirs: lambda: plain_loop(case, device),
-    }.items():
+    loops = {"swarm": lambda: peer_step(case.run(), device), theirs: lambda: plain_loop(case, device)}
+    if case.is_packed:  # the plain loop does not separate chats
+        loops = {"swarm": lambda: _step_on_chats(case, device)}
+    for loop, make in loops.items():
         step = make()
         step(tokens)
         with meter.measure() as used:
@@ -112,6 +113,11 @@ def measure_step(case: Case, device: torch.device) -> Iterator[dict[str, Any]]:
             "waits_at": used.waits,
             "by_operator": {name: [n, used.traffic[name]] for name, n in used.launches.items()},
         }
+
+
+def _step_on_chats(case: Case, device: torch.device) -> Any:
+    inner = training_step_on(case.run(), device, fastest_mode(case.run(), device))
+    return lambda tokens: inner.train(Batch(tokens, case.chats()), 1e-4)
 
 
 def plain_loop(case: Case, device: torch.device) -> Any:
@@ -147,6 +153,7 @@ def main() -> None:
     for name in options.cases:
         gc.collect()
         meter.total_bytes, meter.fraction, meter.capability = cases[name].gpu_bytes, 1.0, cases[name].capability
+        check_structure(cases[name].run())  # its trial needs real products, and is remembered
         kernels = None if options.compute else skip_products(cases[name])
         for result in measure(cases[name], options.device):
             print(json.dumps({"case": name, **result}), flush=True)
