@@ -291,7 +291,7 @@ class BaseParticipant(ABC):
             is_returning=averager is not None and bool(averager.context.awaited_company),
             is_stuck=averager is not None and averager.is_stuck,
             vacancies=averager.last_holders.vacancies if averager else [],
-            rebuilds=self.config.rebuild,
+            rebuilds=averager.last_holders.rebuilds if averager else self.config.rebuild,
             stalled=averager is not None and averager.is_stalled,
             upload_rate=averager.context.upload_meter.bytes_per_s if averager else 0,
             abstains=averager.abstains() if averager else [],

@@ -55,7 +55,7 @@ class LastHolders:
         self.known: dict[int, Holder] = {}
         """The last holder of each fragment that this peer does not hold"""
         self.rebuilds = False
-        """Whether this peer was started with `--rebuild`"""
+        """Whether this peer was started with `--rebuild`, and some layers have been missing or outdated ever since"""
         self.vacancies: list[Vacancy] = []
         """As in this peer's status"""
         self.awaited: dict[int, Holder] = {}
@@ -100,6 +100,7 @@ class LastHolders:
         """What a peer does that takes part."""
         trained = min((state.tokens for state in own.values() if state.tokens), default=0)
         known, vacant, unusable, held = {}, [], [], set()
+        is_whole = True
         for index in sorted(set(range(len(self._specs))) - own.keys()):
             holders = {p: tip.tokens for p, status in statuses.items() if (tip := status.tip(index)) is not None}
             if holder := self._successor(index, holders, 0 if self._is_asked(statuses) else trained):
@@ -111,6 +112,10 @@ class LastHolders:
                     unusable.append(index)
             if holders:
                 held.add(index)
+            if not holders or _is_outdated(max(holders.values()), trained):
+                is_whole = False
+        if is_whole:  # the consent does not cover layers that are lost later
+            self.rebuilds = False
         self.known = known
         self.vacancies = self._announce(vacant, own.values())
         self.awaited = {index: known[index] for index in unusable if not self._may_be_lost(index, statuses)}

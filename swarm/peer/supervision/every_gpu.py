@@ -126,6 +126,7 @@ def _follower(config: PeerConfig, status: dict[str, Any], home: Path, device: st
         phone=False,
         no_validation=True,
         finish_without_absent=False,
+        wait_for_owner="yes",  # the first peer decides when to give up, and then ends this one
         name=config.name and f"{config.name[:32]} {home.name}",
     )
 

@@ -121,7 +121,7 @@ def describe_exit(code: int) -> str:
 def resume_config(config: PeerConfig) -> PeerConfig:
     """The config for restarting this peer: it resumes the run in its home folder, through the peers that it has met."""
     data = None if config.model is not None else config.data  # the run's own settings say where its text is
-    config = dataclasses.replace(config, keep_text=False)  # it does not cover rows that are deleted later
+    config = dataclasses.replace(config, keep_text=False, rebuild=False)  # they do not cover later losses
     return dataclasses.replace(config.without_model(), new_swarm=False, run=None, initial_peers=[], data=data)
 
 

@@ -170,6 +170,7 @@ def test_the_next_start_resumes_what_the_home_has() -> None:
     config = PeerConfig(initial_peers=["/a"], home="h", run_id="demo-0123456789ab", threads=3, restart=True)
     assert restart.resume_config(config) == PeerConfig(home="h", run_id="demo-0123456789ab", threads=3, restart=True)
     assert not restart.resume_config(PeerConfig(new_swarm=True, run="r.yaml")).new_swarm
+    assert not restart.resume_config(PeerConfig(rebuild=True)).rebuild
 
 
 def test_restart_without_fork_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

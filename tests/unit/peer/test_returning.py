@@ -11,6 +11,7 @@ import pytest
 
 from swarm.config import PeerConfig
 from swarm.peer.returning import ReturnWait
+from swarm.peer.supervision import every_gpu
 
 
 class Terminal(io.StringIO):
@@ -61,3 +62,11 @@ def test_question_on_a_terminal_does_not_block(monkeypatch, typed, goes_alone):
 def test_owner_who_finishes_without_absent_members_goes_on_after_their_timeout(waited_s, goes_alone):
     peer, wait = waiting_peer(waited_s=waited_s, finish_without_absent=True)
     assert wait.poll(may_ask=False) is None and peer.company.go_alone.called == goes_alone
+
+
+def test_peer_of_a_further_gpu_waits_for_as_long_as_the_first_one(tmp_path):
+    config = every_gpu._follower(PeerConfig(rebuild=True), mock.MagicMock(), tmp_path, "cuda:1")
+    peer, _ = waiting_peer()
+    ReturnWait(peer, config).poll(may_ask=False)
+    peer.company.overdue.assert_called_once_with(math.inf)
+    assert not config.rebuild, "it is not the owner, and would be refused"

@@ -369,10 +369,11 @@ def test_swarm_waits_for_the_holder_until_the_owner_asks_to_rebuild(make_run, ke
         await task
         assert newcomer.averager.rebuilt == [1]
         newcomer.start()
-        await asyncio.sleep(5)
-        owner.averager.last_holders.rebuilds = False
-        await asyncio.sleep(5)
+        await asyncio.sleep(10)
         assert owner.averager.may_train() and not owner.averager.last_holders.awaited
+        await newcomer.kill()
+        await asyncio.sleep(10)
+        assert 1 in owner.averager.last_holders.awaited, "the owner has not agreed to a second loss"
 
     play(scenario())
 
@@ -392,7 +393,7 @@ def test_waiting_newcomer_does_not_take_the_run_for_a_new_one_when_all_others_ar
 
 
 def test_others_do_not_train_against_a_holder_that_has_begun_with_the_initial_weights(make_run, keys):
-    """As one does that joins while all others are still loading."""
+    """As one does that joins while all others are still loading. The owner can accept it."""
 
     async def scenario():
         world, peers = await lose_the_middle(make_run, keys)
@@ -401,6 +402,9 @@ def test_others_do_not_train_against_a_holder_that_has_begun_with_the_initial_we
         await newcomer.stop_training()
         await asyncio.sleep(10)
         assert peers[0].averager.awaited_state() == AWAITED and not peers[2].averager.may_train()
+        peers[0].averager.last_holders.rebuilds = True
+        await asyncio.sleep(10)
+        assert peers[0].averager.may_train() and peers[2].averager.may_train()
 
     play(scenario())
 
