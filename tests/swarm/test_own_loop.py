@@ -3,6 +3,7 @@
 import json
 import multiprocessing
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -43,9 +44,8 @@ class Script:
         self.model = nn.Sequential(*layers, nn.Linear(36 * width, 10)).to(memory_format=layout)
         inner = torch.optim.AdamW(self.model.parameters(), 3e-3)
         self.scheduler = torch.optim.lr_scheduler.OneCycleLR(inner, 3e-3, total_steps=steps)
-        self.optimizer = swarm.Optimizer(
-            self.model, inner, steps=steps, scheduler=self.scheduler, home=home, listen=LOOPBACK, **options
-        )
+        options.setdefault("listen", LOOPBACK)
+        self.optimizer = swarm.Optimizer(self.model, inner, steps=steps, scheduler=self.scheduler, home=home, **options)
         self.steps = 0
 
     def train(self, steps=10**6, *, classes=range(10), step_s=0.0):
@@ -103,20 +103,23 @@ def test_peers_with_different_classes_end_sooner_with_one_model(folder):
 
 def test_only_weights_that_the_owner_has_are_called_final(folder, capsys):
     owner = Script(folder / "a", steps=30)
-    friend = Script(folder / "b", steps=30, join=owner.optimizer.invite())
+    line = owner.optimizer.invite()
+    friend = Script(folder / "b", steps=30, join=line)
     (run,) = (folder / "b" / "runs").iterdir()
+    port = re.search(r"/tcp/\d+", owner.optimizer._peer.participant.network.maddrs[0])[0]
     with owner.optimizer:
         owner.train(5)
     friend.train()
     said = capsys.readouterr().err
     assert "have not reached the owner" in said and "final weights" not in said
 
-    owner = Script(folder / "a", steps=30, run_id=run.name)
-    with owner.optimizer, ThreadPoolExecutor() as pool:
-        returning = pool.submit(Script, folder / "b", steps=30, join=owner.optimizer.invite())
-        wait_until(lambda: owner.optimizer.position == 30, timeout_s=120, what="the friend's weights")
-        owner.train()
-        assert returning.result().optimizer.digest == owner.optimizer.digest == friend.optimizer.digest
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(Script, folder / "a", steps=30, run_id=run.name, listen=f"/ip4/127.0.0.1{port}")
+        wait_until(lambda: "who may have a newer model" in capsys.readouterr().err, timeout_s=60, what="the wait")
+        returned = Script(folder / "b", steps=30, join=line)
+        owner = waiting.result()
+    owner.train()
+    assert not owner.steps and returned.optimizer.digest == owner.optimizer.digest == friend.optimizer.digest
     assert torch.equal(values(owner.model), values(friend.model))
     assert capsys.readouterr().err.count("has its final weights") == 2
 
@@ -136,7 +139,7 @@ def test_a_float16_base_joins_a_bfloat16_one_and_resumes_alone(folder):
         with pytest.raises(ConfigError, match="the frozen parameters differ"):
             start("c", torch.float16, scale=1.05, join=line)
     (run,) = (folder / "b" / "runs").iterdir()
-    with start("b", torch.float16, run_id=run.name) as again:
+    with start("b", torch.float16, run_id=run.name, alone=True) as again:
         assert again.digest == owner.digest
 
 

@@ -106,7 +106,7 @@ class Person:
             colleagues=[],
             amendments=SimpleNamespace(newest=None),
         )
-        averager = SimpleNamespace(
+        self.averager = SimpleNamespace(
             context=self.context,
             states=lambda: [self._state()],
             held=lambda: [0],
@@ -114,11 +114,14 @@ class Person:
             swarm_tokens=lambda: self._state().tokens,
             total_tokens=lambda: TOTAL_TOKENS,
         )
-        self.company = Company(averager, self.record, self.room.removed.__contains__)
+        self.company = Company(self.averager, self.record, self.room.removed.__contains__)
 
-    def poll(self, statuses):
+    def hear(self, statuses):
         self._alive = statuses
         self._heard |= statuses
+
+    def poll(self, statuses):
+        self.hear(statuses)
         situation = {"is_leaving": self.is_leaving, "is_cut_off": self.is_cut_off, "has_mailbox": self.has_mailbox}
         self.company.poll(self.room.now, **situation)
         if not self.company.is_returning:

@@ -1,0 +1,148 @@
+"""A peer's stored company, its mailbox and its own faults decide whether it waits, now and at its next start."""
+
+import asyncio
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from swarm.averaging.company import THE_OWNER, CompanyRecord
+from swarm.host.store.run_store import RunStore
+from swarm.participant.control import company_keeper
+from swarm.participant.control.company_keeper import DEAF_S, CompanyKeeper
+from swarm.participant.mailbox.snapshot import StateProgress
+from swarm.train.storage.company_file import load_company, save_company
+from tests.unit.averaging.test_company import IDS, ROUND_TOKENS, Room
+
+VERSION = 5
+BOB = {IDS["bob"]: "bob"}
+
+
+def mailbox_with(signer, version):
+    snapshot = SimpleNamespace(signer=IDS[signer], progress=StateProgress(tokens=version * ROUND_TOKENS))
+    return SimpleNamespace(snapshot=snapshot, is_reachable=True, is_working=True)
+
+
+def unreachable_mailbox():
+    return SimpleNamespace(snapshot=None, is_reachable=False, is_working=False)
+
+
+class Resumed:
+    """Ada's peer, started from a checkpoint with this company."""
+
+    def __init__(self, folder, peers, mailbox=None, *, alone=False):
+        self.room = Room()
+        self.person = self.room.people["ada"]
+        self.person.saved_version = VERSION
+        self.person.start()
+        self.store = RunStore(folder)
+        save_company(self.store, CompanyRecord(peers), {})
+        if mailbox is not None:
+            self.store.mailbox_found.write("")
+        self.context, self.events = self.person.context, []
+        self.context.emit = self.events.append
+        self.context.spawn = lambda coroutine: coroutine.close()
+        self.context.retention = SimpleNamespace(in_files=False)
+        self.context.directory.maddrs = lambda peer_id: []
+        self.person.averager.last_holders = SimpleNamespace(known={})
+        self.checkpoints = SimpleNamespace(versions={0: VERSION})
+        self.network = SimpleNamespace(
+            peer_id=IDS["ada"],
+            directory=self.context.directory,
+            membership=SimpleNamespace(is_removed=lambda peer_id: False),
+            daemon_alive=lambda: True,
+            daemon_silent_s=0.0,
+        )
+        entry = SimpleNamespace(store=self.store, mailbox=mailbox, run=self.room.run)
+        self.keeper = CompanyKeeper(self.person.averager, entry, self.network, self.checkpoints, lambda: False)
+        asyncio.run(self.keeper.start(alone=alone))
+
+    def hear(self, bob=None):
+        """Poll and save once, while Bob has this status, or is silent."""
+        self.person.hear({IDS["bob"]: bob} if bob else {})
+        self.keeper._poll()
+        self.keeper.save()
+
+    def bob(self, version=VERSION, *, is_leaving=False):
+        bob = self.room.people["bob"]
+        bob.record, bob.saved_version = CompanyRecord({}), version
+        bob.start()
+        return bob.status().model_copy(update={"leaving": is_leaving, "company": {IDS["ada"]: "ada"}})
+
+
+@pytest.mark.parametrize(
+    ("peers", "mailbox", "awaited"),
+    [
+        ({}, mailbox_with("ada", VERSION), ""),
+        ({}, mailbox_with("bob", VERSION - 1), ""),
+        ({}, mailbox_with("bob", VERSION + 1), "the peer that has used the mailbox last"),
+        ({}, unreachable_mailbox(), THE_OWNER),
+        (None, mailbox_with("ada", VERSION), ""),
+        (BOB, mailbox_with("bob", VERSION), ""),
+        (BOB, mailbox_with("bob", VERSION + 1), "bob"),
+        (BOB, mailbox_with("bob", VERSION - 1), "bob"),
+        (BOB, mailbox_with("ada", VERSION), "bob"),
+    ],
+    ids=[
+        "nobody has taken a turn",
+        "its own turn was not uploaded",
+        "a friend's turn is not collected yet",
+        "the mailbox is off",
+        "a home without a record",
+        "the friend's turn is collected",
+        "the friend's turn is not collected",
+        "the friend has not uploaded their turn",
+        "the friend has uploaded nothing",
+    ],
+)
+def test_mailbox_ends_the_wait_only_if_this_peer_has_the_newest_turn(tmp_path, peers, mailbox, awaited):
+    assert Resumed(tmp_path, peers, mailbox).context.awaited_company == awaited
+
+
+def test_mailbox_that_comes_back_ends_the_wait_and_the_turn_is_not_lost_meanwhile(tmp_path):
+    mailbox = unreachable_mailbox()
+    ada = Resumed(tmp_path, {}, mailbox)
+    assert ada.keeper.company.is_returning and load_company(ada.store).peers == {}
+    mailbox.is_reachable = True
+    ada.hear()
+    assert not ada.keeper.company.is_returning
+
+
+def test_script_is_overdue_only_after_its_timeout_without_anybody_to_catch_up_with(tmp_path, monkeypatch):
+    ada = Resumed(tmp_path, BOB)
+    assert ada.keeper.overdue(3600) is None and "for bob" in ada.keeper.overdue(0).what
+    later = time.monotonic() + 7200
+    monkeypatch.setattr(company_keeper, "time", SimpleNamespace(time=time.time, monotonic=lambda: later))
+    ada.hear(ada.bob(VERSION + 50))
+    assert ada.keeper.company.is_returning and ada.keeper.overdue(0) is None
+    ada.hear()
+    assert ada.keeper.overdue(3600) is None and ada.keeper.overdue(0)
+
+
+def test_peer_that_may_train_alone_says_so_and_remembers_whom_it_has_missed(tmp_path):
+    ada = Resumed(tmp_path, BOB, alone=True)
+    assert "trains without bob" in ada.events[0].text and load_company(ada.store) == CompanyRecord({}, BOB)
+
+
+@pytest.mark.parametrize("fault", [None, "no network", "daemon ended", "daemon silent"])
+def test_friend_who_falls_silent_is_missed_if_this_peer_is_the_cause(tmp_path, monkeypatch, fault):
+    ada = Resumed(tmp_path, {})
+    ada.hear(ada.bob())
+    monkeypatch.setattr(company_keeper, "lacks_network", lambda maddrs: fault == "no network")
+    ada.network.daemon_alive = lambda: fault != "daemon ended"
+    ada.network.daemon_silent_s = DEAF_S if fault == "daemon silent" else 0.0
+    ada.hear()
+    assert load_company(ada.store).missed == (BOB if fault else {})
+
+
+def test_last_peer_asks_once_for_the_checkpoint_that_lets_it_resume_alone(tmp_path):
+    ada = Resumed(tmp_path, {})
+    ada.person.version = VERSION + 1
+    ada.hear(ada.bob(VERSION + 1))
+    assert not ada.keeper.asks_for_checkpoint()
+    ada.hear(ada.bob(VERSION + 1, is_leaving=True))
+    assert load_company(ada.store).peers == BOB
+    assert ada.keeper.asks_for_checkpoint() and not ada.keeper.asks_for_checkpoint()
+    ada.checkpoints.versions = {0: VERSION + 1}
+    ada.hear()
+    assert load_company(ada.store).peers == {}
