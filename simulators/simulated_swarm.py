@@ -49,13 +49,21 @@ class World(Network):
 
 
 class Peer(peer.Peer):
-    def __init__(self, world: World, key: Keypair, holds: Collection[int] | None = None, **options: Any) -> None:
-        """`holds`: its fragments, by default all. `options`: further ones of its `Averager`."""
+    def __init__(
+        self,
+        world: World,
+        key: Keypair,
+        holds: Collection[int] | None = None,
+        *,
+        disk: peer.Disk | None = None,
+        **options: Any,
+    ) -> None:
+        """`holds`: its fragments, by default all. `disk`: one to resume from. `options`: for its `Averager`."""
         everything = range(len(world.layouts))
         super().__init__(
             world.around,
             key,
-            peer.Disk(),
+            disk or peer.Disk(),
             name=f"p{len(world.peers)}",
             keep=FULL_RETENTION,
             tokens=100,

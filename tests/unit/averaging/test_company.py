@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarm.averaging import company
 from swarm.averaging.company import AWAKE_S, Company, CompanyRecord
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
@@ -92,9 +93,9 @@ class Person:
     def trains(self):
         return self.company is not None and not self.company.is_returning
 
-    def start(self):
+    def start(self, statuses=()):
         self.is_leaving, self.version = False, self.saved_version
-        self._alive, self._heard = {}, {}
+        self._alive, self._heard = dict(statuses), {}
         directory = SimpleNamespace(
             alive=lambda: self._alive, silent=lambda: {p: s for p, s in self._heard.items() if p not in self._alive}
         )
@@ -330,3 +331,133 @@ def test_company_of_a_large_swarm_is_bounded_and_still_ends_with_one_last_peer()
     for name in NAMES:
         room.stop(name)
     assert room.training_alone(*NAMES) == {NAMES[-1]}
+
+
+def test_statuses_that_have_waited_in_a_buffer_do_not_make_a_sleeper_the_last():
+    room = evening("owner", "ada")
+    ada, buffered = room.people["ada"], {IDS["owner"]: room.people["owner"].status()}
+    ada.is_asleep = True
+    room.wait(60)
+    room.stop("owner")
+    for _ in range(4):
+        room.now += TICK_S
+        ada.poll(buffered)
+    ada.is_asleep = False
+    room.wait(60)
+    assert list(ada.record.peers.values()) == ["owner"]
+
+
+def test_leaving_peer_is_not_the_last_if_one_that_saw_it_leave_is_killed():
+    room = evening("owner", "ada")
+    room.people["ada"].is_leaving = True
+    room.wait(1)
+    room.kill("owner")
+    room.kill("ada")
+    assert room.training_alone("owner", "ada") == {"owner"}
+
+
+def test_peer_that_has_only_just_fallen_silent_stays_in_the_company():
+    room = evening("owner", "ada")
+    room.people["owner"].company = None
+    room.wait(TICK_S)
+    assert IDS["owner"] in room.people["ada"].record.peers
+
+
+@pytest.mark.parametrize("is_returning", [False, True])
+@pytest.mark.parametrize("knows_ada", [False, True])
+def test_leaving_peer_hands_the_turn_only_to_one_that_it_will_wait_for(is_returning, knows_ada):
+    room = evening("owner", "ada")
+    ada, last = room.people["ada"], room.people["owner"].status()
+    if is_returning:
+        ada.start()
+    ada.poll({IDS["owner"]: last.model_copy(update={"leaving": True, "company": last.company if knows_ada else {}})})
+    assert (ada.trains and not ada.record.peers) == knows_ada
+
+
+def test_peer_that_catches_up_just_after_its_friend_has_left_takes_the_turn():
+    room = evening("owner", "ada")
+    room.stop("ada")
+    room.train(10)
+    room.start("ada")
+    room.stop("owner")
+    room.people["ada"].version = 12
+    room.wait(1)
+    assert room.training() == {"ada"}
+
+
+def test_of_two_returning_peers_the_one_that_is_behind_catches_up_first():
+    room = evening("owner", "ada")
+    room.people["owner"].saved_version = 50
+    room.kill("owner", "ada")
+    room.start("owner", "ada")
+    assert room.training() == {"owner"}
+
+
+@pytest.mark.parametrize("has_vote", [False, True])
+def test_peer_that_still_has_a_vote_must_not_lack_even_one_round(monkeypatch, has_vote):
+    monkeypatch.setattr(company, "recent_contributors", lambda *arguments: [IDS["ada"]] * has_vote)
+    room = evening("owner", "ada")
+    room.stop("ada")
+    room.train(1)
+    room.start("ada")
+    assert room.people["ada"].trains != has_vote
+
+
+def test_peer_names_a_stranger_who_has_taken_its_layers_over():
+    room = evening("owner", "ada")
+    room.kill("owner", "ada")
+    room.people["bob"].record, room.people["bob"].saved_version = CompanyRecord({}), 50
+    room.start("bob")
+    room.people["ada"].start()
+    room.people["ada"].averager.synchroniser.sources.has_only_unknown_holders = lambda index: True
+    room.start("owner")
+    assert room.awaited_by("ada") == "bob" and room.people["ada"].company.strangers_ahead
+
+
+@pytest.mark.parametrize("name", ["owner", "ada"])
+def test_only_the_owner_need_not_wait_with_a_rollback_to_apply(monkeypatch, name):
+    room = evening("owner", "ada")
+    room.kill("owner", "ada")
+    monkeypatch.setattr(type(NO_CONTROL), "is_rolled_back_by", lambda control, amendment: True)
+    assert room.training_alone(name) == {name} & {"owner"}
+
+
+def test_removed_peer_leaves_the_company_even_if_it_was_missed():
+    room = evening("owner", "ada")
+    room.people["owner"].is_cut_off = True
+    room.stop("ada")
+    room.removed.add(IDS["ada"])
+    room.wait(1)
+    assert room.people["owner"].record.peers == {}
+
+
+def test_newcomer_also_waits_for_the_holder_that_it_has_met():
+    room = evening("owner", "ada")
+    room.stop("owner")
+    room.people["bob"].start({IDS["ada"]: room.people["ada"].status()})
+    assert set(room.people["bob"].company.peers.values()) == {"the run's owner", "ada"}
+
+
+def test_nobody_waits_for_an_owner_who_only_collects_the_result():
+    room = evening("owner", "ada")
+    ada, collector = room.people["ada"], room.people["owner"].status().model_copy(update={"collects": True})
+    room.stop("owner")
+    ada.poll({IDS["owner"]: collector})
+    assert ada.record.peers == {}
+
+
+def test_last_peer_of_a_large_swarm_need_not_be_in_the_company_of_one_that_left():
+    room = evening(*NAMES)
+    [last, *_] = [name for name in NAMES[1:] if IDS[name] not in room.people["owner"].record.peers]
+    leaving = room.people["owner"].status().model_copy(update={"leaving": True})
+    room.people[last].poll({IDS["owner"]: leaving})
+    assert IDS["owner"] not in room.people[last].record.peers
+
+
+def test_peer_that_catches_up_with_one_friend_does_not_count_another_as_absent():
+    room = evening("owner", "ada", "bob")
+    room.stop("ada")
+    room.stop("owner")
+    room.train(10)
+    room.start("ada")
+    assert room.awaited_by("ada") == "bob" and not room.people["ada"].company.absent

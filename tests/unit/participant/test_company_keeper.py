@@ -30,7 +30,7 @@ def unreachable_mailbox():
 class Resumed:
     """Ada's peer, started from a checkpoint with this company."""
 
-    def __init__(self, folder, peers, mailbox=None, *, alone=False):
+    def __init__(self, folder, peers, mailbox=None, *, alone=False, fragments=1):
         self.room = Room()
         self.person = self.room.people["ada"]
         self.person.saved_version = VERSION
@@ -53,7 +53,7 @@ class Resumed:
             daemon_alive=lambda: True,
             daemon_silent_s=0.0,
         )
-        entry = SimpleNamespace(store=self.store, mailbox=mailbox, run=self.room.run)
+        entry = SimpleNamespace(store=self.store, mailbox=mailbox, run=SimpleNamespace(fragments=fragments))
         self.keeper = CompanyKeeper(self.person.averager, entry, self.network, self.checkpoints, lambda: False)
         asyncio.run(self.keeper.start(alone=alone))
 
@@ -146,3 +146,18 @@ def test_last_peer_asks_once_for_the_checkpoint_that_lets_it_resume_alone(tmp_pa
     ada.checkpoints.versions = {0: VERSION + 1}
     ada.hear()
     assert load_company(ada.store).peers == {}
+
+
+def test_no_checkpoint_is_needed_while_others_train_or_if_every_round_is_on_disk(tmp_path):
+    ada = Resumed(tmp_path, {})
+    ada.person.version = VERSION + 1
+    ada.hear(ada.bob(VERSION + 1))
+    ada.hear(ada.bob(VERSION + 1, is_leaving=True))
+    ada.keeper.company.peers = {IDS["cy"]: "cy"}
+    assert not ada.keeper.asks_for_checkpoint()
+    ada.keeper.company.peers, ada.context.retention.in_files = {}, True
+    assert not ada.keeper.asks_for_checkpoint()
+
+
+def test_stage_that_left_last_does_not_wait_for_the_mailbox(tmp_path):
+    assert not Resumed(tmp_path, {}, unreachable_mailbox(), fragments=2).keeper.company.is_returning

@@ -64,6 +64,18 @@ def test_owner_who_finishes_without_absent_members_goes_on_after_their_timeout(w
     assert wait.poll(may_ask=False) is None and peer.company.go_alone.called == goes_alone
 
 
+def test_friend_who_finishes_without_absent_members_does_not_train_alone():
+    peer, wait = waiting_peer(waited_s=600, finish_without_absent=True)
+    peer.is_owner = False
+    assert wait.poll(may_ask=False) and not peer.company.go_alone.called
+
+
+def test_wait_for_a_friends_text_keeps_its_own_timeout():
+    peer, wait = waiting_peer()
+    peer.text_balance = SimpleNamespace(awaited=["ada"])
+    assert wait.poll(may_ask=False) is None
+
+
 def test_peer_of_a_further_gpu_waits_for_as_long_as_the_first_one(tmp_path):
     config = every_gpu._follower(PeerConfig(rebuild=True), mock.MagicMock(), tmp_path, "cuda:1")
     peer, _ = waiting_peer()

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from simulators.simulated_swarm import Peer, World, play
-from swarm.averaging.spares import rebuild
+from swarm.averaging.spares import last_holders, rebuild
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.averaging.spares.rebuild import interpolate_blocks, of_block
 from swarm.averaging.state import policy
@@ -378,6 +378,51 @@ def test_swarm_waits_for_the_holder_until_the_owner_asks_to_rebuild(make_run, ke
     play(scenario())
 
 
+def test_any_holder_can_ask_to_rebuild_in_a_run_without_an_owner(make_run, keys):
+    async def scenario():
+        world, peers = await lose_the_middle(make_run, keys)
+        peers[2].averager.last_holders.rebuilds = True
+        newcomer = joining(world, keys[4], (1,), rebuilds=False)
+        await asyncio.wait_for(newcomer.averager.sync_all(), 5 * rebuild.LOST_AFTER_S)
+        assert newcomer.averager.rebuilt == [1]
+
+    play(scenario())
+
+
+def test_only_one_left_waits_before_it_takes_the_lost_layers_itself(make_run, keys):
+    async def scenario():
+        world, peers = await lose_the_middle(make_run, keys)
+        peers[0].save()
+        known = peers[0].averager.last_holders.known
+        for peer in peers:
+            await peer.kill()
+        await asyncio.sleep(10)
+        again = joining(world, keys[0], (0, 1), rebuilds=False, disk=peers[0].disk)
+        again.averager.last_holders.known = known
+        task = asyncio.create_task(again.averager.sync_all())
+        await asyncio.sleep(3 * rebuild.LOST_AFTER_S)
+        assert not task.done() and AWAITED in words(again)
+        task.cancel()
+
+    play(scenario())
+
+
+def test_returning_holder_goes_on_from_its_own_checkpoint_however_old(make_run, keys):
+    async def scenario():
+        world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=11)
+        await until(lambda: peers[1].tip_of(1)[0])
+        peers[1].save()
+        [saved] = peers[1].averager.states()
+        await asyncio.sleep(60)
+        await peers[1].kill()
+        await settled(peers)
+        again = joining(world, keys[1], (1,), rebuilds=False, disk=peers[1].disk)
+        await asyncio.wait_for(again.averager.sync_all(), 3 * rebuild.LOST_AFTER_S)
+        assert not again.averager.last_holders.awaited and again.averager.states()[0].digest == saved.digest
+
+    play(scenario())
+
+
 def test_waiting_newcomer_does_not_take_the_run_for_a_new_one_when_all_others_are_gone(make_run, keys):
     async def scenario():
         world, peers = await lose_the_middle(make_run, keys)
@@ -436,6 +481,16 @@ def test_layers_that_are_lost_in_the_first_round_are_rebuilt_unasked(make_run, k
         newcomer = joining(world, keys[4], (1,), rebuilds=False)
         await newcomer.averager.sync_all()
         assert newcomer.averager.rebuilt == [1]
+
+    play(scenario())
+
+
+def test_first_round_is_not_rebuilt_unasked_if_it_is_much_of_the_run(make_run, keys, monkeypatch):
+    monkeypatch.setattr(last_holders, "YOUNG_SHARE", 1e-9)
+
+    async def scenario():
+        _, peers = await lose_the_middle(make_run, keys, after_s=2.0)
+        assert peers[0].tip_of(0)[0] == 1 and AWAITED in words(peers[0])
 
     play(scenario())
 
