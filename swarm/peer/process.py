@@ -159,8 +159,8 @@ def _damage_of(participant: Participant) -> str:
 
 
 def _leaving_text(unsaved_tokens: int) -> str:
-    text = "saving its work; Ctrl+C again stops at once"
-    return f"{text}, and loses up to {format_count(unsaved_tokens)} tokens of training" if unsaved_tokens else text
+    text = "saving its work; a second Ctrl+C would lose the optimizer's state"
+    return f"{text} and up to {format_count(unsaved_tokens)} tokens of training" if unsaved_tokens else text
 
 
 def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
@@ -467,7 +467,7 @@ class Peer:
                 participant.set_limits(self._steering.config)
                 time.sleep(POLL_S)
                 if not participant.network.daemon_alive():
-                    self._shut_down(participant, participant.stop_and_save)
+                    self._stop_and_save(participant)
                     self._stop.follows()
                 if self._stop.asked:
                     break
@@ -499,12 +499,17 @@ class Peer:
 
     def _leave(self, participant: Participant) -> None:
         """Save first, and say so, since the last round of a large model takes far longer."""
-        self._shut_down(participant, participant.stop_and_save)
+        self._stop_and_save(participant)
         is_announced = self._announce_if_saved(participant)
         self._shut_down(participant, participant.leave)
         save_last_checkpoint(participant, participant.config, self._bus, self._stop)
         if not is_announced:
             self._announce_if_saved(participant)
+
+    def _stop_and_save(self, participant: Participant) -> None:
+        if participant.trainer is not None and (self._stop.asked or not participant.network.daemon_alive()):
+            participant.trainer.hurry()
+        self._shut_down(participant, participant.stop_and_save)
 
     def _announce_if_saved(self, participant: Participant) -> bool:
         is_wanted = self._stop.asked or self._steering.pause_reason()

@@ -150,7 +150,9 @@ def panel(status: UiState, width: int, *, verbose: bool = False) -> RenderableTy
         rows.add_row(label, Text(fold_fields(text, width - FRAME - LABEL), "yellow" if label == "warning" else ""))
     ready = status.ready
     title = printable(f"{ready.model or 'swarm'}  {ready.run_id}") if ready else "swarm"
-    keys = "Ctrl+C again stops at once" if status.activity.state == "leaving" else "Ctrl+C stops this peer"
+    keys = "Ctrl+C stops this peer"
+    if status.activity.state == "leaving":
+        keys = "Ctrl+C again stops at once" if any(check.name == "saved" for check in status.checks) else ""
     if status.left is not None:
         keys = "the same command resumes the run" if status.left == TOLD_TO_STOP and not status.complete else ""
     return Panel(Group(*parts, rows), title=Text(title), subtitle=Text(keys) if keys else None, width=width)

@@ -1,6 +1,7 @@
 """Real peers save their work before their last round, however they are stopped."""
 
 import contextlib
+import functools
 import json
 import shutil
 import signal
@@ -10,9 +11,12 @@ import sys
 import psutil
 import pytest
 
+from simulators import forked
 from swarm.participant import base
+from swarm.train.loop import trainer
 from swarm.train.storage import autosave, checkpoint
 from swarm.train.storage.paused import PausedState
+from tests.cheap_peers import cheap_peer
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run
 from tests.swarm.test_result import wait_for, wait_for_exit
 
@@ -40,6 +44,11 @@ def signal_job(pid):
     for process in [*job.children(recursive=True), job]:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.terminate()
+
+
+def peer_that_would_wait_an_hour_for_microbatches(arguments):
+    trainer.DRAIN_S = trainer.QUIET_S = 3600.0
+    return cheap_peer(arguments)
 
 
 def test_a_kill_at_any_point_of_the_last_round_leaves_each_token_counted_once(tmp_path, monkeypatch):
@@ -100,8 +109,24 @@ def test_a_peer_that_has_left_does_not_keep_saving_the_rounds_of_others(tmp_path
         assert checkpoint.all_checkpoints(peer.entry.store.checkpoints) == saved
 
 
-def test_stages_whose_whole_job_is_signaled_save_and_exit_with_0(tmp_path):
+def test_a_peer_whose_daemon_has_ended_keeps_its_work_for_a_round_with_its_friend(tmp_path, monkeypatch):
+    with peers_in_process() as make:
+        friend = make(tmp_path / "friend", new_swarm=True, run=str(write_run(tmp_path, averaging=RARE_ROUNDS)))
+        friend.join()
+        friend.participant.start_averaging()
+        leaver = make(tmp_path / "home", initial_peers=friend.maddrs)
+        leaver.join()
+        peer = leaver.participant
+        peer.start()
+        wait_until(lambda: peer.trainer.tokens > 0, timeout_s=60, what="a step")
+        monkeypatch.setattr(peer.network, "daemon_alive", lambda: False)
+        peer.leave()
+        assert peer.is_saved and list(peer.averager.pending()) == [peer.trainer.tokens] * 2
+
+
+def test_stages_whose_whole_job_is_signaled_save_at_once_and_exit_with_0(tmp_path):
     with Swarm(tmp_path) as swarm:
+        swarm._launch = functools.partial(forked.Forked, peer_that_would_wait_an_hour_for_microbatches)
         first = swarm.start_peer("--new-swarm", "--run", str(write_run(tmp_path, averaging=QUICK)), "--fragments=0:1")
         wait_for(swarm, lambda: "ready" in first.newest)
         second = swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"), "--fragments=1:2")

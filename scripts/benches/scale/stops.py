@@ -118,6 +118,15 @@ def saved_steps(folder: Path) -> list[int]:
     return [fragment["steps"] for manifest in manifests for fragment in manifest["fragments"].values()]
 
 
+def seconds_until_safe(folder: Path, began: float) -> float | None:
+    """When the peer has said that it is safe to switch off."""
+    [journal] = folder.glob("home/runs/*/events.jsonl")
+    times = [
+        event["time"] for event in map(json.loads, journal.read_bytes().splitlines()) if event.get("name") == "saved"
+    ]
+    return round(times[-1] - began, 2) if times and times[-1] > began else None
+
+
 def try_ways(work: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
     (work / "run.yaml").write_text(yaml.safe_dump(RUN), encoding="utf-8")
     friend, folder = work / "friend", work / "peer"
@@ -143,7 +152,7 @@ def try_ways(work: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
             code = process.wait()
             (folder / "slow").unlink()
             result = {"way": way, "exit_code": code, "seconds": round(time.time() - began, 1)}
-            result["said_safe"] = any(event["name"] == "saved" for event in events(folder, "check"))
+            result["seconds_until_safe"] = seconds_until_safe(folder, began)
             results.append(result | {"saved_steps": saved_steps(folder)})
     return results
 
@@ -157,7 +166,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         results = try_ways(Path(folder), parser.parse_args(argv))
     for result in results:
         print(json.dumps(result))
-    is_clean = (one["exit_code"] == 0 and one["said_safe"] and all(one["resumed_steps"]) for one in results)
+    is_clean = (one["exit_code"] == 0 and one["seconds_until_safe"] and all(one["resumed_steps"]) for one in results)
     return int(not all(is_clean) or any(one["saved_steps"] != one["resumed_steps"] for one in results))
 
 

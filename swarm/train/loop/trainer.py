@@ -44,6 +44,8 @@ WAIT_S = 0.01
 """how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
 DRAIN_S = 15.0
 """How long a leaving peer waits for other peers' microbatches that are still in flight here"""
+HURRIED_DRAIN_S = 3.0
+"""The same if it may soon be killed. It can save only afterwards, and a container is given 10 s by default"""
 QUIET_S = 1.5
 """A leaving stage waits until no microbatch has arrived for this long. Other peers may leave at the same time, and
 still need this one for their microbatches in flight"""
@@ -137,6 +139,7 @@ class Trainer(TrainingMeter):
         """Far below those of the microbatches that train"""
         self._worked_at = 0.0
         self._left_at: float | None = None
+        self._drain_s = DRAIN_S
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run_thread, name="training", daemon=True)
 
@@ -145,13 +148,17 @@ class Trainer(TrainingMeter):
         if self._stream is not None and not self.is_whole_model:
             self._network.run(self.start_origin(self._stream))
 
+    def hurry(self) -> None:
+        """Make `stop` wait only briefly for microbatches in flight. Those that it drops are not counted."""
+        self._drain_s = HURRIED_DRAIN_S
+
     def stop(self) -> None:
         """Finish the step and the microbatches in flight, and wait for the thread. It is safe to call twice."""
         self._left_at = time.monotonic()
         self.step.close()
         if self._thread.is_alive() and self._own_microbatches is not None:
             with contextlib.suppress(Exception):
-                self._network.run(self.stop_origin(deadline_s=DRAIN_S), timeout_s=2 * DRAIN_S)
+                self._network.run(self.stop_origin(deadline_s=self._drain_s), timeout_s=2 * self._drain_s)
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -204,9 +211,9 @@ class Trainer(TrainingMeter):
                     self.serving.run_pending_work()
                     self._train_on(self._stream.next_batch(self.serving.steps.size.rows))
         if self.is_whole_model or self._left_at is None:
-            self._drain(deadline=time.monotonic() + DRAIN_S)
+            self._drain(deadline=time.monotonic() + self._drain_s)
         else:
-            self._drain(deadline=self._left_at + DRAIN_S, quiet_s=QUIET_S)
+            self._drain(deadline=self._left_at + self._drain_s, quiet_s=QUIET_S)
 
     def _train_on(self, batch: Batch) -> None:
         steps, stage = self.serving.steps, self.step.stage

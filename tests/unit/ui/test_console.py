@@ -231,6 +231,16 @@ def test_the_last_panel_says_how_to_resume_after_a_stop(reason, has_hint):
     assert "Ctrl+C" not in stream.getvalue()
 
 
+@pytest.mark.parametrize("check", ["leaving", "saved"])
+def test_the_panel_offers_a_second_ctrl_c_only_once_the_work_is_saved(check):
+    stream = io.StringIO()
+    view = LiveView(stream)
+    for event in Activity("leaving", "after its last round"), Check(check, "its work", 0.0):
+        view.show(event, 0.0)
+    view.close()
+    assert ("Ctrl+C again" in stream.getvalue()) == (check == "saved")
+
+
 def test_on_a_real_terminal_logs_come_out_whole_above_the_panel():
     master, slave = os.openpty()
     environ = {**os.environ, "PYTHONPATH": os.getcwd(), "TERM": "xterm", "COLUMNS": "100", "LINES": "40"}
