@@ -172,7 +172,7 @@ def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
             kinds = [event["event"] for event in events]
             assert kinds.count("ready") == kinds.count("left") == 1 and kinds[-1] == "left"
             checks = [e["name"] for e in ears.of(peer, "check")]
-            assert checks.pop() == "leaving"
+            assert [checks.pop(), checks.pop()] == ["saved", "leaving"]
             assert ("access" in checks) == (peer is first), "the starter is told who can join"
             checks = [name for name in checks if name not in ("page", "text", "access")]
             assert checks[:6] == ["device", "network", "reachable", "memory", "state", "training"]

@@ -293,6 +293,32 @@ def test_a_run_that_ends_while_the_peer_starts_is_no_failure(invited, tmp_path, 
     assert len(member.started) == 1 and not any(event.kind == "warning" for event in member.events)
 
 
+@pytest.mark.parametrize(("has_left", "answers"), [(True, 21), (False, 5)])
+def test_a_closed_runs_peer_is_told_to_stop_unless_its_ending_advances(
+    invited, tmp_path, monkeypatch, has_left, answers
+):
+    """Each answer takes a minute, and the peer advances during the first 16."""
+    member, minutes = Member(invited("--group"), tmp_path / "ada", monkeypatch), []
+
+    def status(*_):
+        minutes.append(len(minutes))
+        return {"has_left": has_left, "advances": min(len(minutes), 16)}
+
+    async def scenario():
+        member.send(FIRST)
+        await member.until(lambda: member.started)
+        (folder := tmp_path / "ada" / "runs" / FIRST).mkdir(parents=True)
+        (folder / "run.json").touch()
+        member.follower._on_letter(Letter(number=2, run_id=FIRST))
+        await member.until(lambda: "the last one is finished" in member.events[-1].text)
+        member.stop.asked = True
+
+    monkeypatch.setattr(follower, "status_in_run", status)
+    monkeypatch.setattr(follower.operations, "time", SimpleNamespace(monotonic=lambda: 60.0 * len(minutes)))
+    member.play(scenario)
+    assert len(minutes) == answers
+
+
 def test_a_member_starts_nothing_outside_its_hours(invited, tmp_path, monkeypatch):
     hour = (time.localtime().tm_hour + 12) % 24
     member = Member(invited("--group"), tmp_path / "ada", monkeypatch, "--hours", f"{hour}-{hour + 1}")

@@ -52,6 +52,12 @@ def test_the_first_signal_asks_and_only_a_later_ctrl_c_ends(monkeypatch, stop, f
     assert stop.child.kill.called == ends
 
 
+def test_a_signal_that_has_ended_the_daemon_first_is_awaited(monkeypatch, stop):
+    monkeypatch.setattr(time, "monotonic", lambda: 100.0)
+    monkeypatch.setattr(time, "sleep", lambda seconds: signal.raise_signal(signal.SIGTERM))
+    assert stop.follows()
+
+
 @pytest.mark.parametrize(("inherited", "stops"), [(signal.SIG_DFL, True), (signal.SIG_IGN, False)])
 def test_a_closed_terminal_stops_a_peer_unless_it_runs_under_nohup(stop, inherited, stops):
     signal.signal(signal.SIGHUP, inherited)

@@ -11,7 +11,7 @@ import pytest
 from swarm.cli import pause, stop
 from swarm.errors import SwarmError
 from swarm.host.control_socket import ControlSocket, NotRunning, Suspended, ask_peer
-from swarm.peer.supervision import peer_waits
+from swarm.peer.supervision import every_gpu, peer_waits
 from tests.waiting import wait_until
 
 HOUR_S = 3600
@@ -41,6 +41,7 @@ class LeavingPeer:
             "pause": "until swarm resume",
             "advances": min(self.now, self._advances_s),
             "is_saved": self._is_saved,
+            "is_stopping": True,
             "activity": {"state": "paused" if has_left else "leaving", "text": "after saving its work"},
             "operations": [{"text": "saving a checkpoint: 1 GB of 24 GB"}],
         }
@@ -74,6 +75,14 @@ def test_a_child_is_killed_only_if_it_stands_still(monkeypatch, tmp_path, advanc
     child = mock.Mock(poll=lambda: 0 if peer.now > 3 * HOUR_S or child.kill.called else None)
     peer_waits.finish_child(child, tmp_path)
     assert child.terminate.call_count == 1 and child.kill.called == is_killed and peer.now > advances_s
+
+
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_a_machine_is_safe_to_switch_off_only_once_the_peer_of_each_gpu_has_saved(monkeypatch, tmp_path, is_saved):
+    (tmp_path / "gpu-1").mkdir()
+    monkeypatch.setattr(every_gpu, "own_peers", lambda: {"first", "second"})
+    LeavingPeer(monkeypatch, advances_s=HOUR_S, leaves_s=3 * HOUR_S, is_saved=is_saved)
+    assert every_gpu.await_others_saved(tmp_path) == is_saved
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGSTOP")

@@ -26,6 +26,12 @@ def source_of(folder, code):
     return RewardSource.read(f"{folder}/mine.py:score")
 
 
+def test_a_signal_to_the_whole_job_does_not_fail_the_last_step(tmp_path):
+    code = "import signal\ndef score(completions):\n    signal.raise_signal(signal.SIGTERM)\n    return [1, 2]\n"
+    with contextlib.closing(Reward(source_of(tmp_path, code))) as reward:
+        assert reward.score(ANSWERS) == [1.0, 2.0]
+
+
 def test_a_function_gets_its_arguments_and_may_print_and_import_its_neighbours(tmp_path):
     (tmp_path / "helper.py").write_text("TEN = 10")
     source = source_of(
