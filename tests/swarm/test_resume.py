@@ -1,5 +1,6 @@
 """Peers, and whole swarms, that were switched off come back from their checkpoints and go on."""
 
+import json
 import logging
 import os
 import shutil
@@ -64,6 +65,12 @@ def wait_for_rounds(peers: list[InProcessPeer], *, contributors: int = 1) -> Non
 
 def versions(peer: InProcessPeer) -> list[int]:
     return [version for version, _ in peer.tips()]
+
+
+def saved_versions(peer: InProcessPeer) -> list[int]:
+    """In its newest checkpoint."""
+    manifest = max(peer.participant.entry.store.checkpoints.glob("*/manifest.json"))
+    return [fragment["version"] for fragment in json.loads(manifest.read_bytes())["fragments"]]
 
 
 def leave(*peers: InProcessPeer) -> None:
@@ -178,7 +185,7 @@ def test_a_checkpoint_that_cannot_be_written_is_a_warning_and_training_goes_on(t
         wait_for_rounds([peer])
         folder.unlink()
         leave(peer)
-        assert len(list(folder.iterdir())) == 1, "the next one is written"
+        assert saved_versions(peer) == versions(peer), "the next one is written"
 
 
 @pytest.mark.slow
@@ -190,7 +197,6 @@ def test_a_full_disk_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
     try:
         with peers_in_process() as make:
             [peer] = start_swarm(make, tmp_path, 1)
-            before = set(home.glob("runs/*/checkpoints/*/manifest.json"))  # of the run's start
             filler = home / "films"
             with pytest.raises(OSError), open(filler, "wb") as file:
                 while True:
@@ -202,7 +208,7 @@ def test_a_full_disk_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
             wait_for_rounds([peer])
             filler.unlink()
             leave(peer)
-            assert len(set(home.glob("runs/*/checkpoints/*/manifest.json")) - before) == 1
+            assert saved_versions(peer) == versions(peer)
     finally:
         assert os.system(f"umount {home}") == 0
 
