@@ -366,7 +366,7 @@ def test_swarm_waits_for_the_holder_until_the_owner_asks_to_rebuild(make_run, ke
         await asyncio.sleep(5 * rebuild.LOST_AFTER_S)
         assert not task.done() and AWAITED in words(newcomer) and AWAITED in words(owner)
         owner.averager.last_holders.rebuilds = True
-        await task
+        await asyncio.wait_for(task, 5 * rebuild.LOST_AFTER_S)
         assert newcomer.averager.rebuilt == [1]
         newcomer.start()
         await asyncio.sleep(10)
@@ -450,6 +450,9 @@ def test_others_do_not_train_against_a_holder_that_has_begun_with_the_initial_we
         peers[0].averager.last_holders.rebuilds = True
         await asyncio.sleep(10)
         assert peers[0].averager.may_train() and peers[2].averager.may_train()
+        await peers[0].kill()
+        await asyncio.sleep(10)
+        assert 1 not in peers[2].averager.last_holders.awaited, "the new holder stays accepted"
 
     play(scenario())
 
@@ -479,7 +482,7 @@ def test_layers_that_are_lost_in_the_first_round_are_rebuilt_unasked(make_run, k
         world, peers = await lose_the_middle(make_run, keys, after_s=2.0, has_owner=True)
         assert peers[0].tip_of(0)[0] == 1
         newcomer = joining(world, keys[4], (1,), rebuilds=False)
-        await newcomer.averager.sync_all()
+        await asyncio.wait_for(newcomer.averager.sync_all(), 5 * rebuild.LOST_AFTER_S)
         assert newcomer.averager.rebuilt == [1]
 
     play(scenario())
@@ -511,7 +514,7 @@ def test_layers_are_rebuilt_unasked_while_their_first_copy_is_still_under_way(ma
         await peers[1].kill()
         await settled(peers)
         newcomer = joining(world, keys[4], (1,), rebuilds=False)
-        await newcomer.averager.sync_all()
+        await asyncio.wait_for(newcomer.averager.sync_all(), 5 * rebuild.LOST_AFTER_S)
         assert newcomer.averager.rebuilt == [1]
 
     play(scenario())
