@@ -169,8 +169,7 @@ class Dashboard:
             found = page_data(status, curve, {}, rows, blocks=recalled.view.blocks, recalled=recalled)
         else:
             rows = contributor_rows(*peer.contributors(), most=MAX_ROWS)
-            statuses = {} if last else peer.alive_statuses
-            found = page_data(status, curve, statuses, rows, blocks=peer.blocks, recalled=recalled)
+            found = page_data(status, curve, peer.alive_statuses, rows, blocks=peer.blocks, recalled=recalled)
         return dict(json_safe(found | {"stored_ending": ending and ending.as_json(), "is_last": last is not None}))
 
     def lines(self) -> list[str]:
