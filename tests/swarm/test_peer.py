@@ -182,8 +182,8 @@ def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
                 versions = [e["version"] for e in ears.of(peer, "round") if e["fragment"] == fragment]
                 assert versions == list(range(versions[0], versions[0] + len(versions)))
 
-        # both are off; each comes back alone, from its own checkpoint, with no arguments at all
-        again = [swarm.start_peer(number=peer.number) for peer in (first, second)]
+        # both are off; each comes back alone, from its own checkpoint, and the last to leave needs no arguments
+        again = [swarm.start_peer(number=first.number), swarm.start_peer("--alone", number=second.number)]
         ready(swarm, *again)
         for old, new in zip((first, second), again, strict=True):
             assert new.last("ready", "peer_id") == old.last("ready", "peer_id")
