@@ -194,7 +194,8 @@ class Company:
             if peer_id in needed and not (status.is_returning and self._is_level_with(status))
         ]
         strangers = self.strangers_ahead = self._strangers_ahead(trainers)
-        is_newest = not (absent or unready) or self._has_met_trainer(statuses)
+        holders = {peer_id: needed[peer_id] for peer_id in self._later_holders(statuses) if peer_id in needed}
+        is_newest = not (absent or unready) or (self._has_met_trainer(statuses) and not holders)
         if (is_newest and not strangers) or self._rolls_back():
             self.release()
             return
@@ -204,8 +205,20 @@ class Company:
             for peer_id, status in trainers.items()
             if not status.is_returning and (peer_id in known or self._context.run.is_private)
         ]
-        self.absent = strangers or ({} if coming else absent)
-        self._wait_for(strangers.values() or coming or absent.values() or unready)
+        absent_holders = {peer_id: name for peer_id, name in holders.items() if peer_id in absent}
+        self.absent = strangers or absent_holders or ({} if coming else absent)
+        self._wait_for(self.absent.values() or coming or unready)
+
+    def _later_holders(self, statuses: Mapping[str, Status]) -> list[str]:
+        """Those that held this peer's layers after it, and have left no copy. Other stages cannot stand in for them."""
+        uncopied = {
+            state.fragment
+            for state in self._averager.states()
+            if state.tokens and state.fragment not in self._averager.rebuilt and not _is_copied(state, statuses)
+        }
+        vacancies = [vacancy for status in statuses.values() for vacancy in status.vacancies]
+        holders = [vacancy.peer_id for vacancy in vacancies if uncopied.intersection(vacancy.fragments)]
+        return [peer_id for peer_id in holders if peer_id not in statuses or not statuses[peer_id].held()]
 
     def _strangers_ahead(self, trainers: Mapping[str, Status]) -> Names:
         """In an open run, a newcomer may have taken this peer's layers over."""
@@ -246,6 +259,11 @@ class Company:
 
     def _wait_for(self, names: Iterable[str]) -> None:
         self._context.awaited_company = format_names(names)
+
+
+def _is_copied(state: GlobalState, statuses: Mapping[str, Status]) -> bool:
+    copies = [status.spare(state.fragment) for status in statuses.values()]
+    return any(copy is not None and copy.tokens >= state.tokens for copy in copies)
 
 
 def _is_trainer(status: Status) -> bool:

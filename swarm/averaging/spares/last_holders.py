@@ -103,7 +103,8 @@ class LastHolders:
         is_whole = True
         for index in sorted(set(range(len(self._specs))) - own.keys()):
             holders = {p: tip.tokens for p, status in statuses.items() if (tip := status.tip(index)) is not None}
-            if holder := self._successor(index, holders, 0 if self._is_asked(statuses) else trained):
+            returning = {peer_id for peer_id in holders if statuses[peer_id].is_returning}
+            if holder := self._successor(index, holders, returning, 0 if self._is_asked(statuses) else trained):
                 known[index] = Holder(holder, statuses[holder].name)
             elif trained or index in self.known:
                 known[index] = self.known.get(index, UNKNOWN_HOLDER)
@@ -121,15 +122,16 @@ class LastHolders:
         self.awaited = {index: known[index] for index in unusable if not self._may_be_lost(index, statuses)}
         self.must_pause = not held.isdisjoint(self.awaited)
 
-    def _successor(self, index: int, holders: Mapping[str, int], trained: int) -> str | None:
-        """The live holder to remember. One that has begun with the initial weights does not replace a trained one."""
+    def _successor(self, index: int, holders: Mapping[str, int], returning: set[str], trained: int) -> str | None:
+        """The live holder to remember. One that has begun with the initial weights does not replace a trained one, and
+        neither does a `returning` one, which may be waiting for it."""
         last = self.known.get(index)
         if last is not None and last.peer_id in holders:
             return last.peer_id
         furthest = max(holders, key=holders.__getitem__, default=None)
         if furthest is None or last is None or (last == UNKNOWN_HOLDER and holders[furthest]):
             return furthest
-        return None if _is_outdated(holders[furthest], trained) else furthest
+        return None if _is_outdated(holders[furthest], trained) or holders.keys() <= returning else furthest
 
     def _check_own(self, own: Mapping[int, GlobalState], statuses: Mapping[str, Status]) -> None:
         """What a peer does while it joins: it must not bring unusable weights into the swarm."""

@@ -296,7 +296,7 @@ def waiting_activity(averager: Averager, own: Status, others: Mapping[str, Statu
         return Activity("waiting", f"for {holders.describe()}")
     if activity := standby_activity(averager):
         return activity
-    working = {peer_id: status for peer_id, status in others.items() if not status.is_stuck}
+    working = {peer_id: status for peer_id, status in others.items() if not (status.is_stuck or status.is_returning)}
     missing = missing_fragments(averager.context.run.fragments, averager.held(), working)
     if not missing:
         return None
@@ -304,7 +304,7 @@ def waiting_activity(averager: Averager, own: Status, others: Mapping[str, Statu
         return activity
     awaited = f"for a peer with {format_stage(missing, blocks)}"
     last = {holders.known[index] for index in missing if index in holders.known} - {UNKNOWN_HOLDER}
-    stuck = {status.name for status in others.values() if not status.held().keys().isdisjoint(missing)}
+    stuck = {status.name for status in others.values() if status.is_stuck and status.held().keys() & set(missing)}
     if stuck:
         return Activity("waiting", f"{awaited}, since the training of {format_names(stuck)} hangs")
     return Activity("waiting", f"{awaited}, such as {format_names(one.name for one in last)}" if last else awaited)

@@ -9,7 +9,7 @@ from swarm.averaging.company import AWAKE_S, Company, CompanyRecord
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import MAX_COMPANY, Status, Tip
+from swarm.network.wire.records import MAX_COMPANY, Spare, Status, Tip, Vacancy
 
 NAMES = ["owner", "ada", "bob", "cy", *(f"volunteer{number}" for number in range(12))]
 IDS = {name: Keypair(bytes([number]) * 32).peer_id for number, name in enumerate(NAMES, start=1)}
@@ -111,6 +111,7 @@ class Person:
             context=self.context,
             states=lambda: [self._state()],
             held=lambda: [0],
+            rebuilt=[],
             synchroniser=SimpleNamespace(sources=SimpleNamespace(has_only_unknown_holders=lambda index: False)),
             swarm_tokens=lambda: self._state().tokens,
             total_tokens=lambda: TOTAL_TOKENS,
@@ -461,3 +462,21 @@ def test_peer_that_catches_up_with_one_friend_does_not_count_another_as_absent()
     room.train(10)
     room.start("ada")
     assert room.awaited_by("ada") == "bob" and not room.people["ada"].company.absent
+
+
+@pytest.mark.parametrize(
+    ("holder", "copied_rounds", "awaited"), [("bob", 0, "bob"), ("bob", 1, "bob"), ("bob", 2, ""), ("ada", 0, "")]
+)
+def test_other_stage_ends_the_wait_only_if_no_later_holder_is_missing(holder, copied_rounds, awaited):
+    room = evening("owner", "ada", "bob")
+    room.stop("ada")
+    ada, owner = room.people["ada"], room.people["owner"].status()
+    copy = Tip(version=copied_rounds, digest="0" * 64, tokens=copied_rounds * ROUND_TOKENS)
+    stage = {
+        "tips": [None, *owner.tips],
+        "vacancies": [Vacancy(peer_id=IDS[holder], name=holder, fragments=[0])],
+        "spares": [Spare(fragment=0, tip=copy)] if copied_rounds else [],
+    }
+    ada.start()
+    ada.poll({IDS["owner"]: owner.model_copy(update=stage)})
+    assert room.awaited_by("ada") == awaited and bool(ada.company.absent) == bool(awaited)

@@ -15,7 +15,9 @@ def problem_of(seed):
     return outcome_of(draw_returns(seed), kind=ReturnScenario).problem
 
 
-@pytest.mark.parametrize("seed", [68, 164], ids=["two return long before the last", "a stranger has taken over"])
+@pytest.mark.parametrize(
+    "seed", [68, 164, 48], ids=["two return long before the last", "a stranger has taken over", "a twin left later"]
+)
 def test_invariants_hold(seed):
     assert not problem_of(seed), f"see it with: scripts/faults.py --returns --seed {seed}"
 
