@@ -58,6 +58,10 @@ class NewerFormat(ConfigError):
     """A run needs a newer version of swarm."""
 
 
+class PluginError(ConfigError):
+    """A method, an inner optimizer or a codec that a run names is not installed, or does not work."""
+
+
 class JoinError(SwarmError):
     pass
 

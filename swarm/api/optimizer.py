@@ -38,6 +38,14 @@ class Optimizer(torch.optim.Optimizer):
         run_name: Name of a new run. Default: the class of the model.
         private: Whether a new run admits only invited peers.
         steps_per_round: The fewest steps between two rounds of a new run. Default: 4 to 50, depending on `steps`.
+        method: Name of a new run's method: `local`, or a plug-in (docs/extending.md).
+        method_options: Keyword arguments of that plug-in.
+        codec: Name of the plug-in that encodes a new run's rounds.
+        codec_options: Keyword arguments of that plug-in.
+        bits: Bits per value in the rounds of a new run: 1, 2, 3, 4, 8 or 32.
+        outer_learning_rate: Learning rate of the outer step. With this or `outer_momentum`, a new run is DiLoCo at a
+            fixed pace: `steps` and `steps_per_round` then count the steps of all peers together.
+        outer_momentum: Nesterov momentum of the outer step.
         progress: Print the state of the run on stderr. Warnings are always printed.
         **options: These options of `swarm peer`: `home`, `name`, `run_id`, `listen`, `announce`, `open_port`,
             `rendezvous`, `relay`, `mdns`, `no_introductions`, `max_upload`, `join_timeout_s`, `no_key` and `alone`.
@@ -66,13 +74,31 @@ class Optimizer(torch.optim.Optimizer):
         run_name: str | None = None,
         private: bool = True,
         steps_per_round: int | None = None,
+        method: str = "local",
+        method_options: dict[str, Any] | None = None,
+        codec: str | None = None,
+        codec_options: dict[str, Any] | None = None,
+        bits: int = 4,
+        outer_learning_rate: float | None = None,
+        outer_momentum: float | None = None,
         progress: bool = True,
         **options: Any,
     ) -> None:
         # the base class is not initialized, since parameter groups, state and hooks are the wrapped optimizer's
         self.optimizer: torch.optim.Optimizer = optimizer.optimizer if isinstance(optimizer, Optimizer) else optimizer
         config, tensors = peer_config(join, options), SharedTensors(model, self.optimizer)
-        draft = draft_run(tensors, name=run_name, steps=steps, round_steps=steps_per_round, private=private)
+        averaging = {
+            "mode": method,
+            "method_options": method_options or {},
+            "codec": codec,
+            "codec_options": codec_options or {},
+            "bits": bits,
+            "outer_learning_rate": outer_learning_rate,
+            "outer_momentum": outer_momentum,
+        }
+        draft = draft_run(
+            tensors, name=run_name, steps=steps, round_steps=steps_per_round, private=private, **averaging
+        )
         if start_step is not None and (type(start_step) is not int or start_step < 0):
             raise ConfigError("start_step must be a non-negative integer", why=f"got {start_step!r}")
         self._peer = LoopPeer(config, tensors, draft, scheduler, start_step=start_step, progress=progress)

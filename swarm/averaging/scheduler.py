@@ -38,6 +38,9 @@ RECONNECT_S = 20.0
 """how long a peer that wakes up alone waits for the other holders, since a round of its own would fork the history"""
 DOWNLOAD_STRETCH = 1.5
 """rounds are this much longer while a friend catches up, since each takes its donors' lines and must be replayed"""
+LONE_SLOWDOWN = 10.0
+"""A peer that keeps step estimates the time since a round from its tokens. The clock counts only if training is this
+many times slower, which still bounds the work that a crash can lose"""
 TIMED_ROUNDS = 16
 """rounds whose time is remembered"""
 
@@ -94,29 +97,13 @@ class RoundScheduler:
         """The fragments that could open a round in this tick, once a queued one has asked"""
         self.is_stalled = False
         """whether the uncommitted work of a fragment has reached its limit (lead.py); any thread may read it"""
+        self.lone_token_s = 0.0
+        """The estimated time of training one token, if the training thread calls `finish_due_rounds` after each step"""
 
     async def tick_forever(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            self._standby.tick(loop.time())
-            statuses = self._context.directory.alive()
-            is_stalled = False
-            self._ready = None
-            for fragment in list(self._fragments.values()):
-                try:
-                    if statuses and fragment.ledger.state.has_damaged_files:  # any read may have found that
-                        fragment.applier.mark_damaged("have changed on disk")
-                    fragment.applier.voters.poll(loop.time())
-                    fragment.rounds.poll()
-                    fragment.rounds.member.uplinks.is_last_chance = self._is_ending(fragment)
-                    if fragment.applier.is_final():
-                        self._discard_surplus(fragment)
-                    else:
-                        self._maybe_open(fragment, statuses, loop.time())
-                        is_stalled |= self._is_too_far_ahead(fragment, statuses, loop.time())
-                except Exception:  # a bug of ours in one round must not end all rounds
-                    log.exception("fragment %d: cannot decide whether to open a round", fragment.index)
-            self.is_stalled = is_stalled
+            statuses = self._tick()
             tick_s = DORMANT_TICK_S if self._standby.is_dormant() else TICK_S
             ticked_at = loop.time()
             upload_rate = self._context.upload_meter.bytes_per_s
@@ -124,6 +111,44 @@ class RoundScheduler:
             if statuses and loop.time() - ticked_at > ALIVE_S:
                 self._woke_at = loop.time()
                 self._context.upload_meter.on_wake(upload_rate)
+
+    def _tick(self) -> Mapping[str, Status]:
+        """Open the rounds that are due. Returns the statuses of the live peers."""
+        loop = asyncio.get_running_loop()
+        self._standby.tick(loop.time())
+        statuses = self._context.directory.alive()
+        is_stalled = False
+        self._ready = None
+        for fragment in list(self._fragments.values()):
+            try:
+                if statuses and fragment.ledger.state.has_damaged_files:  # any read may have found that
+                    fragment.applier.mark_damaged("have changed on disk")
+                fragment.applier.voters.poll(loop.time())
+                fragment.rounds.poll()
+                fragment.rounds.member.uplinks.is_last_chance = self._is_ending(fragment)
+                if fragment.applier.is_final():
+                    self._discard_surplus(fragment)
+                else:
+                    self._maybe_open(fragment, statuses, loop.time())
+                    is_stalled |= self._is_too_far_ahead(fragment, statuses, loop.time())
+            except Exception:  # a bug of ours in one round must not end all rounds
+                log.exception("fragment %d: cannot decide whether to open a round", fragment.index)
+        self.is_stalled = is_stalled
+        return statuses
+
+    def keeps_step(self) -> bool:
+        """Whether this peer's rounds fall on fixed steps, so that its run can be repeated. Any thread may call it."""
+        statuses = self._context.directory.alive().values()
+        return self.lone_token_s > 0 and not any(status.role == "trainer" for status in statuses)
+
+    async def finish_due_rounds(self) -> None:
+        """While `keeps_step`, open the rounds that are due and wait for them. It does not wait for one that has failed,
+        or that cannot be opened."""
+        while self.keeps_step():
+            self._tick()
+            if not any(map(self.is_in_round, self._fragments.values())):
+                return
+            await asyncio.sleep(TICK_S / 20)
 
     def on_status(self, peer_id: str, status: Status) -> None:
         """Handle a status from another peer."""
@@ -492,6 +517,8 @@ class RoundScheduler:
         waited_s = now - schedule.last_commit_at
         if self._context.queue.is_line_limited:  # or a slow member's upload would postpone the next round too
             waited_s += fragment.rounds.last_round_s
+        if self.keeps_step():
+            waited_s = max(fragment.ledger.pending_tokens * self.lone_token_s, waited_s / LONE_SLOWDOWN)
         is_overdue = waited_s >= self._context.run.averaging.max_round_s
         if not holders and waited_s < self._context.states.shortest_lone_round_s:
             is_overdue = False

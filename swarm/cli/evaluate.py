@@ -155,6 +155,9 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
             why="it loads a folder with its own code",
             do="export the model first (swarm export), and give that folder",
         )
+    if options.chat_template and not (options.lm_eval and asked.prompt_format.is_chat):
+        why = f"{asked.what} does not answer in a chat template" if options.lm_eval else "it is an option of --lm-eval"
+        raise ConfigError("--chat-template cannot be used", why=why, do="leave it out")
     if has_text and (options.tasks or options.compare is not None or not options.no_held_out):
         try:
             found |= measure_text(asked, options, report, warnings.append)
@@ -173,7 +176,12 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
             limit=options.questions,
             num_fewshot=options.shots,
             device=options.device,
+            as_chat=options.chat_template,
+            system_prompt=asked.prompt_format.system_prompt,
         )
+        found["lm_eval_chat_template"] = options.chat_template
+        if asked.prompt_format.is_chat and not options.chat_template:
+            warnings.append("this chat model was scored on plain text; --chat-template scores it in its template")
         if asked.prompt_format.has_bidirectional_prompt:
             causal = "lm-evaluation-harness uses a causal mask"
             warnings.append(CardNote(f"{causal}; this model was trained to read prompts in both directions"))
@@ -435,6 +443,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--raft-tasks", nargs="+", default=[], metavar="TASK", help="run only these RAFT tasks")
     parser.add_argument("--lm-eval", nargs="+", metavar="TASK", help="tasks of lm-evaluation-harness, on an export")
+    parser.add_argument("--chat-template", action="store_true", help="ask lm-eval tasks in the model's chat template")
     parser.add_argument("--shots", type=int, metavar="N", help="few-shot examples for lm-evaluation-harness")
     parser.add_argument(
         "--questions", type=positive, metavar="N", help="use only N questions per RAFT trial or lm-eval task"

@@ -2,6 +2,7 @@
 
     EncodedPart     quantized bytes, from which any range can be decoded
     WirePart        as it travels: a single zstandard frame (compress.py), which must be decompressed as a whole
+    CodedPart       as it travels if the run's codec is a plug-in, which decodes it as a whole
     SeekablePart    a result that stays on disk: the quantized bytes in many small frames
 
 A seekable part consists of
@@ -91,6 +92,16 @@ class WirePart(NamedTuple):
         quantise.check_encoded(self.open().quantised[:], *self.shape)
 
 
+class CodedPart(NamedTuple):
+    wire: Blob
+    shape: PartShape
+    unpack: Callable[[bytes, PartShape], torch.Tensor]
+
+    def open(self) -> EncodedPart:
+        """Decode it to fp32. Raises BadMessage."""
+        return EncodedPart(self.unpack(self.wire[:], self.shape).numpy().tobytes(), self.shape._replace(bits=32))
+
+
 def to_seekable(wire: Blob, shape: PartShape) -> bytes:
     """Raises BadMessage if `wire` has another size."""
     raw = memoryview(compress.from_wire(wire[:], *shape))
@@ -163,4 +174,4 @@ class SeekablePart:
         return OSError(errno.EIO, f"{self._name} is damaged")
 
 
-KeptPart = EncodedPart | WirePart | SeekablePart
+KeptPart = EncodedPart | WirePart | CodedPart | SeekablePart

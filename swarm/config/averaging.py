@@ -2,9 +2,11 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Any, Literal
 
+from swarm.config import plugins
 from swarm.config.reader import need, short_repr
+from swarm.errors import PluginError
 
 WireBits = tuple[Literal[4, 8, 32], Literal[8, 32]]
 MAX_SEATS = 48
@@ -17,7 +19,7 @@ class AveragingMethod:
 
     name: str
     implementation: str
-    """its module in averaging/methods/ and its class, as `module:Class`"""
+    """its subclass of `Method`, as `module:Class`"""
     has_inner_steps: bool = True
     """peers train with their own optimizers and average their drift; otherwise they average gradients"""
     is_exact: bool = False
@@ -48,34 +50,35 @@ class PaceTraits:
 
 FIXED_PACE = PaceTraits()
 ADAPTIVE_PACE = PaceTraits(follows_peers=True, sums_drifts=True, needs_fresh_gradients=True)
-DILOCO = AveragingMethod("DiLoCo", "diloco:DiLoCo")
-FINE_TUNE = AveragingMethod("fine-tune", "fine_tune:FineTune")
-LONG_RUN = AveragingMethod("long run", "long_run:LongRun", is_long=True)
-LOOKAHEAD = AveragingMethod("long run with lookahead", "lookahead:Lookahead", is_long=True, takes_turns=True)
-AVERAGING_METHODS = {
-    "local": DILOCO,
-    "sync": AveragingMethod(
-        "data parallelism",
-        "sync:Sync",
-        has_inner_steps=False,
-        is_exact=True,
-        is_lockstep=True,
-        wire_bits={8: (32, 32), 32: (32, 32)},
-        unsupported_keys=(
-            "averaging.first_round_tokens",
-            "averaging.whiten",
-            "averaging.adaptive",
-            "averaging.seats",
-            "averaging.min_round_s",
-            "train.optimizer",
-            "train.embedding_epsilon",
-            "train.embedding_rate",
-            "train.muon_momentum",
-            "train.vector_rate",
-        ),
+DILOCO = AveragingMethod("DiLoCo", "swarm.averaging.methods.diloco:DiLoCo")
+"""`mode: local`, unless further keys select one of the next three"""
+FINE_TUNE = AveragingMethod("fine-tune", "swarm.averaging.methods.fine_tune:FineTune")
+LONG_RUN = AveragingMethod("long run", "swarm.averaging.methods.long_run:LongRun", is_long=True)
+LOOKAHEAD = AveragingMethod(
+    "long run with lookahead", "swarm.averaging.methods.lookahead:Lookahead", is_long=True, takes_turns=True
+)
+SYNC = AveragingMethod(
+    "data parallelism",
+    "swarm.averaging.methods.sync:Sync",
+    has_inner_steps=False,
+    is_exact=True,
+    is_lockstep=True,
+    wire_bits={8: (32, 32), 32: (32, 32)},
+    unsupported_keys=(
+        "averaging.first_round_tokens",
+        "averaging.whiten",
+        "averaging.adaptive",
+        "averaging.seats",
+        "averaging.min_round_s",
+        "train.optimizer",
+        "train.embedding_epsilon",
+        "train.embedding_rate",
+        "train.muon_momentum",
+        "train.vector_rate",
     ),
-}
-"""By `averaging.mode`. With `local`, further keys select `FINE_TUNE`, `LONG_RUN` and `LOOKAHEAD`"""
+)
+ABSENT = AveragingMethod("a method that is not installed", "swarm.averaging.methods.base:Absent")
+"""It lets a peer without the plug-in describe the run"""
 
 
 @dataclass(frozen=True)
@@ -87,13 +90,14 @@ class AveragingConfig:
 
     mode: str = "local"
     """`local`: each peer makes many inner steps between two rounds. `sync`: gradients are averaged at every step in
-    fp32, exactly as in one process; for small local networks"""
+    fp32, exactly as in one process; for small local networks. Any other name is that of a [plug-in](extending.md)"""
     tokens_per_round: int = 80_000
     """Tokens that the swarm trains between two rounds of a fragment; with `mode: sync`, in one step. The default suits
     long runs: 20 inner steps of 1,024 tokens at each of four peers. Short runs from random weights learn more with
     shorter rounds, so the demo has 32,000"""
     max_round_s: float = 60.0
-    """Seconds after which a round opens even with fewer tokens"""
+    """Seconds after which a round opens even with fewer tokens. A peer that is alone on a CPU
+    [estimates them from its tokens](methods.md#repeating-a-run)"""
     bits: int = 4
     """Bits per value that rounds send: 1, 2, 3, 4, 8 or 32. Norms, biases and embeddings have more"""
     outer_learning_rate: float | None = None
@@ -145,6 +149,12 @@ class AveragingConfig:
     lookahead: bool = False
     """In a long run, peers [train ahead of the global weights](methods.md#lookahead), and rounds have one bit by
     default. New long runs get `true`"""
+    method_options: dict[str, Any] = field(default_factory=dict)
+    """Keyword arguments of a method that is a [plug-in](extending.md)"""
+    codec: str | None = None
+    """The [plug-in](extending.md) that encodes the values of rounds. Default: `quantized`, in blocks with `bits`"""
+    codec_options: dict[str, Any] = field(default_factory=dict)
+    """Keyword arguments of that plug-in"""
 
     @property
     def method(self) -> AveragingMethod:
@@ -152,7 +162,15 @@ class AveragingConfig:
             return LOOKAHEAD if self.lookahead else LONG_RUN
         if self.mode == "local" and self.adaptive:
             return FINE_TUNE
-        return AVERAGING_METHODS[self.mode]
+        try:
+            found = plugins.load("method", self.mode)
+        except PluginError:
+            return ABSENT
+        return found if isinstance(found, AveragingMethod) else ABSENT
+
+    @property
+    def has_default_codec(self) -> bool:
+        return self.codec in (None, "quantized")
 
     @property
     def diloco_keys(self) -> list[str]:
@@ -170,12 +188,16 @@ CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_
 def check_averaging(averaging: AveragingConfig) -> None:
     """Raises ConfigError that names the key."""
     mode, bits = averaging.mode, averaging.bits
-    need(
-        mode in AVERAGING_METHODS, f"averaging.mode must be {' or '.join(AVERAGING_METHODS)}", f"got {short_repr(mode)}"
-    )
+    plugins.check_choice("method", mode, averaging.method_options)
+    is_built_in = mode in plugins.built_in("method")
+    need(not (is_built_in and averaging.method_options), f"averaging.mode {mode} has no method_options")
+    if averaging.has_default_codec:
+        need(not averaging.codec_options, "averaging.codec_options needs an averaging.codec that is a plug-in")
+    else:
+        plugins.check_choice("codec", str(averaging.codec), averaging.codec_options)
+        need(bits != 32, "averaging.codec cannot be used with bits 32", "these rounds send their values as they are")
     need(mode == "local" or not averaging.long_run, "averaging.long_run requires mode local")
     need(bits in (1, 2, 3, 4, 8, 32), "averaging.bits must be 1, 2, 3, 4, 8 or 32", f"got {short_repr(bits)}")
-    need(bits == 32 or not averaging.method.is_exact, "averaging.mode sync is exact: it needs bits 32")
     need(averaging.tokens_per_round > 0, "averaging.tokens_per_round must be positive")
     need(0.1 <= averaging.max_round_s <= 86_400, "averaging.max_round_s must be 0.1 to 86400")
     rate, momentum = averaging.outer_learning_rate, averaging.outer_momentum

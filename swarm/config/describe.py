@@ -17,6 +17,7 @@ DERIVED_KEYS = {
     "model.config": "the model",
     "initial_digests": "the initial weights",
     "base_digests": "the frozen model",
+    "plugin_digests": "the plug-ins",
 }
 """Keys that the starting peer fills in, and what a change in them means to a user."""
 STORED_DATA_KEYS = ("cuts", "towers", "invitations_have_key", "held_out_by", "ignored_marks")

@@ -17,8 +17,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from swarm.config import plugins
 from swarm.config.access import MAX_TICKET_BYTES, AccessConfig
-from swarm.config.averaging import AveragingConfig, WireBits, check_averaging
+from swarm.config.averaging import AveragingConfig, AveragingMethod, WireBits, check_averaging
 from swarm.config.data import (
     DataConfig,
     PhaseConfig,
@@ -35,7 +36,7 @@ from swarm.config.loop import LoopConfig
 from swarm.config.lora import MAX_VOCABULARY, LoraConfig
 from swarm.config.migration import FORMAT, format_of, upgraded
 from swarm.config.objectives import ObjectiveSpec
-from swarm.config.optimizers import INNER_OPTIMIZERS
+from swarm.config.optimizers import optimizer_spec
 from swarm.config.peer import MAX_FRAGMENTS
 from swarm.config.reader import dataclass_from_dict, default_of, has_text_keys, load_yaml, need, short_repr
 from swarm.errors import ConfigError
@@ -81,7 +82,8 @@ class TrainConfig:
     """Sequences in one inner step of one peer"""
     optimizer: str = "adamw"
     """Optimizer of the inner steps: `adamw`, or `muon` for the matrices in the blocks. From random weights `muon`
-    needs fewer tokens, but each step takes longer. Fine-tune a model with the optimizer that it was pretrained with"""
+    needs fewer tokens, but each step takes longer. Fine-tune a model with the optimizer that it was pretrained with.
+    [Other names](extending.md#an-inner-optimizer), such as `sgd`, are those of `torch.optim` or of a plug-in"""
     learning_rate: float = 1e-3
     """Learning rate after the warm-up. It then falls on a cosine, unless there is a `plateau`"""
     final_learning_rate: float = 0.1
@@ -118,6 +120,8 @@ class TrainConfig:
     default_rate: float | None = None
     """The `learning_rate` that swarm has chosen, if the user has not. While the two are equal, the run
     [lowers a rate that harms the model](tuning.md#a-default-rate-that-does-harm)"""
+    optimizer_options: dict[str, Any] = field(default_factory=dict)
+    """Further keyword arguments of an optimizer of `torch.optim` or of a plug-in, such as `{momentum: 0.9}`"""
 
     @property
     def step_tokens(self) -> int:
@@ -203,6 +207,9 @@ class RunConfig:
     """Where the vision and audio towers of a multimodal model are: among the `extras`, or `trained` in the fragments"""
     invitations_have_key: bool = True
     """Whether invitations hold the key of a mailbox. Without it, the run has no mailbox"""
+    plugin_digests: dict[str, str] = field(default_factory=dict)
+    """Digests of what the run's [plug-ins](extending.md) compute from fixed inputs. Filled in by the peer that starts
+    the run"""
 
     def __post_init__(self) -> None:
         _check_run(self)
@@ -380,7 +387,7 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
     except ValueError, RecursionError:
         raise ConfigError("a run config from the swarm is not JSON", do="join through another peer") from None
     origin = "the swarm's run config"
-    run = run_from_dict(upgraded(document, origin=origin) if isinstance(document, dict) else document, origin=origin)
+    run = _read(upgraded(document, origin=origin) if isinstance(document, dict) else document, origin=origin)
     run = stored_as(run, text)
     if run_id is not None and run.run_id != run_id:
         raise ConfigError(
@@ -398,6 +405,45 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
 
 
 def run_from_dict(document: Any, *, origin: str) -> RunConfig:
+    """Read the settings of a new run. Unlike a stored run, it must name only installed plug-ins. Raises ConfigError."""
+    run = _read(document, origin=origin)
+    check_plugin_names(run)
+    return run
+
+
+def plugin_names(run: RunConfig) -> dict[plugins.Kind, str]:
+    return {"method": run.averaging.mode, "optimizer": run.train.optimizer, "codec": run.averaging.codec or "quantized"}
+
+
+def check_plugin_names(run: RunConfig) -> None:
+    """Raise ConfigError unless the run's method, optimizer and codec are installed, and its other settings suit them.
+    A stored run is read without this check, so that a missing plug-in does not make it unreadable."""
+    for kind, name in plugin_names(run).items():
+        plugins.find(kind, name)
+    mode, train = run.averaging.mode, run.train
+    is_method = isinstance(plugins.load("method", mode), AveragingMethod)
+    need(is_method, f"the entry point of the method {mode} must be an AveragingMethod", "see docs/extending.md")
+    _check_method(run)
+    if optimizer_spec(train.optimizer).torch_class is None:
+        need(not train.optimizer_options, f"train.optimizer {train.optimizer} has no optimizer_options")
+    else:
+        need(not train.embedding_epsilon, "train.embedding_epsilon needs train.optimizer adamw or muon")
+        why = "they are train.learning_rate and train.weight_decay"
+        has_own_keys = train.optimizer_options.keys() & {"lr", "weight_decay"}
+        need(not has_own_keys, "train.optimizer_options cannot have lr or weight_decay", why)
+
+
+def _check_method(run: RunConfig) -> None:
+    mode, method = run.averaging.mode, run.averaging.method
+    need(run.averaging.bits == 32 or not method.is_exact, f"averaging.mode {mode} is exact: it needs bits 32")
+    for section, key in (name.split(".") for name in method.unsupported_keys):
+        part = getattr(run, section)
+        need(getattr(part, key) == getattr(type(part)(), key), f"{section}.{key} requires mode local")
+    bits = run.pipeline.activation_bits
+    need(bits in method.wire_bits, f"averaging.mode {mode} is exact: it cannot have pipeline.activation_bits {bits}")
+
+
+def _read(document: Any, *, origin: str) -> RunConfig:
     if isinstance(document, dict):  # first, because a newer format has keys that are unknown here
         format_of(document, origin=origin)
         document = {key: value for key, value in document.items() if key != "format"}  # it is no setting
@@ -433,17 +479,9 @@ def _check_run(run: RunConfig) -> None:
     need(0 <= train.final_learning_rate <= 1, "train.final_learning_rate must be 0 to 1")
     need(train.warmup_tokens >= 0 and train.total_tokens > 0, "train.warmup_tokens or total_tokens is negative")
     need(all(0 <= beta < 1 for beta in train.betas), "train.betas must be 0 to below 1")
-    need(
-        train.optimizer in INNER_OPTIMIZERS,
-        f"train.optimizer must be {' or '.join(INNER_OPTIMIZERS)}",
-        f"got {short_repr(train.optimizer)}",
-    )
+    plugins.check_choice("optimizer", train.optimizer, train.optimizer_options)
     check_averaging(averaging)
-    for section, key in (name.split(".") for name in averaging.method.unsupported_keys):
-        part = getattr(run, section)
-        need(getattr(part, key) == getattr(type(part), key), f"{section}.{key} requires mode local")
-    whole, why = model.lora is None, "adapters are trained with AdamW"
-    need(train.optimizer == "adamw" or whole, f"train.optimizer {train.optimizer} does not apply to this run", why)
+    whole = model.lora is None
     need(1 <= train.ramp_steps <= 10_000, "train.ramp_steps must be 1 to 10000")
     need(0 <= train.embedding_epsilon <= 100, "train.embedding_epsilon must be 0 to 100")
     need(0 < train.embedding_rate <= 100, "train.embedding_rate must be over 0 and at most 100")
@@ -452,7 +490,8 @@ def _check_run(run: RunConfig) -> None:
     need(train.weight_decay >= 0 and train.clip_norm >= 0, "train.weight_decay and clip_norm must not be negative")
     bits = run.pipeline.activation_bits
     need(bits in (4, 8, 32), "pipeline.activation_bits must be 4, 8 or 32", f"got {short_repr(bits)}")
-    need(bits in averaging.method.wire_bits, "averaging.mode sync is exact: it cannot have pipeline.activation_bits 4")
+    if averaging.mode in plugins.built_in("method"):
+        _check_method(run)
     need(len(run.initial_digests) in (0, run.fragments), "initial_digests needs one digest per fragment")
     need(all(re.fullmatch(r"[0-9a-f]{64}", d) for d in run.initial_digests), "initial_digests must be SHA-256 in hex")
     need(not run.base_digests or model.lora is not None, "base_digests requires model.lora")

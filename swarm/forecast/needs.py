@@ -188,7 +188,7 @@ def costs_of(run: RunConfig) -> Costs:
     return Costs(
         run.train.total_tokens,
         math.ceil(run.train.total_tokens / run.averaging.tokens_per_round),
-        tuple(layout.usual_bytes(run.averaging.bits) for layout in layouts),
+        tuple(layout.usual_bytes(run) for layout in layouts),
         ((1 + has_reference) * microbatch_codec.values_bytes(shape, bits) + ids) / length,
         microbatch_codec.values_bytes(shape, back_bits) / length,
         sum(layout.num_parameters for layout in layouts),

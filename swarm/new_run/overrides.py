@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from swarm.config import PeerConfig, RunConfig, run_from_dict
+from swarm.config import PeerConfig, RunConfig, plugins, run_from_dict
 from swarm.config.data import PhaseConfig, SourceConfig
 from swarm.config.describe import STORED_DATA_KEYS
 from swarm.config.peer import OPTIONS
@@ -75,6 +75,10 @@ def given_settings(config: PeerConfig) -> dict[str, Any]:
             why="this run trains all weights",
             do="leave it out, or train adapters: swarm start without --full, or swarm peer with --lora",
         )
+    for kind, key in plugins.KEYS.items():  # before a model is loaded
+        if key in given:
+            plugins.check_choice(kind, given[key], {})
+            plugins.find(kind, given[key])
     if "model.lora.rank" in given:
         given.setdefault("model.lora.alpha", float(ALPHA_PER_RANK * given["model.lora.rank"]))
     return given

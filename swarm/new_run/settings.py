@@ -252,6 +252,8 @@ def choose_settings(
     if from_scratch:
         run = with_trained_context(run, given)
     averaging = choose_rounds(run, expected.upload_bytes_per_s, chosen_bits=given.get("averaging.bits"))
+    if "averaging.codec" in given:  # it may leave out most of a contribution
+        averaging = replace(averaging, error_feedback=1.0)
     run = with_settings(replace(run, averaging=averaging), given)
     chosen_keys = [*given, "train.learning_rate"] if learning_rate else list(given)
     return with_long_run_defaults(run, chosen_keys, is_pretrained=not from_scratch), size

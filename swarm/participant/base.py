@@ -49,6 +49,7 @@ from swarm.participant.contacts.join_command import JoinCommand
 from swarm.participant.control.amendment_keeper import AmendmentKeeper
 from swarm.participant.control.company_keeper import CompanyKeeper
 from swarm.participant.entry.arrive import enter_swarm
+from swarm.participant.entry.plugin_check import check_plugins
 from swarm.participant.entry.restore import LocalWeights, restore_state
 from swarm.participant.entry.run_folder import RunChoice, noted_folder
 from swarm.participant.phase import PeerPhase
@@ -155,6 +156,8 @@ class BaseParticipant(ABC):
         self.run = self.entry.run
         self._saver = Saver(self.entry.store, self._data_position, Autosave(self.bus.emit))
         try:
+            if config.role != "rendezvous" or self.collects:
+                check_plugins(self.run)
             self._check_right_to_rebuild()
             self._on_run(self.entry.folder)
             self._meet_peers(began)

@@ -74,7 +74,10 @@ class PeerText:
         """None in a run without shared text"""
         if isinstance(entry.files, SharedFiles):
             self.shared = SharedText(entry.run, entry.store, entry.files, network, config, emit)
-        self._division = Division(self._reader, lambda: reports_of_others(network)) if divides_text(entry.run) else None
+        self._division: Division | None = None
+        if divides_text(entry.run):
+            start_key = f"owner/{entry.run.seed}" if is_owner else ""  # so that a run repeats in another home folder
+            self._division = Division(self._reader, lambda: reports_of_others(network), start_key=start_key)
         self._is_reader = False
         self._has_data = config.data is not None
         self._status: tuple[float, TextStatus] | None = None

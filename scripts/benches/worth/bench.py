@@ -32,7 +32,6 @@ from swarm.averaging.decisions.trainer_count import upload_share
 from swarm.averaging.methods.long_run import LongRun
 from swarm.cli.start import start_config
 from swarm.config import AveragingConfig, RunConfig
-from swarm.config.averaging import AVERAGING_METHODS
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.stream.shared_stream import TextRows
@@ -72,8 +71,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--real", type=int, nargs="+", default=[], metavar="PEERS", help="swarms in the lab")
     parser.add_argument("--faults", action="store_true", help="saturate one real peer's uplink, and kill another")
     parser.add_argument("--simulated", type=int, nargs="+", default=[], metavar="PEERS", help="simulated swarms")
-    methods = sorted({*METHOD_SETTINGS, *AVERAGING_METHODS} - {"local"})
-    parser.add_argument("--method", choices=methods, help="of the swarms (as `swarm start` chooses)")
+    methods = ", ".join(METHOD_SETTINGS)
+    parser.add_argument("--method", help=f"of the swarms: {methods}, or a plug-in (as `swarm start` chooses)")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="as for `swarm start`")
     parser.add_argument(
         "--line", metavar="UP/DOWN/RTT", help=f"of each peer (real: {real.HOME_LINE}; simulated: one that rounds fill)"

@@ -14,6 +14,7 @@ from swarm.api.loop.local_parameters import LocalParameters, check_shared
 from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY, check_same_model, new_run, stored_run
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.averager import Averager
+from swarm.averaging.state import outer_step
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.result_size import size_limit, size_of
 from swarm.config import PeerConfig, RunConfig
@@ -84,7 +85,7 @@ class LoopParticipant(BaseParticipant):
         """`draft` has the settings of the run that `join` starts if there is none to resume or to join."""
         self.meter = TrainingMeter()
         self._tensors, self._optimizer, self._draft = tensors, tensors.optimizer, draft
-        self._starts = tensors.initial_states()
+        self._starts = tensors.initial_states(outer_step.num_buffers(draft))
         self.script_weights = list(self._starts.values())
         """what the script has loaded into the model; kept until its first step"""
         group = self._optimizer.param_groups[0]
@@ -119,6 +120,8 @@ class LoopParticipant(BaseParticipant):
     def _load(self, choice: RunChoice) -> None:
         tensors, states = self._tensors, self._starts
         check_same_model(self.run, tensors.config)
+        if (num_buffers := outer_step.num_buffers(self.run)) != len(states[0].buffers):  # another's run was joined
+            states = tensors.initial_states(num_buffers)
         assert self.run.loop is not None and self.run.access is not None
         self.local = LocalParameters(tensors, self.entry.store, self.bus)
         self.local.serve(self.network)

@@ -4,6 +4,7 @@ import dataclasses
 import re
 import secrets
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 
@@ -11,9 +12,11 @@ from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import AccessConfig, AveragingConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.config.loop import DRAWN_SEED, LoopConfig
+from swarm.config.reader import dataclass_from_dict, need
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_runs
+from swarm.participant.entry.plugin_check import with_plugin_digests
 
 FEWEST_ROUND_STEPS, MOST_ROUND_STEPS, USUAL_ROUNDS = 4, 50, 50
 MAX_DECLARED_RATE = 10.0
@@ -33,15 +36,21 @@ def usual_round_steps(steps: int) -> int:
 
 
 def draft_run(
-    tensors: SharedTensors, *, name: str | None, steps: int, round_steps: int | None, private: bool
+    tensors: SharedTensors, *, name: str | None, steps: int, round_steps: int | None, private: bool, **averaging: Any
 ) -> RunConfig:
-    """The settings of a script's run, without what is particular to one start. Raises ConfigError."""
+    """The settings of a script's run, without what is particular to one start. `averaging`: keys of that section.
+    Raises ConfigError."""
     for key, value in (("steps", steps), ("steps_per_round", 1 if round_steps is None else round_steps)):
         if type(value) is not int or value < 1:
             raise ConfigError(f"{key} must be a positive integer", why=f"got {value!r}")
     loop, rate = tensors.config, peak_rate(tensors.optimizer)
     class_name = re.sub("[^a-z0-9]", "", loop.model.split()[0].lower())[:40] or "model"
-    return RunConfig(
+    is_adaptive = averaging.get("outer_learning_rate") is None and averaging.get("outer_momentum") is None
+    averaging.update(adaptive=is_adaptive, tokens_per_round=round_steps or usual_round_steps(steps), warm_steps=0)
+    rounds: AveragingConfig = dataclass_from_dict(AveragingConfig, averaging, origin="swarm.Optimizer", at="")
+    why = "it averages gradients, and the script's optimizer takes steps of its own"
+    need(rounds.method.has_inner_steps, f"a training script cannot use the method {rounds.mode}", why)
+    run = RunConfig(
         name=class_name if name is None else name,
         model=ModelConfig(),
         loop=loop,
@@ -52,12 +61,9 @@ def draft_run(
         train=TrainConfig(
             sequence_length=1, batch_sequences=1, total_tokens=steps, learning_rate=rate, final_learning_rate=1.0
         ),
-        averaging=AveragingConfig(
-            adaptive=True,
-            tokens_per_round=round_steps or usual_round_steps(steps),
-            warm_steps=0,
-        ),
+        averaging=rounds,
     )
+    return with_plugin_digests(run)
 
 
 def stored_run(draft: RunConfig, home: Home, restored_id: str | None) -> RunConfig | None:

@@ -58,9 +58,10 @@ class SharedTensors:
             buffer_fragment=len(groups) - 1 if buffers else None,
         )
 
-    def initial_states(self) -> dict[int, GlobalState]:
-        """The present weights as version 0. An adaptive run has no outer momentum."""
-        return {f.index: initial_state(f.index, fragment_layout(f).flatten(self.parameters), 0) for f in self.fragments}
+    def initial_states(self, num_buffers: int = 0) -> dict[int, GlobalState]:
+        """The present weights as version 0, for a method with this many buffers."""
+        weights = {one.index: fragment_layout(one).flatten(self.parameters) for one in self.fragments}
+        return {index: initial_state(index, values, num_buffers) for index, values in weights.items()}
 
     def stepped_unshared(self) -> list[str]:
         """The unshared parameters that the optimizer has just stepped. Raises ConfigError if it has a new one."""

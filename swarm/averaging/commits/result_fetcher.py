@@ -17,7 +17,8 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.vectors import LazyVector
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
-from swarm.codec.seekable import KeptPart, WirePart, to_seekable
+from swarm.codec.round_codec import codec_of
+from swarm.codec.seekable import KeptPart, to_seekable
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.blobs import Blob, sha256_of
@@ -91,7 +92,7 @@ class ResultFetcher:
                 seekable = await compute(partial(to_seekable, data, shape))
                 parts.append(await self.log.append(proposal.version, sha256_of(data), seekable))
             else:
-                parts.append(await compute(WirePart(data, shape).open))
+                parts.append(await compute(codec_of(self._context.run, shape.bits).kept(data, shape).open))
         return vectors.decoded(parts)
 
     async def _await_pushed(self, result_hash: str, proposal: RoundProposal, part: Part, limit_s: float) -> None:
@@ -138,12 +139,12 @@ class ResultFetcher:
         """The usual size of all results of a round."""
         if bits not in compress.USUAL_BITS:  # another peer's commit can name any number
             return self._layout.numel * bits // 8
-        return self._layout.usual_bytes(bits)
+        return self._layout.usual_bytes(self._context.run, bits)
 
     def part_bytes(self, proposal: RoundProposal, part: Part) -> int:
         """The most bytes that a contribution to this part, or its result, may have."""
-        fine = self._layout.fine_in(part.start, part.end)
-        return compress.max_size(fine, part.end - part.start - fine, proposal.bits)
+        shape = self._layout.part_shape(part.start, part.end, proposal.bits)
+        return codec_of(self._context.run, proposal.bits).max_bytes(shape)
 
 
 async def _all_or_none[T](fetches: Iterable[Awaitable[T]]) -> list[T]:

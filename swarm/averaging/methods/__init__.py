@@ -3,13 +3,17 @@
 import functools
 import pkgutil
 
-from swarm.averaging.methods.base import Method
+from swarm.averaging.methods.base import Absent, Method
 from swarm.config import RunConfig
+from swarm.config.averaging import ABSENT
 
 _resolve = functools.cache(pkgutil.resolve_name)
 
 
 def method_of(run: RunConfig) -> Method:
     """The method of a run. It depends on the run's length, so pass the run with the owner's changes applied."""
-    method: Method = _resolve(f"{__name__}.{run.averaging.method.implementation}")(run)
+    averaging = run.averaging
+    if averaging.method is ABSENT:
+        return Absent(run)
+    method: Method = _resolve(averaging.method.implementation)(run, **averaging.method_options)
     return method

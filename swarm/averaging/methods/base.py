@@ -20,6 +20,7 @@ from swarm.averaging.methods.pace import AdaptivePace, Pace
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.scaling import Limits
 from swarm.config import RunConfig
+from swarm.config.run import check_plugin_names
 lazy from swarm.averaging.state.global_state import GlobalState
 lazy from swarm.averaging.state.layout import FragmentLayout
 lazy from swarm.averaging.state.vectors import Vector
@@ -60,7 +61,8 @@ class NewRun(NamedTuple):
 
 @dataclass(frozen=True)
 class Method(ABC):
-    """A method has no state of its own: its buffers are part of the global state."""
+    """The arithmetic and the defaults of a training method. It has no state of its own: its buffers are part of the
+    global state. Further fields of a subclass are set by the run's `averaging.method_options`."""
 
     run: RunConfig
 
@@ -104,6 +106,19 @@ class Method(ABC):
         """The weights onto which a peer merges what it has trained while the result that made `state` was under way.
         They depend on nothing else, so the ledger can undo a merge, and can also merge onto a downloaded state."""
         return state.weights
+
+
+class Absent(Method):
+    """Stands for a plug-in that is not installed. A run can be described with it, but its states cannot be used."""
+
+    @property
+    def num_buffers(self) -> int:
+        check_plugin_names(self.run)
+        raise AssertionError("the method is installed")
+
+    def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
+        check_plugin_names(self.run)
+        raise AssertionError("the method is installed")
 
 
 def descend(weights: Vector, change: Tensor) -> Tensor:

@@ -25,7 +25,7 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.policy import is_last_round, round_tokens
 from swarm.averaging.state.whitening import Whitening
 from swarm.config import RunConfig
-from swarm.config.optimizers import INNER_OPTIMIZERS
+from swarm.config.optimizers import optimizer_spec
 
 RUN_PER_MEMORY = 7
 """length of the run over that of the momentum's memory"""
@@ -76,7 +76,7 @@ def outer_settings(run: RunConfig, tokens: float = math.inf) -> tuple[float, flo
 def momentum_of(rounds: float, optimizer: str = "adamw") -> float:
     """The momentum for a run with this many rounds of each fragment, rounded to hundredths so that people can read
     it."""
-    return round(1 - 1 / min(INNER_OPTIMIZERS[optimizer].max_memory_rounds, max(1.0, rounds / RUN_PER_MEMORY)), 2)
+    return round(1 - 1 / min(optimizer_spec(optimizer).max_memory_rounds, max(1.0, rounds / RUN_PER_MEMORY)), 2)
 
 
 def rate_of(momentum: float) -> float:

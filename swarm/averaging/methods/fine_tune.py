@@ -24,7 +24,7 @@ from collections.abc import Collection
 
 from swarm.averaging.methods.base import Method, RoundResult, Stepped, descend
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.scaling import Limits, last_parallelism, parallelism
+from swarm.averaging.state.scaling import Limits, last_parallelism
 from swarm.config import RunConfig
 lazy from swarm.averaging.state.global_state import GlobalState
 lazy from swarm.averaging.state.layout import FragmentLayout
@@ -84,8 +84,6 @@ class FineTune(Method):
         return descend(state.weights, change), ()
 
     def _outer_rate(self, state: GlobalState, trained: Collection[int]) -> float:
-        if self.run.is_buffer_fragment(state.fragment):  # the plain mean, since each peer has a whole estimate
-            return parallelism(trained) / max(1, len(trained))
         rate = max(1.0, self.pace.speed_up(trained) / self.inner_scale(state.contributor_history))
         # Contributions that were not whitened overshoot sooner.
         return rate if whitens(state.contributor_history) else math.sqrt(rate)

@@ -16,7 +16,9 @@ from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.state import result_size
 from swarm.averaging.state.vectors import Vector, windows
-from swarm.codec import compress
+from swarm.codec.quantise import BLOCK_VALUES
+from swarm.codec.round_codec import QUANTIZED, Codec
+from swarm.codec.seekable import PartShape
 
 MIN_LIMITED_SHARE = 0.01
 """an average that would have to be scaled down further is left out: its contributors have diverged"""
@@ -43,6 +45,7 @@ def reduce_part(
     num_fine: int,
     bits: int,
     limit: float = math.inf,
+    codec: Codec = QUANTIZED,
 ) -> tuple[bytes, torch.Tensor, RobustWeighting]:
     """(result bytes, new feedback, `weighting` with the shares that are kept). The result is the average, scaled down
     to the size `limit`, plus `feedback`, fp32 [numel]: the quantisation error of this reducer's earlier results. The
@@ -55,5 +58,5 @@ def reduce_part(
     if feedback is not None:
         for start, end in windows(len(average)):
             average[start:end].add_(feedback[start:end])
-    data = compress.compress_and_subtract(average, num_fine, bits)
+    data = codec.pack_average(average, PartShape(len(average) // BLOCK_VALUES, num_fine, bits))
     return data, average, weighting

@@ -15,9 +15,10 @@ from swarm.averaging.state import vectors, whitening
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.vectors import Vector
-from swarm.codec import compress, quantise
+from swarm.codec import quantise
 from swarm.codec.quantise import BLOCK_VALUES
-from swarm.codec.seekable import EncodedPart, KeptPart, PartShape, WirePart
+from swarm.codec.round_codec import QUANTIZED, Codec, codec_of
+from swarm.codec.seekable import EncodedPart, KeptPart, PartShape
 from swarm.config import RunConfig
 from swarm.host.blobs import Blob
 
@@ -39,6 +40,7 @@ class ContributionEncoder:
         """`keep` stores the bytes that are needed until a commit absorbs the contribution."""
         self._layout = layout
         self._bits = bits
+        self._codec = codec_of(run, bits)
         self._keep = keep
         self._feedback_share = run.averaging.error_feedback
         self._offered = contribution.values
@@ -55,9 +57,10 @@ class ContributionEncoder:
         """The bytes to send for the blocks [start, end). Raises NotFinite."""
         shape = self._layout.part_shape(start, end, self._bits)
         values = self._offered[start * BLOCK_VALUES : end * BLOCK_VALUES]
-        wire = self._keep(compress.compress_values(values, shape.num_fine, shape.bits))
-        part = self._kept[start] = WirePart(wire, shape)
-        if self._feedback_share < 1 and self._bits < KEPT_BITS:  # the rest of the error must leave the drift too
+        wire = self._keep(self._codec.pack(values, shape))
+        part = self._kept[start] = self._codec.kept(wire, shape)
+        is_coarse = self._bits < KEPT_BITS or self._codec is not QUANTIZED
+        if self._feedback_share < 1 and is_coarse:  # the rest of the error must leave the drift too
             if self._feedback_share:
                 values = torch.lerp(values, vectors.decoded([part])[:], self._feedback_share)
             kept = self._keep(quantise.quantise_values(values, 0, KEPT_BITS))
@@ -80,10 +83,12 @@ class SentParts(NamedTuple):
         return sent if self.inverse is None else vectors.buffered(self.inverse.apply(sent))
 
 
-def open_contributions(sent: Mapping[str, Blob], shape: PartShape, keep: Callable[[Blob], Blob]) -> dict[str, Vector]:
+def open_contributions(
+    sent: Mapping[str, Blob], shape: PartShape, keep: Callable[[Blob], Blob], codec: Codec = QUANTIZED
+) -> dict[str, Vector]:
     """The values of each contribution to a part, for a reducer that reads them several times in order. `keep` stores
     their quantized bytes meanwhile. Raises BadMessage and OSError."""
     if len(sent) * shape.num_blocks * BLOCK_VALUES <= vectors.SMALL_VALUES // 8:
-        return {peer_id: compress.decompress_values(wire[:], *shape) for peer_id, wire in sent.items()}
-    parts = {peer_id: WirePart(wire, shape).open().stored(keep) for peer_id, wire in sent.items()}
+        return {peer_id: codec.unpack(wire[:], shape) for peer_id, wire in sent.items()}
+    parts = {peer_id: codec.kept(wire, shape).open().stored(keep) for peer_id, wire in sent.items()}
     return {peer_id: vectors.buffered(vectors.decoded([part])) for peer_id, part in parts.items()}

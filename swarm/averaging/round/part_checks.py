@@ -29,8 +29,9 @@ from swarm.averaging.round import in_parts
 from swarm.averaging.round.worksheet import KEPT_S, MAX_FEEDBACK_VERSIONS, Worksheet, committed_result
 from swarm.averaging.state import contributor_history, policy, result_size, vectors
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.codec import compress, quantise
+from swarm.codec import quantise
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.round_codec import codec_of
 from swarm.codec.seekable import PartShape
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.host.blobs import Blob
@@ -149,20 +150,20 @@ class PartChecker:
         warm = {} if proposal.crowded else contributor_history.warmth(known, work.believed, self._context.run)
 
         def is_same() -> bool:
-            shape = PartShape(num_blocks, fine, bits)
-            values = in_parts.open_contributions(work.contributions, shape, self._context.states.transient.keep)
+            shape, codec = PartShape(num_blocks, fine, bits), codec_of(self._context.run, bits)
+            values = in_parts.open_contributions(work.contributions, shape, self._context.states.transient.keep, codec)
             bounds = before.empty_below, result_size.plausible_below(self._context.run, before.size_limit)
             weighting = self._trust.judge(values, work.believed, warm, claimed, *bounds, proposal.has_roster)
             feedback = None if work.feedback is None else vectors.dequantised(work.feedback)
             made, left, weighting = reduce_part(
-                values, weighting, feedback, num_fine=fine, bits=bits, limit=before.size_limit
+                values, weighting, feedback, num_fine=fine, bits=bits, limit=before.size_limit, codec=codec
             )
             if not _is_same_kept(result.kept, weighting.kept_percent(claimed)):
                 return False
             supported = weighting.supported_tokens(claimed) if index in proposal.measured_parts else []
             if not _is_same_support(result.supported, supported):
                 return False
-            again, said = (compress.decompress_values(one[:], num_blocks, fine, bits) for one in (made, data))
+            again, said = (codec.unpack(one[:], shape) for one in (made, data))
             wanted = left.add_(again)
             size = float(wanted.norm())
             return _is_close(again, said, size) and (

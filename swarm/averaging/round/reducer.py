@@ -12,6 +12,7 @@ import contextlib
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -36,7 +37,7 @@ from swarm.averaging.state import contributor_history, result_size, vectors
 from swarm.averaging.state.agreement import COSINE_UNIT
 from swarm.averaging.state.policy import MAX_WAIT_S
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
-from swarm.codec.seekable import WirePart
+from swarm.codec.round_codec import codec_of
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
@@ -153,9 +154,10 @@ class PartReducer:
         if not is_signed_push(proposal.id, part_index, sender, tokens=tokens, data_hash=data_hash, signature=signature):
             raise BadMessage("a contribution that its member did not sign")
         if tokens:
-            sent = WirePart(data, self._layout.part_shape(part.start, part.end, proposal.bits))
+            shape = self._layout.part_shape(part.start, part.end, proposal.bits)
+            check = partial(codec_of(self._context.run, proposal.bits).check, data, shape)
             async with gathered.checking:  # one at a time, since each is decompressed
-                await self._context.compute(sent.check, num_values=sent.shape.num_blocks * BLOCK_VALUES)
+                await self._context.compute(check, num_values=shape.num_blocks * BLOCK_VALUES)
         received[proposal.members.index(sender)] = SignedContribution(tokens, data, data_hash, str(signature))
         async with self._changed:
             self._changed.notify_all()
@@ -222,14 +224,15 @@ class PartReducer:
                 nonlocal before
                 sent = {peer_id: one.data for peer_id, one in heard.items()}
                 shape, keep = self._layout.part_shape(*span, proposal.bits), self._context.states.transient.keep
-                values = in_parts.open_contributions(sent, shape, keep)
+                codec = codec_of(run, proposal.bits)
+                values = in_parts.open_contributions(sent, shape, keep, codec)
                 feedback = None if before is None else vectors.dequantised(before.values)
                 if feedback is not None and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before = feedback = None
                 bounds = result_size.empty_below(state), result_size.plausible_below(run, limit)
                 verdict = self.trust.judge(values, tokens, warm, claimed, *bounds, proposal.has_roster, recent)
                 data, left, verdict = reduce_part(
-                    values, verdict, feedback, num_fine=shape.num_fine, bits=proposal.bits, limit=limit
+                    values, verdict, feedback, num_fine=shape.num_fine, bits=proposal.bits, limit=limit, codec=codec
                 )
                 plausible = [p for p in verdict.too_large if result_size.size_of(values[p]) <= limit < math.inf]
                 return keep(data), self._next_feedback(proposal, left), verdict, plausible
@@ -275,7 +278,8 @@ class PartReducer:
 
     def _next_feedback(self, proposal: RoundProposal, error: torch.Tensor) -> QuantisedVector | None:
         """A single contribution of 8 bits is quantized already, so its result has too little error to keep."""
-        if proposal.bits == 32 or (len(proposal.members) == 1 and proposal.bits == 8):
+        is_lone_byte = len(proposal.members) == 1 and proposal.bits == 8
+        if proposal.bits == 32 or (is_lone_byte and self._context.run.averaging.has_default_codec):
             return None
         feedback = QuantisedVector.of(error)
         return replace(feedback, data=self._context.states.lasting.keep(feedback.data))

@@ -29,7 +29,7 @@ class RoundUplinks:
         self._context = applier.context
         self._me = applier.context.keypair.peer_id
         run = applier.context.run
-        self.contribution_bytes = applier.layout.usual_bytes(run.averaging.bits)
+        self.contribution_bytes = applier.layout.usual_bytes(run)
         # Small fragments fill a line together, although each of them takes little time.
         self._noticeable_s = (
             NOTICEABLE_S / max(1, run.fragments / 2) if run.averaging.method.takes_turns else NOTICEABLE_S

@@ -276,4 +276,4 @@ class SpareKeeper:
 
     def _result_bytes(self, index: int) -> int:
         """Usual size of one round's results."""
-        return self._layouts[index].usual_bytes(self._context.run.averaging.bits)
+        return self._layouts[index].usual_bytes(self._context.run)

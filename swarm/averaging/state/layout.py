@@ -14,10 +14,11 @@ import torch
 
 from swarm.averaging.state import vectors
 from swarm.averaging.state.vectors import Vector
-from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
+from swarm.codec.round_codec import codec_of
 from swarm.codec.seekable import PartShape
 from swarm.codec.transfer import PINNED_BYTES, reading_stream, to_device, to_host
+from swarm.config import RunConfig
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec
@@ -130,9 +131,10 @@ class FragmentLayout:
     def num_parameters(self) -> int:
         return sum(slot.numel for slot in self.slots)
 
-    def usual_bytes(self, bits: int) -> int:
-        """The approximate compressed size of one contribution, or of all results of a round."""
-        return compress.usual_bytes(self.num_fine_blocks, self.num_blocks - self.num_fine_blocks, bits)
+    def usual_bytes(self, run: RunConfig, bits: int = 0) -> int:
+        """The approximate size of one contribution, or of all results of a round, by default with the run's bits."""
+        bits = bits or run.averaging.bits
+        return codec_of(run, bits).usual_bytes(self.part_shape(0, self.num_blocks, bits))
 
     def fine_in(self, start: int, end: int) -> int:
         """Number of fine blocks among the blocks [start, end)."""

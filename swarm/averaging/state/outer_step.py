@@ -6,11 +6,12 @@ import torch
 from torch import Tensor
 
 from swarm.averaging.methods import method_of
-from swarm.averaging.methods.base import Method, RoundResult, learning_rate
+from swarm.averaging.methods.base import Method, RoundResult, descend, learning_rate
 from swarm.averaging.state import contributor_history, credit, result_size
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.scaling import parallelism
 from swarm.averaging.state.state_source import Window
 from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.vectors import LazyVector, Vector
@@ -65,6 +66,9 @@ def advance(
     shell = state.with_vectors([torch.empty(0)])  # a step must not keep the vectors of its base alive
 
     def step(window: Window, start: int, end: int) -> Window:
+        if run.is_buffer_fragment(state.fragment):  # the plain mean, since each peer has a whole estimate
+            share = parallelism(trained) / max(1, len(trained)) if run.averaging.pace.sums_drifts else 1.0
+            return descend(window[0], average[start:end].mul_(share)), *(buffer[:] for buffer in window[1:])
         result = RoundResult(average[start:end], trained, tokens, restart)
         part = layout if end - start == average.numel() else layout.window(start, end)
         weights, buffers = method.outer_step(shell.with_vectors(window), result, part)

@@ -106,10 +106,10 @@ def round_bits(run: RunConfig, tokens: int, *, alone: bool = False) -> int:
     The last round of a run, and any after it, have at least `last_bits`, since no later round can correct their
     quantisation error through error feedback. In a run of 35 rounds with 1 bit, 4 cost a seventeenth of the bytes and
     improve the loss by 0.2 % (eight peers, one seed). A peer that is `alone` in a round of an adaptive run sends
-    nothing, so it keeps 8, and a training script all 32.
+    nothing, so it keeps 8. A training script keeps all 32, and so does a run whose codec is a plug-in.
     """
     if alone and run.averaging.pace.follows_peers:
-        return 32 if run.loop else max(run.averaging.bits, LONE_BITS)
+        return 32 if run.loop or not run.averaging.has_default_codec else max(run.averaging.bits, LONE_BITS)
     return max(run.averaging.bits, run.averaging.last_bits) if is_last_round(run, tokens) else run.averaging.bits
 
 
@@ -119,7 +119,9 @@ def is_last_round(run: RunConfig, tokens: int) -> bool:
 
 
 def max_bits(run: RunConfig) -> int:
-    """The most bits of a value in any round of the run."""
+    """The most bits that a value of any round takes in memory. What a plug-in has encoded is kept in fp32."""
+    if not run.averaging.has_default_codec:
+        return 32
     return max(run.averaging.bits, run.averaging.last_bits, round_bits(run, 0, alone=True))
 
 

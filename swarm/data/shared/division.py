@@ -40,10 +40,12 @@ class Division:
         reader: str,
         others: Callable[[], Mapping[str, ReadingReports]] = dict,
         *,
+        start_key: str = "",
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`reader`: this peer's id. `others()`: the newest `reports()` of each other living peer that reads text or is
-        about to, by id."""
+        about to, by id. `start_key`: chooses where this peer begins if it knows no other; by default its id."""
+        self._start_key = start_key or reader
         self._reader = reader
         self._others = others
         self._clock = clock
@@ -57,7 +59,7 @@ class Division:
         key = f"{name}/{hashlib.sha256(repr((content, pass_slots)).encode()).hexdigest()[:8]}"
         read = self._saved_read.get(key, ())
         split = PassSplit(self._reader, pass_slots=pass_slots, read=read, next_slot=self._saved_next.get(key, 0))
-        place = self._places.setdefault(key, Place(split, self._reader, entries, self._clock))
+        place = self._places.setdefault(key, Place(split, self._start_key, entries, self._clock))
         place.is_open = True
         self.learn()
         return place
@@ -104,13 +106,13 @@ class Division:
 class Place:
     """Where this peer reads in one source."""
 
-    def __init__(self, split: PassSplit, reader: str, entries: EntrySlots | None, clock: Callable[[], float]) -> None:
+    def __init__(self, split: PassSplit, key: str, entries: EntrySlots | None, clock: Callable[[], float]) -> None:
         self.split = split
         self.is_open = True
         """Whether it is reported to the others"""
         self.least_claim = 1
         """Slots that it claims even before it knows its speed"""
-        self._lone_start = float(seeded_rng(reader).rand())
+        self._lone_start = float(seeded_rng(key).rand())
         self._entries = entries
         self._clock = clock
         self._lock = threading.Lock()

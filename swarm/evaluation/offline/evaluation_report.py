@@ -106,7 +106,8 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
             for task, metrics in report["lm_eval"].items()
             for metric, value in metrics.items()
         ]
-        found.append(("lm-evaluation-harness", ["task", "metric", "value"], rows))
+        how = ", in the chat template" if report.get("lm_eval_chat_template") else ""
+        found.append((f"lm-evaluation-harness{how}", ["task", "metric", "value"], rows))
     return found
 
 

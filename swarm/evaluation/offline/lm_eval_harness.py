@@ -23,9 +23,12 @@ def run_lm_eval(
     num_fewshot: int | None = None,
     limit: int | None = None,
     device: str = "cpu",
+    as_chat: bool = False,
+    system_prompt: str = "",
 ) -> dict[str, dict[str, float]]:
     """task -> metric -> value, as the harness names them. `limit`: number of examples of each task. `base`: the
-    model to which the adapters in `folder` belong, if they do not name it.
+    model to which the adapters in `folder` belong, if they do not name it. `as_chat`: questions and few-shot examples
+    are turns in the tokenizer's chat template, after the `system_prompt`.
 
     Raises ConfigError if the harness is not installed, does not know a task, or cannot run it.
     """
@@ -42,10 +45,11 @@ def run_lm_eval(
         model_args = {"pretrained": base, "peft": str(folder), "tokenizer": str(folder)}
     if device == "cpu" or (device == "auto" and not torch.accelerator.is_available()):
         model_args["dtype"] = "float32"  # most CPUs are many times slower in 16 bits
+    options: dict[str, Any] = {"num_fewshot": num_fewshot, "limit": limit, "device": device}
+    if as_chat:
+        options.update(apply_chat_template=True, fewshot_as_multiturn=True, system_instruction=system_prompt or None)
     try:
-        found = harness.simple_evaluate(
-            model="hf", model_args=model_args, tasks=list(tasks), num_fewshot=num_fewshot, limit=limit, device=device
-        )
+        found = harness.simple_evaluate(model="hf", model_args=model_args, tasks=list(tasks), **options)
     except Exception as error:  # the code of hundreds of tasks may raise anything
         raise ConfigError(
             f"lm-evaluation-harness could not do {', '.join(tasks)}",

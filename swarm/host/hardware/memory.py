@@ -111,6 +111,7 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
 def _lasting(size: StageSize, work: Workload) -> list[MemoryItem]:
     """The program, and the tensors that the fragments own."""
     on_gpu = work.on_gpu and not work.takes_turns
+    optimizer = work.torch_optimizer or OPTIMIZER_LABELS[work.optimizer_bits]
     libraries = (EIGHT_BIT_BYTES if work.optimizer_bits == 8 else 0) + (CUDA_BYTES if work.on_gpu else 0)
     libraries += KERNEL_BYTES if size.num_parameters >= FEWEST_KERNEL_VALUES else 0
     base_bytes = size.base_bytes - (size.tied_bytes if work.batch_sequences else 0) - work.streamed.moved
@@ -119,7 +120,7 @@ def _lasting(size: StageSize, work: Workload) -> list[MemoryItem]:
     return [
         MemoryItem("program", PROGRAM_BYTES + libraries, False),
         MemoryItem(weights, size.num_parameters * work.weight_bytes, on_gpu),
-        MemoryItem(OPTIMIZER_LABELS[work.optimizer_bits], 0 if work.is_sync else size.optimizer_bytes, on_gpu),
+        MemoryItem(optimizer, 0 if work.is_sync else size.optimizer_bytes, on_gpu),
         MemoryItem("frozen base", base_bytes + size.base_values * work.value_bytes, work.on_gpu),
         MemoryItem("frozen base, streamed", work.streamed.moved + work.streamed.pinned, False),
         MemoryItem("two streamed layers", work.streamed.slots, work.on_gpu),
@@ -266,6 +267,8 @@ def _new_gradient(size: StageSize, work: Workload) -> int:
 
 
 def _optimizer_step(size: StageSize, work: Workload) -> int:
+    if work.torch_optimizer:  # two temporary copies of what it updates at once
+        return 2 * FP32_BYTES * (size.largest_fragment if work.on_gpu else size.largest_tensor)
     is_strided = work.on_gpu and (work.splits_weights or work.optimizer_bits < 32)
     stride = STRIDE_BYTES * min(GPU_STRIDE_VALUES, size.largest_fragment) if is_strided else 0
     return stride + (work.muon_values * MUON_BYTES if work.optimizer_bits else 0)

@@ -118,6 +118,8 @@ class Workload:
     """bits of the inner optimizer's moments: 32, 8 with bitsandbytes, or 0"""
     muon_values: int = 0
     """size of the largest matrix, or stack of small ones, that Muon works on; 0: there is none"""
+    torch_optimizer: str = ""
+    """name of the inner optimizer, if it is of torch's kind"""
     uses_bf16: bool = False
     """whether gradients and activations are bfloat16, and weights are bfloat16 with 8 extra bits"""
     retention: Retention = FULL_RETENTION

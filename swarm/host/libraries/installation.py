@@ -41,7 +41,7 @@ _PRESETS = (
 )
 """They are listed, because users keep their own run files beside them"""
 _WITHOUT_WHEELS = ("miniupnpc",)
-_PACKAGE_ENDINGS = (".py", ".json", ".html", ".cpp", ".typed")
+_PACKAGE_ENDINGS = (".py", ".json", ".html", ".cpp", ".typed", ".txt")
 """Not those of caches, which contain local paths"""
 
 

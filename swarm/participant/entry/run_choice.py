@@ -42,6 +42,7 @@ from swarm.participant.entry.base_rounding import is_rounded, with_training_kept
 from swarm.participant.entry.disk_check import check_disk
 from swarm.participant.entry.first_part import plan_part
 from swarm.participant.entry.hub_revisions import with_hub_revisions
+from swarm.participant.entry.plugin_check import with_plugin_digests
 from swarm.participant.entry.run_folder import (
     FROM_PEERS,
     RunChoice,
@@ -184,7 +185,7 @@ def _new_draft(config: PeerConfig, peer_id: str, emit: Callable[[Event], None]) 
     run = run_to_start(draft.run, run_file(config.run), folder=draft.weights_from, files=files, emit=emit)
     run = with_longest_examples(run, files, draft.base_folder)
     run = dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8), initial_digests=[], base_digests=[])
-    return dataclasses.replace(draft, run=with_owner(run, peer_id))
+    return dataclasses.replace(draft, run=with_owner(with_plugin_digests(run), peer_id))
 
 
 def _with_judged_base(

@@ -1,10 +1,12 @@
 """The training thread of a peer, whether it holds the whole model or a stage.
 
 It draws text and takes steps if it holds the whole model, computes the microbatches that reach it, and lets rounds
-write to the weights in between. It waits for a round only if several are overdue (I3), or in a `sync` run.
+write to the weights in between. It waits for a round only if several are overdue (I3), in a `sync` run, or if it
+is alone on a CPU. There a round takes the same cores as a step, so waiting costs little, and makes the run repeatable.
 """
 
 import asyncio
+import concurrent.futures
 import contextlib
 import itertools
 import os
@@ -56,6 +58,8 @@ SWITCH_S = 0.001
 FEWEST_COMPILED_PARAMETERS = 500_000
 """A smaller model is a first try, which should not pause for a compiler"""
 COMPILER_BYTES = 600 * 2**20
+USUAL_THREAD_FLOPS, USUAL_STEP_OVERHEAD_S = 40e9, 0.02
+"""A lone peer estimates the time of a step from these, since a measurement would differ from run to run"""
 
 
 class OwnMicrobatches:
@@ -135,6 +139,8 @@ class Trainer(TrainingMeter):
             start_pipeline_service(self._run, self.step, averager, network, boundary, plan=plan)
         )
         self.serving.compute.gradients.subscribe(self._step_for_pipeline)
+        if device.type == "cpu" and self.is_whole_model and self._run.averaging.method.has_inner_steps:
+            averager.keep_step_alone(usual_token_s(plan.planner))
         self._own_microbatches: OwnMicrobatches | None = None
         self._inference_numbers = itertools.count(int(time.time()))
         """Far below those of the microbatches that train"""
@@ -200,6 +206,8 @@ class Trainer(TrainingMeter):
     # -- on the training thread -------------------------------------------------------------------------------------
 
     def _train(self) -> None:
+        if self._averager.keeps_step():  # for dropout
+            torch.default_generator.manual_seed(self._run.seed + self._averager.estimated_tokens())
         with contextlib.suppress(TextClosed):
             while not self._stop.is_set():
                 if self._precision is not None and self._precision.error is not None:
@@ -234,6 +242,8 @@ class Trainer(TrainingMeter):
         self._stepped(result.loss, batch.numel())
         if self._run.averaging.method.is_lockstep:
             self._wait_for_round()
+        elif self._averager.keeps_step():
+            self._finish_due_rounds()
 
     def _step_for_pipeline(self) -> None:
         """A microbatch was confirmed. Take the steps that are due at once, while their gradients are fresh."""
@@ -256,6 +266,14 @@ class Trainer(TrainingMeter):
         deadline = time.monotonic() + self._run.averaging.max_round_s
         while any(self._averager.pending()) and not self._stop.is_set() and time.monotonic() < deadline:
             self._idle(SYNC_POLL_S)
+
+    def _finish_due_rounds(self) -> None:
+        """Wait for the rounds that this step has made due, and continue from their results."""
+        rounds = self._network.submit(self._averager.finish_due_rounds())
+        while not concurrent.futures.wait([rounds], timeout=WAIT_S).done and not self._stop.is_set():
+            self.boundary.run_pending()
+        for ledger in self._averager.ledgers().values():
+            ledger.write_pending_updates()
 
     def _idle(self, wait_s: float) -> None:
         """Let rounds write to the weights, and compute the microbatches of other peers."""
@@ -326,6 +344,13 @@ class Trainer(TrainingMeter):
     def _fail(self, error: Exception) -> None:
         self.error = error
         self._stop.set()
+
+
+def usual_token_s(planner: MemoryPlanner) -> float:
+    """The time in which a usual CPU trains one token, with this peer's threads."""
+    passes = 2 if planner.work.adapters else 3
+    compute_s = passes * planner.forward_flop / (torch.get_num_threads() * USUAL_THREAD_FLOPS)
+    return compute_s + USUAL_STEP_OVERHEAD_S / planner.run.train.step_tokens
 
 
 def _explained(error: BaseException) -> BaseException:

@@ -4,7 +4,8 @@ Each fragment has its own, so that a peer can add and drop fragments while it tr
 not depend on how the model is cut into stages (I6).
 
 It is AdamW (adamw.py), or, if the run says so, Muon (muon.py) for the matrices of the blocks and AdamW for the rest.
-A peer without memory for their moments uses adafactor.py for all matrices.
+A peer without memory for their moments uses adafactor.py for all matrices. Any other optimizer that the run
+names trains all parameters (torch_optimizer.py).
 
 AdamW takes steps of the same length however small a gradient is. The LM head's row for a token that a peer has not seen
 lately has a tiny gradient, which makes that token less likely. For a rare token most peers take that step, and outweigh
@@ -18,14 +19,16 @@ from typing import NamedTuple
 import torch
 
 from swarm.config import TrainConfig
+from swarm.config.optimizers import optimizer_spec
 from swarm.train.optim.adafactor import Adafactor
 from swarm.train.optim.adamw import EPS, PlainAdamW, StridedAdamW, ramp
 from swarm.train.optim.matrix_optimizer import MatrixOptimizer, matrix_optimizer
+from swarm.train.optim.torch_optimizer import TorchOptimizer
 
 NO_MOMENTS = 0
 """The number of optimizer bits that selects Adafactor"""
 
-_Elementwise = PlainAdamW | StridedAdamW | Adafactor
+_Elementwise = PlainAdamW | StridedAdamW | Adafactor | TorchOptimizer
 
 
 class _Group(NamedTuple):
@@ -53,6 +56,8 @@ class FragmentOptimizer:
 
         def elementwise_of(indices: Sequence[int]) -> _Elementwise:
             own = [self._parameters[index] for index in indices]
+            if optimizer_spec(train.optimizer).torch_class:
+                return TorchOptimizer(own, train)
             if is_lean and own[0].ndim >= 2:
                 return Adafactor(own, train)
             return PlainAdamW(own, train) if self._exact else StridedAdamW(own, train, bits=bits)

@@ -1,4 +1,4 @@
-"""The interface of an inner optimizer for the matrices of a model's blocks. config/optimizers.py lists them."""
+"""The interface of an inner optimizer for the matrices of a model's blocks. An `OptimizerSpec` names each."""
 
 import pkgutil
 from collections.abc import Callable, Hashable, Sequence
@@ -7,7 +7,7 @@ from typing import Protocol, runtime_checkable
 import torch
 
 from swarm.config import TrainConfig
-from swarm.config.optimizers import INNER_OPTIMIZERS
+from swarm.config.optimizers import optimizer_spec
 
 
 @runtime_checkable
@@ -36,5 +36,5 @@ class MatrixOptimizer(Protocol):
 
 def matrix_optimizer(train: TrainConfig) -> type[MatrixOptimizer] | None:
     """None if AdamW trains the matrices too."""
-    name = INNER_OPTIMIZERS[train.optimizer].implementation
-    return pkgutil.resolve_name(f"{__package__}.{name}") if name else None
+    name = optimizer_spec(train.optimizer).implementation
+    return pkgutil.resolve_name(name) if name else None

@@ -70,7 +70,7 @@ def plan_disk(
         return DiskPlan(2 * state + paused, round(min(checkpoints, rounds_per_day * len(layouts)) * state))
     checkpoints = min(rounds_per_day, max(checkpoints, rounds_per_day / MAX_APPENDED_ROUNDS))
     bits = policy.round_bits(run, 0, alone=num_peers == 1)
-    results = [layout.usual_bytes(bits) for layout in layouts]
+    results = [layout.usual_bytes(run, bits) for layout in layouts]
     feedback = values // num_peers if num_peers > 1 else 0
     # During a round, the buffer holds both the previous and the new copy of what is kept for that fragment.
     in_round = max((layout.numel for layout in layouts), default=0) / max(1, values)

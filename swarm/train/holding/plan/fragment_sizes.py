@@ -1,5 +1,6 @@
 """The sizes of a model's fragments that its memory plan and its placement depend on, read from its skeleton."""
 
+import functools
 import math
 from collections import Counter
 from collections.abc import Sequence
@@ -8,6 +9,7 @@ from dataclasses import replace
 import torch
 
 from swarm.config import RunConfig
+from swarm.config.optimizers import optimizer_spec
 from swarm.host.hardware.workload import BF16_BYTES, FP32_BYTES, StageSize
 from swarm.model.architecture import architecture
 from swarm.model.base.tables import table_names
@@ -15,6 +17,7 @@ from swarm.model.fragments import ANSWER_SHARE, FragmentSpec, block_of_each, fin
 from swarm.model.lora import frozen_tensors, is_adapted, is_frozen_matrix_name, largest_matrix
 from swarm.model.model_builder import CausalModel
 from swarm.train.holding.base_loader import SOURCE_VALUES_AT_ONCE
+from swarm.train.optim.torch_optimizer import state_bytes
 from swarm.train.step.held_fragment import HeldFragment
 
 
@@ -52,7 +55,11 @@ def fragment_sizes(run: RunConfig, skeleton: CausalModel, fragments: Sequence[Fr
 
 
 def optimizer_bytes(run: RunConfig, fragments: Sequence[FragmentSpec], bits: int) -> list[int]:
-    """The size of each fragment's optimizer state. The peer's own code allocates it, on the meta device."""
+    """The size of each fragment's optimizer state. The peer's own code allocates it, on the meta device, or
+    in a trial step if it is of torch's kind."""
+    if optimizer_spec(run.train.optimizer).torch_class:
+        bytes_of = functools.cache(lambda shape: state_bytes(shape, run.train))
+        return [sum(bytes_of(tensor.shape) for tensor in spec.tensors) for spec in fragments]
     known: dict[object, int] = {}
     sizes = []
     for spec in fragments:

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from swarm.config import PeerConfig, RunConfig
+from swarm.config.optimizers import optimizer_spec
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import has_own_memory
 from swarm.host.hardware.device_faults import fault_of, optimizer_feature
@@ -218,6 +219,12 @@ def memory_levels(
         return fast_bf16 is False or cpu_bf16_slowdown() > MAX_BF16_SLOWDOWN
 
     precisions = _precisions(config, sync=sync, exact=exact, adapters=adapters, fast_bf16=is_fast)
+    if optimizer_spec(run.train.optimizer).torch_class:
+        precisions = [(halved, 32) for halved in dict.fromkeys(one for one, _ in precisions) if adapters or not halved]
+        if not precisions or config.optimizer_bits not in ("auto", "32"):
+            asked = f"--optimizer-bits {config.optimizer_bits}" if precisions else "--weights bf16"
+            why = f"its optimizer {run.train.optimizer} keeps its state and the trained weights in fp32"
+            raise ConfigError(f"{asked} does not apply to this run", why=why, do="leave it out")
     if config.weights == "auto" and precisions[0][0] and not is_possible(*precisions[0]):
         precisions = [(False, bits) for _, bits in precisions]
     levels = [(recompute, halved, bits) for recompute in (False, True) for halved, bits in precisions]
@@ -262,7 +269,8 @@ def _with_forward_sizes(
 
 def with_each_retention(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -> Iterator[MemoryMode]:
     """The mode with each of the `LEAST_RETENTIONS` that the run admits."""
-    admits_files = run.averaging.method.has_inner_steps and run.fragments * round_bytes >= FEWEST_FILE_ROUND_BYTES
+    is_large = run.fragments * round_bytes >= FEWEST_FILE_ROUND_BYTES
+    admits_files = is_large and run.averaging.method.has_inner_steps and run.averaging.has_default_codec
     for keep in LEAST_RETENTIONS:
         if admits_files or not keep.in_files:
             yield replace(mode, retention=fit_to_rounds(keep, run, round_bytes=round_bytes))

@@ -19,7 +19,7 @@ GPT_J = [FragmentLayout((), 0, values // 256) for values in (408_000_000, *[201_
 @pytest.mark.parametrize("method", ["fine_tune", "lookahead"])
 def test_gpt_j_writes_at_most_300_gb_a_day_at_20_mbit(method, peers):
     run = run_of(method)
-    uploaded = uploaded_fragments(1 / peers, peers) * sum(layout.usual_bytes(run.averaging.bits) for layout in GPT_J)
+    uploaded = uploaded_fragments(1 / peers, peers) * sum(layout.usual_bytes(run) for layout in GPT_J)
     rounds = DAY_S * LINE_SHARE * 2.5e6 / uploaded
     assert plan_disk(run, GPT_J, BUFFERED_FILE_RETENTION, rounds_per_day=rounds, num_peers=peers).daily_bytes < 300e9
 
