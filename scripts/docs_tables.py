@@ -33,12 +33,12 @@ ADVANCED_KEYS = {
     "train": ("embedding_epsilon", "embedding_rate", "ramp_steps"),
     "averaging": (
         *CHOSEN_IF_ADAPTIVE, "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "last_bits",
-        "fine_embeddings", "seats", "min_round_s",
+        "fine_embeddings", "seats", "min_round_s", "method_options", "codec", "codec_options",
     ),
 }  # fmt: skip
 FILLED_IN_KEYS = (
     "initial_digests", "base_digests", "tokenizer_digest", "nonce", "text_digest", "extras_digest", "extras_bytes",
-    "loop", "cuts", "towers", "invitations_have_key",
+    "plugin_digests", "loop", "cuts", "towers", "invitations_have_key",
 )  # fmt: skip
 
 

@@ -41,8 +41,8 @@ class TopK(Codec):
     """
 
     def __init__(self, k: int = 128, average_k: int = 384) -> None:
-        if not 2 <= k <= average_k <= BLOCK_VALUES * 2 - 4:
-            raise ValueError("k must be at least 2, and average_k between k and 508")
+        if not 1 <= k <= average_k <= CHUNK:
+            raise ValueError(f"k and average_k must be 1 <= k <= average_k <= {CHUNK}")
         self.k = k
         self.average_k = average_k
 
