@@ -179,11 +179,7 @@ def test_only_the_config_and_the_methods_read_the_keys_that_select_a_method():
         if isinstance(node, ast.Attribute) and node.attr in keys
         if ast.unparse(node.value).endswith(("averaging", "train"))
     }
-    assert readers == {
-        "swarm/train/optim/long_run_defaults.py",  # fills them in for a new run
-        "swarm/train/optim/matrix_optimizer.py",  # looks up the optimizer's class
-        "swarm/new_run/preview.py",  # looks up its name
-    }
+    assert readers == {"swarm/train/optim/long_run_defaults.py"}, "it fills them in for a new run"
 
 
 def test_the_package_imports_nothing_from_beside_it():

@@ -237,16 +237,14 @@ class Averager:
         fragment = self._fragments.get(index)
         return fragment.ledger.weights_lock if fragment is not None else nullcontext()
 
-    def keep_step_alone(self, token_s: float) -> None:
-        """Put rounds on fixed steps whenever no other peer trains. `token_s` is an estimate of the time for one token,
-        which takes the place of the clock. The caller awaits `finish_due_rounds` after each step while `keeps_step`."""
-        self._scheduler.lone_token_s = token_s
-
-    def keeps_step(self) -> bool:
-        return self._scheduler.keeps_step()
-
     async def finish_due_rounds(self) -> None:
-        await self._scheduler.finish_due_rounds()
+        """Open the rounds that are due and wait for them, as long as this peer `keeps_step`. It does not wait for one
+        that has just failed, or that cannot be opened."""
+        while self.context.keeps_step():
+            self._scheduler.tick()
+            if not any(map(self._scheduler.is_in_round, self._fragments.values())):
+                return
+            await asyncio.sleep(TICK_S / 20)
 
     def discard_drift(self) -> None:
         """Give up what is in no commit, except for fragments that are in a round."""
@@ -328,7 +326,7 @@ class Averager:
 
     def must_pause(self) -> bool:
         """Whether to read no text for now."""
-        return self.is_diverged or self.awaits_round() or (self.keeps_step() and self.is_complete())
+        return self.is_diverged or self.awaits_round() or (self.context.keeps_step() and self.is_complete())
 
     def awaited_peers(self) -> set[str]:
         """The peers that are known to hold up rounds. Call it on the network's event loop."""

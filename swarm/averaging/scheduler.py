@@ -97,13 +97,11 @@ class RoundScheduler:
         """The fragments that could open a round in this tick, once a queued one has asked"""
         self.is_stalled = False
         """whether the uncommitted work of a fragment has reached its limit (lead.py); any thread may read it"""
-        self.lone_token_s = 0.0
-        """The estimated time of training one token, if the training thread calls `finish_due_rounds` after each step"""
 
     async def tick_forever(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            statuses = self._tick()
+            statuses = self.tick()
             tick_s = DORMANT_TICK_S if self._standby.is_dormant() else TICK_S
             ticked_at = loop.time()
             upload_rate = self._context.upload_meter.bytes_per_s
@@ -112,7 +110,7 @@ class RoundScheduler:
                 self._woke_at = loop.time()
                 self._context.upload_meter.on_wake(upload_rate)
 
-    def _tick(self) -> Mapping[str, Status]:
+    def tick(self) -> Mapping[str, Status]:
         """Open the rounds that are due. Returns the statuses of the live peers."""
         loop = asyncio.get_running_loop()
         self._standby.tick(loop.time())
@@ -135,20 +133,6 @@ class RoundScheduler:
                 log.exception("fragment %d: cannot decide whether to open a round", fragment.index)
         self.is_stalled = is_stalled
         return statuses
-
-    def keeps_step(self) -> bool:
-        """Whether this peer's rounds fall on fixed steps, so that its run can be repeated. Any thread may call it."""
-        statuses = self._context.directory.alive().values()
-        return self.lone_token_s > 0 and not any(status.role == "trainer" for status in statuses)
-
-    async def finish_due_rounds(self) -> None:
-        """While `keeps_step`, open the rounds that are due and wait for them. It does not wait for one that has failed,
-        or that cannot be opened."""
-        while self.keeps_step():
-            self._tick()
-            if not any(map(self.is_in_round, self._fragments.values())):
-                return
-            await asyncio.sleep(TICK_S / 20)
 
     def on_status(self, peer_id: str, status: Status) -> None:
         """Handle a status from another peer."""
@@ -517,8 +501,8 @@ class RoundScheduler:
         waited_s = now - schedule.last_commit_at
         if self._context.queue.is_line_limited:  # or a slow member's upload would postpone the next round too
             waited_s += fragment.rounds.last_round_s
-        if self.keeps_step():
-            waited_s = max(fragment.ledger.pending_tokens * self.lone_token_s, waited_s / LONE_SLOWDOWN)
+        if self._context.keeps_step():
+            waited_s = max(fragment.ledger.pending_tokens * self._context.lone_token_s, waited_s / LONE_SLOWDOWN)
         is_overdue = waited_s >= self._context.run.averaging.max_round_s
         if not holders and waited_s < self._context.states.shortest_lone_round_s:
             is_overdue = False

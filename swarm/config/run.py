@@ -36,7 +36,7 @@ from swarm.config.loop import LoopConfig
 from swarm.config.lora import MAX_VOCABULARY, LoraConfig
 from swarm.config.migration import FORMAT, format_of, upgraded
 from swarm.config.objectives import ObjectiveSpec
-from swarm.config.optimizers import optimizer_spec
+from swarm.config.optimizers import OptimizerSpec, optimizer_spec
 from swarm.config.peer import MAX_FRAGMENTS
 from swarm.config.reader import dataclass_from_dict, default_of, has_text_keys, load_yaml, need, short_repr
 from swarm.errors import ConfigError
@@ -122,6 +122,11 @@ class TrainConfig:
     [lowers a rate that harms the model](tuning.md#a-default-rate-that-does-harm)"""
     optimizer_options: dict[str, Any] = field(default_factory=dict)
     """Further keyword arguments of an optimizer of `torch.optim` or of a plug-in, such as `{momentum: 0.9}`"""
+
+    @property
+    def optimizer_spec(self) -> OptimizerSpec:
+        """Raises PluginError."""
+        return optimizer_spec(self.optimizer)
 
     @property
     def step_tokens(self) -> int:
@@ -407,7 +412,10 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
 def run_from_dict(document: Any, *, origin: str) -> RunConfig:
     """Read the settings of a new run. Unlike a stored run, it must name only installed plug-ins. Raises ConfigError."""
     run = _read(document, origin=origin)
-    check_plugin_names(run)
+    try:
+        check_plugin_names(run)
+    except ConfigError as error:
+        raise type(error)(f"{origin}: {error.what}", why=error.why, do=error.do) from None
     return run
 
 
@@ -424,7 +432,7 @@ def check_plugin_names(run: RunConfig) -> None:
     is_method = isinstance(plugins.load("method", mode), AveragingMethod)
     need(is_method, f"the entry point of the method {mode} must be an AveragingMethod", "see docs/extending.md")
     _check_method(run)
-    if optimizer_spec(train.optimizer).torch_class is None:
+    if train.optimizer_spec.torch_class is None:
         need(not train.optimizer_options, f"train.optimizer {train.optimizer} has no optimizer_options")
     else:
         need(not train.embedding_epsilon, "train.embedding_epsilon needs train.optimizer adamw or muon")

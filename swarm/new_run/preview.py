@@ -16,7 +16,6 @@ import torch
 from swarm.averaging.traffic import DAY_S, daily_round_bytes
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.consent import NeedsConsent
-from swarm.config.optimizers import optimizer_spec
 from swarm.data.base.batch import Batch
 from swarm.data.files.listing import listing_once
 from swarm.data.files.local_files import FilesBelow, LocalFiles
@@ -150,7 +149,7 @@ def _phases(run: RunConfig) -> Iterator[str]:
 
 def _describe_method(run: RunConfig) -> str:
     train = run.train
-    optimizer = f"{optimizer_spec(train.optimizer).name} at a learning rate of {train.learning_rate:g}"
+    optimizer = f"{train.optimizer_spec.name} at a learning rate of {train.learning_rate:g}"
     return f"{run.averaging.method.name}: {optimizer}, in steps of {train.step_tokens:,} tokens"
 
 

@@ -10,7 +10,7 @@ from benches.worth import causes
 from benches.worth.bench import table, tokens_alone
 from benches.worth.corpus import Corpus, write_architecture
 
-from tests.method_example import installed_example
+from tests.plugins import installed_plugins
 
 
 def test_tokens_are_interpolated_but_never_extrapolated():
@@ -63,14 +63,15 @@ def test_each_second_of_a_peer_has_one_cause(monkeypatch):
     assert counted.seconds() == {"other": 6, "passes": 5, "waits": 4, "rounds": 3, "daemon": 0}
 
 
-@pytest.mark.parametrize("method", ["fine-tune", "diloco", "sync", "long-run", "bold"])
+@pytest.mark.parametrize("method", ["fine-tune", "diloco", "sync", "long-run", "bold", "sparseloco"])
 def test_each_method_learns_in_the_simulation(tmp_path, method):
     text = tmp_path / "text.txt"
     text.write_text("".join(f"Line {number} of a text that is easy to learn. " for number in range(2000)))
     out = tmp_path / "worth.json"
     options = ["--quick", "--width=32", "--layers=1", "--simulated=2", f"--method={method}", "--line=1/10/50ms"]
-    with installed_example():
-        assert bench.main(["worth", str(text), str(text), *options, "--set=learning_rate=0.01", f"--out={out}"]) == 0
+    options += ["--set", "learning_rate=0.01", *["codec=topk"] * (method == "sparseloco")]
+    with installed_plugins():
+        assert bench.main(["worth", str(text), str(text), *options, f"--out={out}"]) == 0
     assert json.loads(out.read_text())["result"]["swarms"]["2 simulated"]["loss"] < math.log(1024) / 2
 
 

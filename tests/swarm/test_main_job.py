@@ -12,7 +12,7 @@ from simulators.forked import Forked
 from swarm.cli import export, start
 from swarm.host.saved_run import saved_runs
 from swarm.peer.local_swarm import LocalSwarm, agree
-from tests.method_example import installed_example
+from tests.plugins import installed_plugins
 from tests.swarm.support import TEXT
 from tests.unit.inference.support import adapted
 
@@ -22,7 +22,7 @@ PATIENCE_S = 180
 def gated_start(gate, arguments):
     """The run is so short that the owner would otherwise finish before the friend has joined."""
     wait_before_training(gate, step_s=0.03)
-    with installed_example():
+    with installed_plugins():
         return start.main(arguments)
 
 
@@ -56,7 +56,7 @@ def test_two_peers_train_a_model_that_has_learned_the_text(tmp_path, method, opt
         swarm.wait_for(lambda: not swarm.running(), timeout_s=PATIENCE_S, what="the end of the run")
     assert [peer.process.returncode for peer in swarm.peers] == [0, 0]
     assert agree(swarm.peers)
-    with installed_example():
+    with installed_plugins():
         assert [run.averaging.method.name for run in saved_runs(friend.home)] == [method]
         assert export.main([str(tmp_path / "export"), "--home", str(owner.home)]) == 0
     tokens = torch.tensor(list(TEXT.encode()[:64])).view(2, 32)

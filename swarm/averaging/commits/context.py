@@ -110,6 +110,8 @@ class Context:
     tasks: set[asyncio.Future[Any]] = field(default_factory=set)
     applying: asyncio.Semaphore = field(init=False)
     """limits how many fragments apply a commit at the same time: each takes memory for a while"""
+    lone_token_s: float = field(init=False, default=0.0)
+    """An estimate of the time for one token. A trainer sets it if it waits for each round while it is alone"""
     _bytes_before: tuple[int, int] = (0, 0)
 
     def __post_init__(self) -> None:
@@ -130,6 +132,10 @@ class Context:
         """As in this peer's status. The averager sets it"""
         self._in_rounds: Callable[[], Collection[int]] = tuple
         self._before_write: Callable[[int], None] = lambda fragment: None
+
+    def keeps_step(self) -> bool:
+        """Whether this peer's rounds fall on fixed steps, so that its run can be repeated. Any thread may call it."""
+        return self.lone_token_s > 0 and not any(one.role == "trainer" for one in self.directory.alive().values())
 
     def watch_rounds(self, in_rounds: Callable[[], Collection[int]]) -> None:
         """`in_rounds` says of which fragments this peer is in a round now. Its averager, which knows, is made with this

@@ -18,6 +18,7 @@ from swarm.averaging.state.layout import FragmentLayout, Slot
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.codec.round_codec import codec_of
 from swarm.config import RunConfig, plugins
+from swarm.config.optimizers import ADAMW, MUON
 from swarm.config.run import check_plugin_names, plugin_names
 from swarm.errors import PluginError
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
@@ -30,39 +31,38 @@ ROUNDS = 3
 
 def with_plugin_digests(run: RunConfig) -> RunConfig:
     """Record in a new run what its plug-ins compute. Raises ConfigError if one is missing or does not work."""
-    return dataclasses.replace(run, plugin_digests=_digests(run))
+    return dataclasses.replace(run, plugin_digests={str(kind): digest for kind, digest in _digests(run).items()})
 
 
 def check_plugins(run: RunConfig) -> None:
     """Raise ConfigError unless this peer has the run's plug-ins, and they compute what those of its starter did."""
     for kind, digest in _digests(run).items():
         if run.plugin_digests.get(kind, digest) != digest:
-            name = next(name for one, name in plugin_names(run).items() if one == kind)
             raise PluginError(
-                f"the {kind} {name} gives other bits here than at the peer that started the run",
+                f"the {kind} {plugin_names(run)[kind]} gives other bits here than at the peer that started the run",
                 why="its package has another version, or its results depend on the machine or on chance",
                 do="install the version that the run's owner has. docs/extending.md has the rules for plug-ins",
             )
 
 
-def _digests(run: RunConfig) -> dict[str, str]:
+def _digests(run: RunConfig) -> dict[plugins.Kind, str]:
     """By kind of plug-in. An inner optimizer has none, since its results stay with its peer."""
     check_plugin_names(run)
     trials: dict[plugins.Kind, Callable[[RunConfig], Iterator[torch.Tensor]]] = {}
-    if run.train.optimizer not in ("adamw", "muon"):
+    names = plugin_names(run)
+    if run.train.optimizer_spec not in (ADAMW, MUON):
         trials["optimizer"] = _try_optimizer
     if not run.averaging.has_default_codec:
         trials["codec"] = _try_codec
-    if run.averaging.mode not in plugins.built_in("method"):
+    if names["method"] not in plugins.built_in("method"):
         trials["method"] = _try_method
-    digests: dict[str, str] = {}
+    digests: dict[plugins.Kind, str] = {}
     for kind, trial in trials.items():
-        name = plugin_names(run)[kind]
-        plugins.load(kind, name)
+        plugins.load(kind, names[kind])
         try:
             results = b"".join(map(vectors.bytes_of, trial(run)))
         except Exception as error:  # the code of another package may raise anything
-            raise plugins.failure(kind, name, error) from error
+            raise plugins.failure(kind, names[kind], error) from error
         if kind != "optimizer":
             digests[kind] = hashlib.sha256(results).hexdigest()[:16]
     return digests

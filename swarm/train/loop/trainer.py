@@ -140,7 +140,7 @@ class Trainer(TrainingMeter):
         )
         self.serving.compute.gradients.subscribe(self._step_for_pipeline)
         if device.type == "cpu" and self.is_whole_model and self._run.averaging.method.has_inner_steps:
-            averager.keep_step_alone(usual_token_s(plan.planner))
+            averager.context.lone_token_s = usual_token_s(plan.planner)
         self._own_microbatches: OwnMicrobatches | None = None
         self._inference_numbers = itertools.count(int(time.time()))
         """Far below those of the microbatches that train"""
@@ -206,7 +206,7 @@ class Trainer(TrainingMeter):
     # -- on the training thread -------------------------------------------------------------------------------------
 
     def _train(self) -> None:
-        if self._averager.keeps_step():  # for dropout
+        if self._averager.context.keeps_step():  # for dropout
             torch.default_generator.manual_seed(self._run.seed + self._averager.estimated_tokens())
         with contextlib.suppress(TextClosed):
             while not self._stop.is_set():
@@ -242,7 +242,7 @@ class Trainer(TrainingMeter):
         self._stepped(result.loss, batch.numel())
         if self._run.averaging.method.is_lockstep:
             self._wait_for_round()
-        elif self._averager.keeps_step():
+        elif self._averager.context.keeps_step():
             self._finish_due_rounds()
 
     def _step_for_pipeline(self) -> None:

@@ -19,7 +19,6 @@ from typing import NamedTuple
 import torch
 
 from swarm.config import TrainConfig
-from swarm.config.optimizers import optimizer_spec
 from swarm.train.optim.adafactor import Adafactor
 from swarm.train.optim.adamw import EPS, PlainAdamW, StridedAdamW, ramp
 from swarm.train.optim.matrix_optimizer import MatrixOptimizer, matrix_optimizer
@@ -56,7 +55,7 @@ class FragmentOptimizer:
 
         def elementwise_of(indices: Sequence[int]) -> _Elementwise:
             own = [self._parameters[index] for index in indices]
-            if optimizer_spec(train.optimizer).torch_class:
+            if train.optimizer_spec.torch_class:
                 return TorchOptimizer(own, train)
             if is_lean and own[0].ndim >= 2:
                 return Adafactor(own, train)

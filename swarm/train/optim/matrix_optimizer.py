@@ -7,7 +7,6 @@ from typing import Protocol, runtime_checkable
 import torch
 
 from swarm.config import TrainConfig
-from swarm.config.optimizers import optimizer_spec
 
 
 @runtime_checkable
@@ -36,5 +35,5 @@ class MatrixOptimizer(Protocol):
 
 def matrix_optimizer(train: TrainConfig) -> type[MatrixOptimizer] | None:
     """None if AdamW trains the matrices too."""
-    name = optimizer_spec(train.optimizer).implementation
+    name = train.optimizer_spec.implementation
     return pkgutil.resolve_name(name) if name else None

@@ -13,7 +13,6 @@ import torch
 from torch.utils import _pytree as pytree
 
 from swarm.config import TrainConfig
-from swarm.config.optimizers import optimizer_spec
 
 TRIAL_VALUES = 2**16
 
@@ -87,7 +86,7 @@ def state_bytes(shape: Sequence[int], train: TrainConfig) -> int:
 
 def _build(parameters: Sequence[torch.Tensor], train: TrainConfig) -> torch.optim.Optimizer:
     """Weight decay applies to matrices, not to vectors."""
-    kind = optimizer_spec(train.optimizer).torch_class
+    kind = train.optimizer_spec.torch_class
     matrices = [one for one in parameters if one.dim() >= 2]
     vectors = [one for one in parameters if one.dim() < 2]
     options = dict(train.optimizer_options)

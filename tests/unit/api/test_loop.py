@@ -22,6 +22,7 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.config import AccessConfig, canonical_json, load_run, run_from_json
 from swarm.errors import ConfigError
 from swarm.network.wire.keys import Keypair
+from tests.plugins import installed_plugins
 
 ROOT = Path(__file__).parents[3]
 
@@ -34,8 +35,8 @@ def shared(model):
     return SharedTensors(model, torch.optim.SGD(model.parameters(), 0.1))
 
 
-def run_of(model):
-    return draft_run(shared(model), name=None, steps=1000, round_steps=None, private=True)
+def run_of(model, **averaging):
+    return draft_run(shared(model), name=None, steps=1000, round_steps=None, private=True, **averaging)
 
 
 @pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
@@ -96,6 +97,26 @@ def test_buffers_take_the_plain_mean_of_unequal_peers_whatever_its_size():
     after = outer_step.advance(run, buffers, tokens, average, None)
     torch.testing.assert_close(buffers.weights - after.weights, torch.ones_like(average))
     assert result_size.size_limit(run, weights, [20]) < result_size.size_limit(run, buffers, [20]) == torch.inf
+
+
+def test_an_outer_momentum_selects_diloco_and_leaves_buffers_their_plain_mean():
+    model = cnn()
+    run, tensors = run_of(model, outer_learning_rate=0.7, outer_momentum=0.9), shared(model)
+    moves = []
+    for state, fragment in zip(tensors.initial_states(1).values(), tensors.fragments, strict=True):
+        layout = fragment_layout(fragment)
+        after = outer_step.advance(run, state, {"a": 5, "b": 5}, torch.ones(layout.numel), layout)
+        assert len(after.buffers) == outer_step.num_buffers(run) == 1
+        moves.append(float((state.weights - after.weights).mean()))
+    assert moves == pytest.approx([0.7 * 1.9, 1.0])
+
+
+def test_a_script_names_plug_ins_but_not_a_method_without_inner_steps():
+    with installed_plugins():
+        run = run_of(cnn(), mode="sparseloco", codec="topk", codec_options={"k": 8})
+    assert run.plugin_digests.keys() == {"method", "codec"}
+    with pytest.raises(ConfigError, match="cannot use the method sync"):
+        run_of(cnn(), mode="sync", bits=32)
 
 
 def test_only_strangers_limit_a_scripts_steps():

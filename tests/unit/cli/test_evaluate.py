@@ -120,6 +120,7 @@ def test_invalid_options_are_usage_errors(
     [
         (("nowhere",), "there is no folder"),
         (("home", "--lm-eval", "piqa"), "needs an export"),
+        (("home", "--chat-template"), "an option of --lm-eval"),
         (("home", "--raft", "nowhere"), "no folder"),
         (("home", "--raft-tasks", "mnist", "--raft", "raft"), "no task"),
         (("home", "--run-id", "tiny-000000000000"), "cannot read"),

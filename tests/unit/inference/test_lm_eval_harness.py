@@ -25,6 +25,14 @@ def test_missing_harness_names_the_package_to_install(monkeypatch: pytest.Monkey
     assert "swarm-train[eval]" in caught.value.do
 
 
+@pytest.mark.parametrize(("system_prompt", "instruction"), [("", None), ("Be brief.", "Be brief.")])
+def test_a_chat_model_is_asked_in_its_template(monkeypatch, tmp_path, system_prompt, instruction):
+    asked: dict[str, Any] = {}
+    installed(monkeypatch, lambda **how: asked.update(how))
+    run_lm_eval(tmp_path, ["piqa"], as_chat=True, system_prompt=system_prompt)
+    assert asked["apply_chat_template"] and asked["fewshot_as_multiturn"] and asked["system_instruction"] == instruction
+
+
 def test_results_come_through(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     asked: dict[str, Any] = {}
 

@@ -9,7 +9,6 @@ from dataclasses import replace
 import torch
 
 from swarm.config import RunConfig
-from swarm.config.optimizers import optimizer_spec
 from swarm.host.hardware.workload import BF16_BYTES, FP32_BYTES, StageSize
 from swarm.model.architecture import architecture
 from swarm.model.base.tables import table_names
@@ -57,7 +56,7 @@ def fragment_sizes(run: RunConfig, skeleton: CausalModel, fragments: Sequence[Fr
 def optimizer_bytes(run: RunConfig, fragments: Sequence[FragmentSpec], bits: int) -> list[int]:
     """The size of each fragment's optimizer state. The peer's own code allocates it, on the meta device, or
     in a trial step if it is of torch's kind."""
-    if optimizer_spec(run.train.optimizer).torch_class:
+    if run.train.optimizer_spec.torch_class:
         bytes_of = functools.cache(lambda shape: state_bytes(shape, run.train))
         return [sum(bytes_of(tensor.shape) for tensor in spec.tensors) for spec in fragments]
     known: dict[object, int] = {}

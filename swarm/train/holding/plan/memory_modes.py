@@ -18,7 +18,6 @@ from typing import Any
 import torch
 
 from swarm.config import PeerConfig, RunConfig
-from swarm.config.optimizers import optimizer_spec
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import has_own_memory
 from swarm.host.hardware.device_faults import fault_of, optimizer_feature
@@ -219,11 +218,11 @@ def memory_levels(
         return fast_bf16 is False or cpu_bf16_slowdown() > MAX_BF16_SLOWDOWN
 
     precisions = _precisions(config, sync=sync, exact=exact, adapters=adapters, fast_bf16=is_fast)
-    if optimizer_spec(run.train.optimizer).torch_class:
+    if run.train.optimizer_spec.torch_class:
         precisions = [(halved, 32) for halved in dict.fromkeys(one for one, _ in precisions) if adapters or not halved]
         if not precisions or config.optimizer_bits not in ("auto", "32"):
             asked = f"--optimizer-bits {config.optimizer_bits}" if precisions else "--weights bf16"
-            why = f"its optimizer {run.train.optimizer} keeps its state and the trained weights in fp32"
+            why = f"its optimizer {run.train.optimizer_spec.name} keeps its state and the trained weights in fp32"
             raise ConfigError(f"{asked} does not apply to this run", why=why, do="leave it out")
     if config.weights == "auto" and precisions[0][0] and not is_possible(*precisions[0]):
         precisions = [(False, bits) for _, bits in precisions]

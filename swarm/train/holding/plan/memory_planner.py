@@ -11,7 +11,6 @@ from typing import Any
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.policy import max_bits
 from swarm.config import RunConfig
-from swarm.config.optimizers import optimizer_spec
 from swarm.errors import SwarmError
 from swarm.host.hardware.memory import MemoryPlan, old_weight_values, plan_memory, sampling_bytes
 from swarm.host.hardware.workload import BF16_BYTES, FP32_BYTES, BlockBytes, StageSize, StreamedBytes, Workload
@@ -411,7 +410,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
         masked=run.is_mixture,
         mask_keys=0 if _needs_square_masks(run, whole) else MASK_KEYS,
         muon_values=max(map(optimizer.working_values, hidden)) if optimizer else 0,
-        torch_optimizer=run.train.optimizer if optimizer_spec(run.train.optimizer).torch_class else "",
+        torch_optimizer=run.train.optimizer_spec.name if run.train.optimizer_spec.torch_class else "",
         loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0,
         adapters=is_adapted(whole),
         cache_values=sampled_tokens and sampled_tokens * cache_values(whole.config),

@@ -21,7 +21,6 @@ import torch
 from swarm.averaging.traffic import USUAL_UPLOAD_BYTES_PER_S
 from swarm.config import PeerConfig, RunConfig
 from swarm.config.consent import NeedsConsent
-from swarm.config.optimizers import optimizer_spec
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
 from swarm.host.hardware.memory import check_fits
@@ -251,8 +250,8 @@ def _does_not_fit(first_fragment: HoldingPlan) -> DoesNotFit:
         do = "use a machine with more memory, allow more (--max-memory), or cut the model into more fragments"
     if not run.averaging.has_default_codec:
         why += f". The codec {run.averaging.codec} cannot decode ranges, so the state cannot be kept in files"
-    if optimizer_spec(run.train.optimizer).torch_class:
-        why += f". The optimizer {run.train.optimizer} allows neither fewer bits nor offloading"
+    if run.train.optimizer_spec.torch_class:
+        why += f". The optimizer {run.train.optimizer_spec.name} allows neither fewer bits nor offloading"
     return DoesNotFit("this model does not fit", why=f"{why}:\n{first_fragment.memory_plan.table()}", do=do)
 
 

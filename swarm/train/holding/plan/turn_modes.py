@@ -7,7 +7,6 @@ from dataclasses import replace
 import torch
 
 from swarm.config import PeerConfig, RunConfig
-from swarm.config.optimizers import optimizer_spec
 from swarm.host.hardware.device import has_own_memory
 from swarm.host.hardware.device_faults import fault_of, optimizer_feature
 from swarm.host.hardware.retention import FILE_RETENTION
@@ -21,7 +20,7 @@ def can_take_turns(run: RunConfig) -> bool:
     """A frozen base is streamed instead. Sampling needs all layers for each token, a `sync` run keeps all gradients for
     its round, and a run has a single fragment if its family cannot be cut. An optimizer of torch's kind may replace
     the tensors of its state, which then could not be moved."""
-    if optimizer_spec(run.train.optimizer).torch_class:
+    if run.train.optimizer_spec.torch_class:
         return False
     trains_all_weights = run.model.lora is None and not run.objective.samples_answers
     return trains_all_weights and run.averaging.method.has_inner_steps and run.fragments > 1

@@ -1,0 +1,77 @@
+"""Installs plug-ins for one test: the example package, the method of docs/extending.md, and another's optimizer."""
+
+import contextlib
+import re
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+from unittest import mock
+
+import torch
+
+from swarm.config import plugins
+
+ROOT = Path(__file__).parents[1]
+EXAMPLE = ROOT / "examples" / "swarm-sparseloco"
+
+
+class Lion(torch.optim.Optimizer):
+    """Like many optimizers outside torch, it counts its steps in plain numbers."""
+
+    def __init__(self, params, lr, betas=(0.9, 0.99), weight_decay=0.0):
+        super().__init__(params, {"lr": lr, "betas": betas, "weight_decay": weight_decay, "steps": 0})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            group["steps"] += 1
+            first, second = group["betas"]
+            for weight in group["params"]:
+                state = self.state[weight]
+                state["damping"] = state.get("damping", 1) * 0.9
+                momentum = state.setdefault("momentum", torch.zeros_like(weight))
+                direction = torch.tanh(100 * momentum.lerp(weight.grad, 1 - first))
+                length = (1 - state["damping"]) * (1 + 1 / group["steps"])
+                weight -= group["lr"] * (length * direction + group["weight_decay"] * weight)
+                state["momentum"] = momentum.lerp(weight.grad, 1 - second)
+
+
+@contextlib.contextmanager
+def installed(package, groups):
+    """Put the metadata of a package on the path. `groups`: group -> name -> entry point. Yields its folder."""
+    with tempfile.TemporaryDirectory() as folder, mock.patch.object(sys, "path", [*sys.path, folder]):
+        info = Path(folder, f"{package.replace('-', '_')}-1.0.dist-info")
+        info.mkdir()
+        (info / "METADATA").write_text(f"Name: {package}\nVersion: 1.0\n")
+        with (info / "entry_points.txt").open("w") as file:
+            for group, entries in groups.items():
+                print(f"[{group}]", *(f"{name} = {value}" for name, value in entries.items()), sep="\n", file=file)
+        _forget()
+        try:
+            yield Path(folder)
+        finally:
+            _forget()
+
+
+@contextlib.contextmanager
+def installed_plugins():
+    section = (ROOT / "docs" / "extending.md").read_text().partition("### A training method")[2]
+    source, project = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:2]
+    with (
+        installed("bold", _entry_points(project)) as folder,
+        installed("swarm-sparseloco", _entry_points((EXAMPLE / "pyproject.toml").read_text())),
+        installed("lion", {"swarm.optimizers": {"lion": "tests.plugins:Lion"}}),
+    ):
+        (folder / "bold.py").write_text(source)
+        sys.path.append(str(EXAMPLE))
+        yield
+
+
+def _entry_points(project):
+    return tomllib.loads(project)["project"]["entry-points"]
+
+
+def _forget():
+    plugins.load.cache_clear()
+    plugins._of_other_packages.cache_clear()
