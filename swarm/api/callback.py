@@ -22,14 +22,10 @@ from swarm.events import Warning
 
 WATCH_S = 0.5
 _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
-_RUN_OPTIONS = inspect.signature(Optimizer).parameters.keys() - {
-    "model",
-    "optimizer",
-    "steps",
-    "start_step",
-    "scheduler",
-    "options",
-}
+_RUN_OPTIONS = (
+    "join", "run_name", "private", "steps_per_round", "progress", "method", "method_options", "codec", "codec_options",
+    "bits", "outer_learning_rate", "outer_momentum",
+)  # fmt: skip
 
 
 class TrainerCallback(transformers.TrainerCallback):

@@ -326,7 +326,7 @@ class Averager:
 
     def must_pause(self) -> bool:
         """Whether to read no text for now."""
-        return self.is_diverged or self.awaits_round() or (self.context.keeps_step() and self.is_complete())
+        return self.is_diverged or self.awaits_round()
 
     def awaited_peers(self) -> set[str]:
         """The peers that are known to hold up rounds. Call it on the network's event loop."""

@@ -119,7 +119,8 @@ def codec_of(run: RunConfig, bits: int) -> Codec:
     averaging = run.averaging
     if averaging.has_default_codec or bits == 32:
         return QUANTIZED
-    codec: Codec = plugins.load("codec", str(averaging.codec))(**averaging.codec_options)
+    with plugins.blamed("codec", str(averaging.codec)):
+        codec: Codec = plugins.load("codec", str(averaging.codec))(**averaging.codec_options)
     return codec
 
 

@@ -4,8 +4,10 @@ A run holds only names. Each is looked up among the packages that the user has i
 chooses a module to import.
 """
 
+import contextlib
 import functools
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal
 lazy from importlib import metadata
@@ -52,13 +54,16 @@ def check_choice(kind: Kind, name: str, options: dict[str, Any]) -> None:
         need(is_plain and key.isidentifier(), what, f"got {short_repr({key: value})}")
 
 
-def failure(kind: Kind, name: str, error: Exception) -> ConfigError:
-    """The error for a plug-in whose own code has raised `error`."""
-    return PluginError(
-        f"the {kind} {name} does not work with this run",
-        why=one_line(error),
-        do=f"check {kind}_options, and the version of its package",
-    )
+@contextlib.contextmanager
+def blamed(kind: Kind, name: str) -> Iterator[None]:
+    """Turn any error that a plug-in's code raises within the block into a PluginError that names it."""
+    try:
+        yield
+    except ConfigError:
+        raise
+    except Exception as error:
+        do = f"check {kind}_options, and the version of its package"
+        raise PluginError(f"the {kind} {name} does not work with this run", why=one_line(error), do=do) from error
 
 
 def find(kind: Kind, name: str) -> metadata.EntryPoint:

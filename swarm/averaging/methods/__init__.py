@@ -4,7 +4,7 @@ import functools
 import pkgutil
 
 from swarm.averaging.methods.base import Absent, Method
-from swarm.config import RunConfig
+from swarm.config import RunConfig, plugins
 from swarm.config.averaging import ABSENT
 
 _resolve = functools.cache(pkgutil.resolve_name)
@@ -13,7 +13,9 @@ _resolve = functools.cache(pkgutil.resolve_name)
 def method_of(run: RunConfig) -> Method:
     """The method of a run. It depends on the run's length, so pass the run with the owner's changes applied."""
     averaging = run.averaging
-    if averaging.method is ABSENT:
+    traits = averaging.method
+    if traits is ABSENT:
         return Absent(run)
-    method: Method = _resolve(averaging.method.implementation)(run, **averaging.method_options)
+    with plugins.blamed("method", averaging.mode):
+        method: Method = _resolve(traits.implementation)(run, **averaging.method_options)
     return method

@@ -58,11 +58,8 @@ def _digests(run: RunConfig) -> dict[plugins.Kind, str]:
         trials["method"] = _try_method
     digests: dict[plugins.Kind, str] = {}
     for kind, trial in trials.items():
-        plugins.load(kind, names[kind])
-        try:
+        with plugins.blamed(kind, names[kind]):
             results = b"".join(map(vectors.bytes_of, trial(run)))
-        except Exception as error:  # the code of another package may raise anything
-            raise plugins.failure(kind, names[kind], error) from error
         if kind != "optimizer":
             digests[kind] = hashlib.sha256(results).hexdigest()[:16]
     return digests

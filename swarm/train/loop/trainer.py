@@ -216,6 +216,8 @@ class Trainer(TrainingMeter):
                     self._work_for_others()
                 elif not self._averager.may_train():  # the run has no seat for this peer
                     self._idle(STANDBY_POLL_S)
+                elif self._averager.context.keeps_step() and self._averager.is_complete():
+                    self._idle(TURN_POLL_S)
                 elif self._averager.must_pause() or not self._averager.take_turn():
                     self._idle(TURN_POLL_S)
                 else:
@@ -273,7 +275,8 @@ class Trainer(TrainingMeter):
         while not concurrent.futures.wait([rounds], timeout=WAIT_S).done and not self._stop.is_set():
             self.boundary.run_pending()
         for ledger in self._averager.ledgers().values():
-            ledger.write_pending_updates()
+            self.boundary.submit(ledger.write_pending_updates)  # that of a large fragment may not be queued yet
+        self.boundary.run_pending()
 
     def _idle(self, wait_s: float) -> None:
         """Let rounds write to the weights, and compute the microbatches of other peers."""

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.utils import _pytree as pytree
 
-from swarm.config import TrainConfig
+from swarm.config import TrainConfig, plugins
 
 TRIAL_VALUES = 2**16
 
@@ -105,6 +105,7 @@ def _after_trial_step(parameters: Sequence[torch.Tensor], train: TrainConfig) ->
     weights = [torch.nn.Parameter(torch.ones_like(one)) for one in parameters]
     for weight in weights:
         weight.grad = torch.ones_like(weight)
-    optimizer = _build(weights, train)
-    optimizer.step()
+    with plugins.blamed("optimizer", train.optimizer_spec.name):
+        optimizer = _build(weights, train)
+        optimizer.step()
     return optimizer.state_dict()

@@ -14,14 +14,12 @@ def lone_rounds(step_s, *, token_s=1e-6, steps=100, **options):
 
     async def scenario(swarm):
         peer = swarm.add(holds=(0, 1), every_s=1e6)
-        peer.training = False
         await asyncio.sleep(1)
-        peer.training = False
         averager = peer.averager
         averager.context.lone_token_s = token_s
         for _ in range(steps):
             await asyncio.sleep(step_s)
-            if not averager.must_pause():
+            if not averager.is_complete():
                 averager.trained(STEP_TOKENS)
                 await averager.finish_due_rounds()
         assert not averager.is_complete() or not any(averager.pending())

@@ -55,7 +55,7 @@ def test_steps_equal_those_of_a_plain_loop_also_after_a_resume(name):
             one.grad = other.grad.clone()
         optimizer.step(0.01)
         reference.step()
-    assert all(map(torch.equal, weights, plain))
+    assert all(map(torch.equal, weights, plain, strict=True))
 
 
 @pytest.mark.parametrize(
