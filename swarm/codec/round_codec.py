@@ -84,6 +84,9 @@ class Codec(ABC):
 class Quantized(Codec):
     """The default codec (compress.py). It alone decodes any range of a part, which a state in files needs."""
 
+    def __init_subclass__(cls) -> None:
+        raise TypeError("rounds bypass the methods of this class; derive from Codec, and call those of QUANTIZED")
+
     def encode(self, values: torch.Tensor, shape: PartShape) -> bytes:
         return compress.compress_values(values, shape.num_fine, shape.bits)
 

@@ -149,11 +149,11 @@ class AveragingConfig:
     lookahead: bool = False
     """In a long run, peers [train ahead of the global weights](methods.md#lookahead), and rounds have one bit by
     default. New long runs get `true`"""
-    method_options: dict[str, Any] = field(default_factory=dict)
+    method_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of a method that is a [plug-in](extending.md)"""
     codec: str | None = None
     """The [plug-in](extending.md) that encodes the values of rounds. Default: `quantized`, in blocks with `bits`"""
-    codec_options: dict[str, Any] = field(default_factory=dict)
+    codec_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of that plug-in"""
 
     @property

@@ -120,7 +120,7 @@ class TrainConfig:
     default_rate: float | None = None
     """The `learning_rate` that swarm has chosen, if the user has not. While the two are equal, the run
     [lowers a rate that harms the model](tuning.md#a-default-rate-that-does-harm)"""
-    optimizer_options: dict[str, Any] = field(default_factory=dict)
+    optimizer_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Further keyword arguments of an optimizer of `torch.optim` or of a plug-in, such as `{momentum: 0.9}`"""
 
     @property
