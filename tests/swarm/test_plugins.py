@@ -48,7 +48,10 @@ def test_peers_agree_with_the_example_package_and_one_without_it_is_told(tmp_pat
         missed = victim.tips[victim.last("round", "fragment")][0] + 3
         wait(lambda: friend.tips.get(1, (0,))[0] >= missed, what="rounds without it")
         again = swarm.start_peer(*join, "--fragments", spans[2], number=victim.number)
-        wait(lambda: again.digests.keys() & friend.digests.keys() and again.tips[1][0] > missed, what="its return")
+        wait(
+            lambda: again.digests.keys() & friend.digests.keys() and again.tips.get(1, (0,))[0] > missed,
+            what="its return",
+        )
         wait(lambda: 0 < (owner.last("progress", "loss") or 0) < 4.5, what="a lower loss")
         assert agree(swarm.peers)
         swarm.main = cheap_peer
@@ -79,7 +82,7 @@ def test_a_lone_peer_with_adapters_has_the_losses_of_peft_also_after_a_resume(
     tmp_path, monkeypatch, name, rate, options
 ):
     changes = adapted(tmp_path / "base")
-    changes["model"]["lora"] = {"rank": 2, "alpha": 6.0, "base": "fp32", "targets": ["q_proj", "fc_in"]}
+    changes["model"]["lora"] = {"rank": 2, "alpha": 6.0, "base": "fp32", "targets": ["q_proj", "fc_in"], "tokens": []}
     train = {"optimizer": name, "optimizer_options": options, "learning_rate": rate, "total_tokens": 5120}
     train |= {"ramp_steps": 1, "clip_norm": 0.0, "weight_decay": 0.01}
     file = write_run(tmp_path, **changes, train=train, averaging={"adaptive": True, "tokens_per_round": 512})
@@ -97,13 +100,16 @@ def test_a_lone_peer_with_adapters_has_the_losses_of_peft_also_after_a_resume(
                 peer.participant.averager.take_turn = lambda steps=steps: len(losses) < steps
                 peer.participant.start()
                 wait_until(lambda steps=steps: len(losses) == steps, timeout_s=WAIT_S, what="steps")
+                if not steps:
+                    initial = {
+                        key: one.detach().clone() for key, one in peer.participant.trainer.step.parameters.items()
+                    }
                 peer.participant.leave()
-            if not steps:
-                assert (
-                    export.main([str(tmp_path / "start"), "--adapter", "--newest", "--home", str(peer.home.path)]) == 0
-                )
         base = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
-        model = peft.PeftModel.from_pretrained(base, tmp_path / "start", is_trainable=True)
+        model = peft.get_peft_model(base, peft.LoraConfig(r=2, lora_alpha=6.0, target_modules=["q_proj", "fc_in"]))
+        for key, values in initial.items():
+            layer, _, matrix = key.rpartition(".lora_")
+            base.get_parameter(f"{layer}.lora_{matrix.upper()}.default.weight").data.copy_(values)
         adapters = [one for one in model.parameters() if one.requires_grad]
         optimizer = run.train.optimizer_spec.torch_class(adapters, lr=rate, weight_decay=0.01, **options)
     expected = []
