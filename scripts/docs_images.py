@@ -2,6 +2,7 @@
 """Makes the pictures of the manual in docs/images/. Needs matplotlib, and Chromium and playwright for the page.
 
 scripts/docs_images.py round                the messages of one round
+scripts/docs_images.py kill [--record]      the demo's loss and tokens, from its recorded events; --record runs it first
 scripts/docs_images.py speed-up RESULT      score against time, from the JSON file of `scripts/bench.py speed-up`
 scripts/docs_images.py page --data DATA     the page of a real peer, during a fine-tune on banking77 with a friend
 """
@@ -13,6 +14,7 @@ import json
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -20,6 +22,12 @@ from typing import Any
 IMAGES = Path(__file__).resolve().parents[1] / "docs" / "images"
 MODEL = "EleutherAI/pythia-14m"
 PAGE_ROWS, PAGE_AT_SHARE, PAGE_TIMEOUT_S = 1000, 0.6, 600.0
+KILL_EVENTS = IMAGES / "kill.jsonl"
+RECORDED_FIELDS = {
+    "progress": ("trained_tokens", "tokens", "loss", "fragments"),
+    "validation": ("loss", "swarm_tokens"),
+    "check": ("name", "text"),
+}
 BLUE, ORANGE, GRAY = "#1f6fb2", "#c8580a", "#555555"
 
 PEERS = ("Peer A\nopener, reducer of part 1", "Peer B\nreducer of part 2", "Peer C\nreducer of part 3")
@@ -49,6 +57,29 @@ def draw_round() -> bytes:
     axes.set(xlim=(-1.8, 2.45), ylim=(len(ROUND) + 0.4, -0.7))
     axes.axis("off")
     return _png(axes)
+
+
+def record_demo() -> None:
+    """Runs the peers of `swarm demo`, and writes their events and the time of the kill to KILL_EVENTS."""
+    from swarm.cli import demo
+    from swarm.config import load_run
+    from swarm.host.presets import run_file
+    from swarm.peer.local_swarm import LocalPeer, LocalSwarm
+
+    began, lines = time.monotonic(), []
+
+    def record(**fields: Any) -> None:
+        lines.append(json.dumps({"seconds": round(time.monotonic() - began, 1), **fields}) + "\n")
+
+    def on_event(peer: LocalPeer, event: dict[str, Any]) -> None:
+        if names := RECORDED_FIELDS.get(event["event"]):
+            record(event=event["event"], peer=peer.number + 1, **{name: event[name] for name in names})
+
+    options, total = demo.make_parser().parse_args([]), load_run(run_file(None)).train.total_tokens
+    with tempfile.TemporaryDirectory() as folder, LocalSwarm(Path(folder), on_event=on_event) as swarm:
+        if not demo.train(swarm, options, demo.Clock(), total, on_kill=lambda weights: record(event="kill")):
+            raise SystemExit("the peers ended with different weights")
+    KILL_EVENTS.write_text("".join(lines))
 
 
 def draw_speed_up(result: Path) -> bytes:
