@@ -8,29 +8,27 @@ and it serves nothing.
 import asyncio
 import concurrent.futures
 import contextlib
-import functools
 import random
 import secrets
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from swarm.averaging.catch_up.ask_credit import SwarmCredit
-from swarm.averaging.catch_up.download import DownloadTarget, StateGone, download
-from swarm.averaging.catch_up.partial_state import StateOnDisk
+from swarm.averaging.catch_up.download import StateGone, StateShape, download
 from swarm.averaging.catch_up.tips import ASK_S, choose_tip, peers_with_tip
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.saved_states import SavedStates
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
 from swarm.host.address_key import key_in, without_key
 from swarm.host.program import default_home
-from swarm.host.spool import Spool
 from swarm.network.access.membership import NO_KEY
-from swarm.network.chunk_transfer import Patience
 from swarm.network.discovery import join
 from swarm.network.discovery.peer_count import PeerCount
 from swarm.network.discovery.record_tree import MAX_NEIGHBOURS
@@ -44,6 +42,7 @@ from swarm.network.wire.relay_address import relay_in
 from swarm.participant.contacts.access_file import prepare_guest
 from swarm.participant.reports.layer_exchange import ask_blocks
 from swarm.participant.reports.stage_map import Blocks
+from swarm.store.transfer import OnProgress, Patience
 
 FORGET_S = 60.0
 """a peer that has been silent for longer is not shown"""
@@ -262,41 +261,44 @@ class Observer:
         numel: int,
         num_buffers: int,
         on_progress: Callable[[int, int], None] = lambda done, total: None,
-        spool: Spool | None = None,
+        saved: SavedStates | None = None,
         with_buffers: bool = True,
         digest: str = "",
     ) -> GlobalState:
         """Download a fragment's newest attested state, or the one with this `digest`, and verify it. Raises StateError.
 
-        `numel`, `num_buffers`: the shape of the state, which follows from the run config. With a `spool`, the state is
+        `numel`, `num_buffers`: the shape of the state, which follows from the run config. With `saved`, the state is
         in its files instead of memory, which may raise OSError. Such a download outlasts a broken link, and a later
         call continues it. Without `with_buffers`, only the weights are fetched.
         """
 
         def count(done: int, total: int) -> None:
-            if spool is not None:
+            if saved is not None:
                 self._patience.on_progress(done, total)
             on_progress(done, total)
 
         async def attempt() -> GlobalState:
-            return await self._fetch(DownloadTarget(fragment, digest, numel, num_buffers), count, spool, with_buffers)
+            return await self._fetch(StateShape(fragment, numel, num_buffers), digest, count, saved, with_buffers)
 
         return self._network.run(self._patience.repeat(attempt))
 
     async def _fetch(
-        self, target: DownloadTarget, on_progress: Callable[[int, int], None], spool: Spool | None, with_buffers: bool
+        self, shape: StateShape, digest: str, on_progress: OnProgress, saved: SavedStates | None, with_buffers: bool
     ) -> GlobalState:
-        endpoint = self._network.endpoint
-        fetch = functools.partial(download, endpoint, on_progress=on_progress, spool=spool, with_buffers=with_buffers)
+        async def fetch(tip: Tip) -> GlobalState:
+            file = None if saved is None else await saved.begin_download(shape.fragment, tip)
+            options: dict[str, Any] = {"on_progress": on_progress, "file": file, "with_buffers": with_buffers}
+            return await download(self._network.endpoint, shape, tip.digest, donors, **options)
+
         problem: StateError | None = None
         for _ in range(TRIES):
-            tip, donors = await self._choose(target.fragment)
-            earlier = None if spool is None or target.digest else StateOnDisk.find(spool, target.shape)
+            tip, donors = await self._choose(shape.fragment)
+            earlier = None if saved is None or digest else saved.downloaded_tip(shape.fragment)
             try:
-                if earlier is not None and await self._may_continue(target.fragment, earlier.tip, tip, donors):
+                if earlier is not None and await self._may_continue(shape.fragment, earlier, tip, donors):
                     with contextlib.suppress(StateGone):
-                        return await fetch(replace(target, digest=earlier.tip.digest), donors)
-                return await fetch(replace(target, digest=target.digest or tip.digest), donors)
+                        return await fetch(earlier)
+                return await fetch(Tip(version=0, tokens=0, digest=digest) if digest else tip)
             except StateError as error:  # the swarm replaced this version before the download: take the next one
                 problem = error
                 await self._ask(set(donors), ASK_S)

@@ -20,7 +20,7 @@ PACKAGE = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "sw
 # A part may import from the rows above it, and from the parts to its left.
 LAYERS = [
     ["version", "units", "errors", "events", "config"],
-    ["host", "codec", "placement", "network", "model", "data"],
+    ["host", "codec", "placement", "network", "store", "model", "data"],
     ["averaging", "pipeline"],
     ["train", "participant"],
     ["ui", "forecast", "observer", "new_run", "inference", "evaluation"],

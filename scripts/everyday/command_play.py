@@ -18,6 +18,7 @@ from everyday.small_memory import memory_for_a_stage
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run, saved_runs
 from swarm.host.store.run_store import RunStore
+from swarm.store.models import stored_progress
 from swarm.train.storage.result_file import load_result
 
 ROWS = 200
@@ -97,7 +98,7 @@ class _CommandPlay:
 
     def _has_earlier_runs(self) -> bool:
         home = self._owner.home
-        stored = {run.run_id: RunStore.of(home, run.run_id).progress(run).tokens for run in saved_runs(home)}
+        stored = {run.run_id: stored_progress(RunStore.of(home, run.run_id), run).tokens for run in saved_runs(home)}
         return all(stored[run_id] >= tokens for run_id, tokens in self._furthest.items())
 
     def _pass_night(self) -> None:

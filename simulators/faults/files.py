@@ -9,7 +9,9 @@ from swarm.averaging.state.global_state import GlobalState, Manifest, stored_sta
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.host.spool import MemorySpool, Spool
 from swarm.network.wire.records import Tip
-from swarm.train.storage.spare_disk import MOST_COPIES_BYTES
+from swarm.store.garbage import MOST_COPIES_BYTES
+from swarm.store.objects import Objects, state_name
+from swarm.store.pull import InFile
 
 
 class LimitedSpool(MemorySpool):
@@ -42,6 +44,7 @@ class SimulatedStates(SavedStates):
         self, spool: Spool, files: dict[str, GlobalState], checkpoints: Callable[[], Iterable[GlobalState]]
     ) -> None:
         """`files` outlives the process, and has the states whose space the `spool` counts."""
+        super().__init__(Objects(spool))
         self._spool = spool
         self._files = files
         self._checkpoints = checkpoints
@@ -56,16 +59,17 @@ class SimulatedStates(SavedStates):
                 return state.with_vectors(stored_state(state.fragment, values).vectors)
         return None
 
-    def save(self, name: str, state: GlobalState) -> GlobalState:
+    def save(self, state: GlobalState) -> GlobalState:
+        name = state_name(state.digest)
         is_linked = any(one.digest == state.digest for one in self._states())
         if not is_linked and not self._spool.has_room(state.num_bytes):
             raise OSError(errno.ENOSPC, "the disk is nearly full")
         self._spool.write(name, bytes(0 if is_linked else state.num_bytes))
-        self.complete(name, state)
+        self.complete(InFile(self._spool, name), state)
         return self._files[name]
 
-    def complete(self, name: str, state: GlobalState) -> None:
-        self._files[name] = state.window(0, state.weights.numel())
+    def complete(self, file: InFile, state: GlobalState) -> None:
+        self._files[file.name] = state.window(0, state.weights.numel())
 
     def _states(self) -> list[GlobalState]:
         for name in self._files.keys() - self._spool.sizes(""):

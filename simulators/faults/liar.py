@@ -52,11 +52,11 @@ class Liar(Endpoint):
         self._made_up = {index: _made_up_state(index, layout.numel) for index, layout in enumerate(around.layouts)}
         donors = {index: _donor(state, around.loop.time) for index, state in self._made_up.items()}
 
-        async def state(link: Any, header: dict[str, Any], body: bytes) -> Answer:
+        async def manifest(link: Any, header: dict[str, Any], body: bytes) -> Answer:
             return donors[header["fragment"]].manifest(header.get("digest"))
 
         async def chunk(link: Any, header: dict[str, Any], body: bytes) -> Answer:
-            return {}, donors[header["fragment"]].chunk(header["digest"], header["index"])
+            return {}, await donors[header["fragment"]].chunk(header["digest"], header["index"])
 
         async def knows(link: Any, header: dict[str, Any], body: bytes) -> Answer:
             return {"known": True}, b""
@@ -69,7 +69,7 @@ class Liar(Endpoint):
                 raise PeerRefused("this peer does not have those bytes")
             return {}, self._results[header["hash"]]
 
-        for method in (state, chunk, knows, commits, result):
+        for method in (manifest, chunk, knows, commits, result):
             self.register_handler(method.__name__, method)
         around.network.arrives(self)
         self.process.begin(self._lie_forever())

@@ -7,12 +7,10 @@ weights, unless those are damaged.
 
 import asyncio
 import contextlib
-import json
 import random
-import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
@@ -34,10 +32,11 @@ from swarm.events import Round
 from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
-from swarm.participant.mailbox import snapshot_files
 from swarm.participant.result import delivery
+from swarm.store import chunks, pull, server
 from swarm.train.storage import checkpoint
 from swarm.train.storage.autosave import Autosave
+from swarm.train.storage.state_file import StateReader
 
 ACTIONS = 14
 ROUND_S = 4.0
@@ -62,6 +61,22 @@ class SlowSpool(DiskSpool):
         return work()
 
 
+class OpenShelf(delivery.DeliveryShelf):
+    """Delivers one run to anybody."""
+
+    def __init__(self, store: RunStore, run: RunConfig) -> None:
+        super().__init__(mock.Mock(), lambda: None)
+        self._run = run
+        self._store = store
+
+    @contextlib.contextmanager
+    def _run_of(self, caller: str, request: object) -> Iterator[tuple[RunConfig, RunStore]]:
+        try:
+            yield self._run, self._store
+        except SwarmError, OSError:
+            raise PeerRefused("this peer has no such run of yours") from None
+
+
 class Member(Peer):
     def save(self, states: Sequence[GlobalState] = ()) -> None:
         """The story writes its checkpoints."""
@@ -82,6 +97,7 @@ class Story:
         self._around = Environment(loop, network, RUN, LAYOUTS, starts, self._rng, self._processes.append)
         self._spool = SlowSpool(self._store.catch_up)
         self._disk = Disk(spool=cast(Any, self._spool))
+        self._shelf = OpenShelf(self._store, RUN)
         self._pieces_until_break = 0
         self._newest_offered: list[GlobalState] = []
         if self._rng.random() < 0.3:
@@ -128,7 +144,7 @@ class Story:
                 self._start_member()
 
     async def _flip(self) -> None:
-        files = sorted([*self._store.checkpoints.glob("*/fragment-*"), *self._store.catch_up.glob("[cr]*")])
+        files = sorted([*self._store.objects.glob("fragment-*"), *self._store.catch_up.glob("[cr]*")])
         if files := [path for path in files if path.stat().st_size]:
             self._counts["flipped bits"] += 1
             with self._rng.choice(files).open("r+b") as file:
@@ -141,7 +157,7 @@ class Story:
     async def _save(self) -> None:
         if self._member.averager.is_serving:
             with contextlib.suppress(StateError):  # a flipped bit, which the peer repairs
-                self._saving.write(self._store.checkpoints, self._member.averager, dict, num_fragments=RUN.fragments)
+                self._saving.write(self._store, self._member.averager, dict, num_fragments=RUN.fragments)
 
     async def _kill(self) -> None:
         self._counts["kills"] += 1
@@ -158,7 +174,7 @@ class Story:
 
     async def _deliver(self) -> None:
         """The link breaks after a drawn number of pieces, and may stay broken for the rest of this delivery."""
-        self._pieces_until_break = self._rng.randrange(30)
+        self._pieces_until_break = self._rng.randrange(10)
         self._newest_offered = []
         try:
             await delivery.fetch_further_state(cast(Any, self), "member", RUN, self._owner, ticket="")
@@ -168,29 +184,16 @@ class Story:
         self._check(self._owner, self._newest_offered, "deliveries")
 
     async def call(self, peer_id: str, method: str, header: dict[str, Any], **options: Any) -> tuple[object, bytes]:
-        """The member's side of a delivery."""
-        if method == "stored_state":
+        """The link to the member."""
+        if method == "refs":
             self._newest_offered = await self._save_newest()
-            return {}, self._offer()
-        self._pieces_until_break -= 1
-        if self._pieces_until_break < 0:
-            self._pieces_until_break = self._rng.choice([-100, 5, 30]) if self._pieces_until_break == -1 else -100
-            raise PeerGone("the link has closed")
-        try:
-            return {}, (self._store.delivery / header["name"]).read_bytes()[header["offset"] :][:PIECE_BYTES]
-        except OSError:
-            raise PeerRefused("this peer has no such run of yours") from None
-
-    def _offer(self) -> bytes:
-        newest = self._store.newest_checkpoint(RUN)
-        if newest is None:
-            return b""
-        shutil.rmtree(self._store.delivery, ignore_errors=True)
-        self._store.delivery.mkdir()
-        paths = snapshot_files.stage_state(self._store, RUN, newest, self._store.delivery)
-        sizes = {name: path.stat().st_size for name, path in sorted(paths.items())}
-        progress = snapshot_files.progress_of(newest).model_dump()
-        return json.dumps({"ticket": "", "progress": progress, "sizes": sizes}).encode()
+        elif method == "chunk":
+            self._pieces_until_break -= 1
+            if self._pieces_until_break < 0:
+                self._pieces_until_break = self._rng.choice([-100, 5, 30]) if self._pieces_until_break == -1 else -100
+                raise PeerGone("the link has closed")
+        answer: tuple[object, bytes] = await getattr(self._shelf, method)(mock.Mock(waiting_bytes=0), header)
+        return answer
 
     async def _save_newest(self) -> list[GlobalState]:
         """The states that a command may expect; none if they are damaged, or if the member is still starting."""
@@ -216,10 +219,8 @@ class Story:
 
     def _load(self, store: RunStore, states: StateStore) -> checkpoint.Checkpoint | None:
         numels = {index: layout.numel for index, layout in enumerate(LAYOUTS)}
-        buffers = outer_step.num_buffers(RUN)
-        return checkpoint.load_newest(
-            store.checkpoints, numels=numels, num_fragments=RUN.fragments, num_buffers=buffers, store=states
-        )
+        reader = StateReader(numels, outer_step.num_buffers(RUN), states)
+        return checkpoint.load_newest(store, reader, num_fragments=RUN.fragments)
 
 
 def play_storage(seed: int, counts: Counter[str]) -> str:
@@ -246,7 +247,9 @@ def play_storage(seed: int, counts: Counter[str]) -> str:
     with (
         tempfile.TemporaryDirectory() as folder,
         mock.patch.object(vectors, "SMALL_VALUES", 0),
-        mock.patch.object(delivery, "PIECE_BYTES", PIECE_BYTES),
+        mock.patch.object(chunks, "CHUNK_BYTES", PIECE_BYTES),
+        mock.patch.object(pull, "CHUNK_BYTES", PIECE_BYTES),
+        mock.patch.object(server, "CHUNK_BYTES", PIECE_BYTES),
         shortcuts(),
     ):
         problems += play(tell, random.Random(seed)).problems

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from simulators.faults.loop import OUTSIDE, Step, StepLoop
 
 BYTES_PER_MBIT = 125_000
-METADATA_METHODS = ("state", "commits", "credit")
+METADATA_METHODS = ("manifest", "commits", "credit")
 """Their bodies have the same size in a scale model as in a real run"""
 
 

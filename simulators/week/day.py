@@ -10,7 +10,7 @@ from functools import partial
 from simulators.faults.uplink import BYTES_PER_MBIT
 from simulators.week.sizes import SIZES, real_run
 from simulators.week.swarm import HOUR, MINUTE, Friend, HomeSwarm, play
-from swarm.averaging.catch_up.partial_state import StateShape
+from swarm.averaging.catch_up.download import StateShape
 
 UPLINKS_MBIT = (5, 10, 10, 20, 20, 20, 40, 40)
 SPEEDS = (1.0, 1.0, 0.7, 0.5, 0.3, 0.2, 0.2, 0.1)

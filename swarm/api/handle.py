@@ -177,7 +177,7 @@ class PeerHandle:
 
         With "auto", it raises `SwarmError` and writes nothing if the original model is clearly better."""
         self._write_checkpoint()
-        with keeping_downloads():
+        with keeping_downloads(Path(folder)):
             weights = from_home(self.home, run_id=self.run_id, with_base=not adapter, say=self._say, which=checkpoint)
             if checkpoint == "auto":
                 weights.check_wanted('checkpoint="{}"')
@@ -201,7 +201,8 @@ class PeerHandle:
         return self._tokenizer
 
     def _write_checkpoint(self) -> None:
-        with contextlib.suppress(NotRunning):  # it wrote one when it ended
+        """This waits for a peer that is restarting. The loader asks again, and deals with a failure."""
+        with contextlib.suppress(SwarmError):
             self._ask("checkpoint")
 
     def _ask(self, command: str) -> dict[str, Any]:

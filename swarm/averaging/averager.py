@@ -13,8 +13,8 @@ import torch
 
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.catch_up.departure import KeepHistory
+from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.latecomers import Latecomers
-from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import SwarmTokenCounter
 from swarm.averaging.commits import result_fetcher
@@ -202,6 +202,13 @@ class Averager:
         if self._rebuilder is not None:
             self.last_holders.poll()
             self.context.spawn(self.last_holders.poll_forever())
+
+    def keep_all_copies(self, tokens: Mapping[int, int]) -> None:
+        """Copy every fragment, and not only the assigned ones. `tokens`: of the copies that this peer has already."""
+        assert self._spare_keeper is not None
+        self._spare_keeper.keeps_all = True
+        for index, count in tokens.items():
+            self._token_counter.on_released(index, count)
 
     def _renew_spares(self) -> None:
         """Thousands of dormant peers that followed commits for their spare copies would fill the lines of the seats."""

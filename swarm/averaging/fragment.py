@@ -92,7 +92,7 @@ class FragmentAverager:
         )
         self.rounds = FragmentRounds(context, self.applier)
         self.roster_watch = RosterWatch(context, self.applier)
-        self.donor = Donor(self.served_states, asyncio.get_running_loop().time, context.spool, context.saved)
+        self.donor = Donor(self.served_states, asyncio.get_running_loop().time, context.saved)
         self.donor.resume(index)
         self._tidying: asyncio.Task[None] | None = None
         self._on_commit = on_commit

@@ -26,6 +26,7 @@ from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Contact
+from swarm.store.server import STATE, Server, Shelf
 
 CATCH_UP_S = 5.0
 """time for an invited peer to catch up before the round proceeds without it"""
@@ -38,13 +39,11 @@ and its CPU can reach"""
 PARTS_PER_ROUND, MOST_PARTS = 4, 512
 """Messages of one peer in a round, one for each part: the usual number, and a burst for several rounds of large
 fragments"""
-CHUNKS = CallRate(2000.0, burst=2000)
-"""500 MB/s, which is more than a link carries"""
 RESULTS = CallRate(1000.0, burst=1000)
 """a peer that is behind fetches the results of many small rounds at once"""
 
 
-class RequestHandlers:
+class RequestHandlers(Shelf):
     def __init__(
         self,
         context: Context,
@@ -57,6 +56,8 @@ class RequestHandlers:
         """`fragments` are those held, by their index in the run; they may change. `is_serving` returns whether this
         peer has the swarm's state yet. `spares` are copies of other fragments; their states and commits are served as
         well."""
+        super().__init__()
+        (context.server or Server(context.endpoint)).share(STATE, self)
         self._context, self._fragments, self._is_serving, self._spares = context, fragments, is_serving, spares
         self._latecomers = latecomers
         self._backlog = backlog
@@ -83,8 +84,6 @@ class RequestHandlers:
         endpoint.register_handler("commit", self._on_commit, rate=each_round)
         endpoint.register_handler("commits", self._on_commits, rate=each_part)
         endpoint.register_handler("result", self._on_result, rate=RESULTS)
-        endpoint.register_handler("state", self._on_state, rate=each_part)
-        endpoint.register_handler("chunk", self._on_chunk, rate=CHUNKS)
         endpoint.register_handler("knows", self._on_knows, rate=each_part)
         endpoint.register_handler("credit", self._on_credit, rate=each_part)
         endpoint.register_handler("catching_up", self._on_catching_up, rate=each_round)
@@ -221,13 +220,13 @@ class RequestHandlers:
         with self._context.using_disk():
             return {}, data[:]
 
-    async def _on_state(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+    async def manifest(self, link: Link, header: dict[str, Any]) -> Answer:
         donor = await self._donor(header)
         await donor.open(header.get("digest"))
         return donor.manifest(header.get("digest"))
 
-    async def _on_chunk(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        data = await (await self._donor(header)).read_chunk(header.get("digest"), header.get("index"))
+    async def chunk(self, link: Link, header: dict[str, Any]) -> Answer:
+        data = await (await self._donor(header)).chunk(header.get("digest"), header.get("index"))
         self._latecomers.on_served(len(data))
         return {}, byte_floats.pack(data)
 

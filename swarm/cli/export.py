@@ -91,7 +91,7 @@ def run(options: argparse.Namespace) -> int:
     if not options.initial_peers and enclosing_run_folder(options.home) is None:
         home_with_run(options.home, options.run_id)
     import_quickly(["swarm.inference.run_export"])
-    with prefer_cache(), keeping_downloads():
+    with prefer_cache(), keeping_downloads(options.out):
         return _export(options, targets)
 
 

@@ -21,6 +21,7 @@ from swarm.host.run_lookup import runs_of_file
 from swarm.host.saved_run import saved_run
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import find_run_file
+from swarm.store.models import stored_progress
 
 ON_HUB = "ought/raft"
 SKIP = "none"
@@ -94,7 +95,7 @@ def score_complete_run(config: PeerConfig, source: str) -> None:
         return
     run = saved_run(home, None)
     is_recipe = any(source.format in TASK_FORMATS for source in run.sources.values()) or run.objective.has_prefix
-    if not is_recipe or not home.run_store(run.run_id).progress(run, is_quick=True).is_complete:
+    if not is_recipe or not stored_progress(home.run_store(run.run_id), run, is_quick=True).is_complete:
         return
     original = [] if run.model.source else [str(config.model)]
     words = [str(home.path), "--raft", source, "--compare", *original, "--no-held-out"]

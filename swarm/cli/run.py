@@ -29,6 +29,7 @@ from swarm.host.control_socket import text_states
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, can_ask, confirm, guarded, print_wrapped, runnable
 from swarm.host.store.run_store import RunStore
+from swarm.store.parcel import keep_checkpoint
 from swarm.units import format_count, format_time_left, parse_count, parse_number
 lazy from swarm.averaging.decisions.finality import total_tokens
 lazy from swarm.averaging.state.control import NO_CHANGES, AddedText, Changes
@@ -44,6 +45,7 @@ lazy from swarm.participant.text.text_origin import describe_readers, describe_s
 lazy from swarm.peer.management.current_run import current_run
 lazy from swarm.peer.management.run_length import check_length, decayed_length, untrained_sources
 lazy from swarm.peer.management.run_survey import RunSurvey, is_running, survey_own_peer, survey_run, tell_peers
+lazy from swarm.store.parcel import export_command
 lazy from swarm.train.storage.amendment_file import (
     KeptVersion,
     amendment_lock,
@@ -52,7 +54,6 @@ lazy from swarm.train.storage.amendment_file import (
     next_amendment,
     save_amendment,
 )
-lazy from swarm.train.storage.left_histories import export_command
 
 MAX_AMENDED_TOKENS = 10**15
 TEXT_ACTIONS = ("texts", "without")
@@ -158,7 +159,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     if options.check:
         print(f"Nothing was changed; without --check: {planned.describe(changes)}")
         return 0
-    replaced = store.keep_checkpoint(kept[-1].path) if rollback is not None else None
+    replaced = keep_checkpoint(store, kept[-1].path) if rollback is not None else None
     with amendment_lock(store):
         before = load_amendment(store)  # the owner's peer may have signed another one meanwhile
         amendment = amend(before)

@@ -31,6 +31,7 @@ from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_
 from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
 from swarm.new_run.unused_models import freed_with_run
+from swarm.store.models import stored_progress
 from swarm.train.storage.validation_record import change_of, read_validations
 from swarm.ui.journal import json_safe
 from swarm.ui.status import fold_fields, score_fields
@@ -182,7 +183,7 @@ def _run_bytes(home: Path, run_id: str) -> int:
 
 def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[str, Any]:
     store = RunStore.of(home, run.run_id)
-    stored = store.progress(run, is_quick=True)
+    stored = stored_progress(store, run, is_quick=True)
     ending = stored_ending(run, Home.open(home, exclusive=False), stored)
     record = read_validations(store)
     state = "complete" if stored.is_complete else "stopped"

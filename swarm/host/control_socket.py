@@ -26,6 +26,7 @@ lazy import psutil
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.host import operations, system
 from swarm.host.files import atomic_write, read_file, remove_file
+from swarm.host.store.entries import UNREADABLE
 lazy from swarm.host.store.run_store import RunStore
 
 SOCKET_FILE = "control.sock"
@@ -168,16 +169,20 @@ def _await_checkpoint(home: Path, link: socket.socket) -> None:
 
 
 def _unfinished_bytes(home: Path) -> int:
-    """Peers of every release show their progress in this way."""
+    """The size of the objects that the peer is writing, which are leased for that (store/objects.py)."""
     with contextlib.suppress(OSError):  # a checkpoint has just been completed
-        return sum(file.stat().st_size for one in RunStore.all_in(home) for file in one.checkpoints.glob(".*.tmp/*"))
+        leases = [lease for store in RunStore.all_in(home) for lease in store.objects.glob("lease-writing-*")]
+        return sum(file.stat().st_size for one in leases for file in one.parent.glob(f"*-{one.suffix[1:]}.*"))
     return 0
 
 
 def _stored_bytes(home: Path) -> int:
     """The size of the last checkpoint of the current run, or 0."""
-    with contextlib.suppress(OSError, IndexError, ValueError):
-        return sum(file.stat().st_size for file in max(RunStore.all_in(home)[0].checkpoints.glob("[0-9]*")).iterdir())
+    with contextlib.suppress(*UNREADABLE):
+        store = RunStore.all_in(home)[0]
+        manifest = json.loads(max(store.checkpoints.glob("[0-9]*/manifest.json")).read_bytes())
+        files = [file for one in manifest["fragments"] for file in store.objects.glob(f"*-{one['digest']}.*")]
+        return sum(file.stat().st_size for file in files)
     return 0
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import torch
 
@@ -20,9 +20,8 @@ from swarm.errors import ConfigError, JoinError, NetworkError, StateError, Swarm
 from swarm.host.control_socket import NotRunning, ask_peer, status_in_run
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run, with_local_paths
-from swarm.host.store.checkpoints import MANIFEST
-from swarm.host.store.run_store import RunStore, StoredProgress
-from swarm.host.store.states import Schedule
+from swarm.host.store.run_store import RunStore, Schedule, StoredProgress
+from swarm.host.store.transaction import numbered_folders
 from swarm.host.system import shell_word
 from swarm.inference.model_target import enclosing_run_folder, home_with_run
 from swarm.inference.swarm_download import fetch_model, fetch_weights
@@ -40,15 +39,15 @@ from swarm.participant.reports import report
 from swarm.participant.reports.contributor_book import read_names
 from swarm.participant.reports.provenance_exchange import CALL_S, MAX_ASKED, ask_provenance
 from swarm.participant.result.own_result import is_best_the_result
+from swarm.store.models import NO_MODEL, StoredModel, Wanted, best_model, model_at, newest_model
+from swarm.store.references import MANIFEST
 from swarm.train.holding import held_model
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel
-from swarm.train.storage import checkpoint
-from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.company_file import missed_end_note
 from swarm.train.storage.result_file import load_result
 from swarm.train.storage.scorecard import MAX_SCORECARD_BYTES, Scorecard, read_scorecard
-from swarm.train.storage.spare_disk import with_spares
+from swarm.train.storage.state_file import StateReader
 from swarm.train.storage.validation_record import MILESTONES, change_of, read_validations
 from swarm.ui.scorecard_text import verdict_line
 from swarm.ui.status import validation_line
@@ -65,6 +64,10 @@ RECENT_MILESTONES = 1.5
 
 class _PartialModel(StateError):
     """The checkpoint is that of a stage."""
+
+
+class _Unsaved(StateError):
+    """The running peer has newer weights than its disk."""
 
 
 class _OutdatedSpares(Exception):
@@ -108,7 +111,7 @@ class GlobalWeights:
     def check_wanted(self, option: str = "--{}") -> None:
         """Raises StateError for weights that are exported only if they are asked for by name. `option` formats such a
         name as the user would give it."""
-        has_best = self.store is not None and bool(checkpoint.all_checkpoints(self.store.best))
+        has_best = self.store is not None and bool(numbered_folders(self.store.best))
         anyway = "To export it anyway, add " + " or ".join(map(option.format, ["newest", *["best"] * has_best]))
         if self.harm:
             do = f"keep the original, or train again with a lower --lr or more text. {anyway}"
@@ -185,10 +188,11 @@ def from_home(
     other_homes: Sequence[Path] = (),
 ) -> GlobalWeights:
     """A checkpoint in a home folder. `other_homes`, of the run's other stages, add their fragments. If some are still
-    missing or outdated, the model is fetched from the live swarm. Raises SwarmError."""
+    missing or outdated, or the running peer cannot save them, the model is fetched from the live swarm.
+    Raises SwarmError."""
     home = home_with_run(path, run_id)
     run = saved_run(home, run_id)
-    others = [Home.open(other, exclusive=False).run_folder(run.run_id) for other in other_homes]
+    others = [Home.open(other, exclusive=False).run_store(run.run_id) for other in other_homes]
     folder = home.run_folder(run.run_id)
     load_stored = partial(_saved, run, RunStore(folder), which, base=base, with_base=with_base, say=say, others=others)
     fetch = partial(_from_own_swarm, home, run, base=base, with_base=with_base, say=say, which=which)
@@ -196,8 +200,9 @@ def from_home(
         return load_stored()
     try:
         return load_stored(accepts_outdated=False)
-    except _PartialModel as stored:
-        say("this peer has stored only a part of the model, so it is fetched from the swarm")
+    except (_PartialModel, _Unsaved) as stored:
+        lack = "cannot save" if isinstance(stored, _Unsaved) else "has stored only a part of"
+        say(f"this peer {lack} the model, so it is fetched from the swarm")
         try:
             return fetch()
         except (JoinError, NetworkError, StateError) as error:
@@ -343,7 +348,7 @@ def _saved(
     base: str | None,
     with_base: bool,
     say: Say,
-    others: Sequence[Path] = (),
+    others: Sequence[RunStore] = (),
     accepts_outdated: bool = True,
 ) -> GlobalWeights:
     check_has_base(run, base)
@@ -351,55 +356,19 @@ def _saved(
         allow_local_copy(run, base)
     base = base or resolve_base_folder(run, store, None)
     held = _unloaded(run, base, with_base=with_base)
-    numels = {index: layout.numel for index, layout in held.layouts.items()}
-    options: dict[str, Any] = {"numels": numels, "num_buffers": outer_step.num_buffers(run)}
-
-    def newest_in(folder: Path) -> Checkpoint | None:
-        return checkpoint.load_newest(folder, num_fragments=run.fragments, warn=say, **options)
-
+    reader = StateReader({index: one.numel for index, one in held.layouts.items()}, outer_step.num_buffers(run))
+    wanted = Wanted(run.fragments, verify=reader.read, warn=say)
     is_running = which in ("newest", "auto") and _ask_for_checkpoint(store, run)
-    folder = store.best if which == "best" else store.checkpoints
-    saved: Checkpoint | None
-    if isinstance(which, Path):
-        saved = checkpoint.load(which, num_fragments=run.fragments, **options)
-    else:
-        saved = newest_in(folder)
-    if saved is None and which == "best":
-        raise StateError(
-            f"there is no best checkpoint in {store.folder}",
-            why="a peer keeps one if it holds the whole model and has measured it on held-out text after a round",
-            do="leave out --best to get the newest one",
-        )
-    if saved is None:
-        raise StateError(
-            f"there is no checkpoint of {run.run_id} in {folder}",
-            why="a peer writes one from time to time, and when it leaves",
-            do="start your peer and try again, or give the address of a live peer with --initial-peers",
-        )
-    own_digests = {state.digest for state in saved.states}
-    if which in ("newest", "auto") and (len(saved.states) < run.fragments or store.result_signature() is None):
-        saved = Checkpoint(with_spares(saved.states, store, **options))
-    for other in others:
-        theirs = newest_in(RunStore(other).checkpoints) or Checkpoint([])
-        by_age = sorted([*theirs.states, *saved.states], key=lambda state: state.tokens)  # the last one counts
-        saved = Checkpoint(with_spares(by_age, RunStore(other), **options))
-    if len(saved.states) < run.fragments:
-        raise _PartialModel(
-            f"the newest checkpoint in {folder} is not the whole model",
-            why=f"that peer has {len(saved.states)} of its {run.fragments} fragments; others hold the rest",
-            do="try again while those peers are online, or give the address of one with --initial-peers",
-        )
-    has_copies = any(state.digest not in own_digests for state in saved.states)
-    if has_copies and _outdated_layers(saved.states):
+    model = _whole_model(run, store, which, wanted, others)
+    states = reader.states(model)
+    if model.has_copies and _outdated_layers(states):
         if not accepts_outdated:
             raise _OutdatedSpares
-        _check_ages(saved.states, which, say)
+        _check_ages(states, which, say)
+    progress = _progress_of(run, store, states)
     is_best = which == "best"
-    newest = saved
-    progress = _progress_of(run, store, newest.states)
-    if which == "auto":
-        saved = _result_of(run, store, newest, partial(newest_in, store.best), say)
-        is_best = saved is not newest
+    if which == "auto" and (best := _better_model(run, store, states, wanted, say)):
+        states, is_best = reader.states(best), True
     if not isinstance(which, Path) and which != "best":
         advice = ". Start your peer to continue, or to fetch what others have trained"
         _say_if_incomplete(progress, say, ". Your peer is still running" if is_running else advice)
@@ -409,7 +378,7 @@ def _saved(
     return GlobalWeights(
         run,
         held,
-        saved.states,
+        states,
         journal_names(store.events.path),
         read_names(store),
         noted_files(run, store) or LocalFiles(),
@@ -417,13 +386,44 @@ def _saved(
         is_best,
         BaseCache(store.folder.parent.parent, writable=False, say=say),
         progress.missing_tokens,
-        card if card is not None and card.digests == [state.digest for state in saved.states] else None,
+        card if card is not None and card.digests == [state.digest for state in states] else None,
         progress.is_complete,
         stored_provenance(store) or Provenance(),
         store,
-        _stored_harm(store, run, saved.states),
+        _stored_harm(store, run, states),
         progress.awaits_rollback,
     )
+
+
+def _whole_model(
+    run: RunConfig, store: RunStore, which: Which | Path, wanted: Wanted, others: Sequence[RunStore]
+) -> StoredModel:
+    """Raises StateError."""
+    if isinstance(which, Path):
+        model = model_at(store, which, wanted)
+    elif which == "best":
+        model = best_model(store, wanted)
+    else:
+        model = newest_model(store, wanted, with_copies=True, others=others)
+    if model.checkpoint is None and which == "best":
+        raise StateError(
+            f"there is no best checkpoint in {store.folder}",
+            why="a peer keeps one if it holds the whole model and has measured it on held-out text after a round",
+            do="leave out --best to get the newest one",
+        )
+    if model.checkpoint is None:
+        raise StateError(
+            f"there is no checkpoint of {run.run_id} in {store.checkpoints}",
+            why="a peer writes one from time to time, and when it leaves",
+            do="start your peer and try again, or give the address of a live peer with --initial-peers",
+        )
+    if len(model.states) < run.fragments:
+        raise _PartialModel(
+            f"the newest checkpoint in {model.checkpoint.path.parent} is not the whole model",
+            why=f"that peer has {len(model.states)} of its {run.fragments} fragments; others hold the rest",
+            do="try again while those peers are online, or give the address of one with --initial-peers",
+        )
+    return model
 
 
 def _harm_in(card: Scorecard | None) -> str:
@@ -481,30 +481,29 @@ def _ask_for_checkpoint(store: RunStore, run: RunConfig) -> bool:
         return False
     except SwarmError as error:
         do = error.do
-        for older in checkpoint.all_checkpoints(store.checkpoints)[-1:]:
+        for older in numbered_folders(store.checkpoints)[-1:]:
             do += f". For the older model in its last checkpoint: --home {shell_word(older)}"
-        raise StateError("your peer cannot save its newest weights", why=error.summary, do=do) from None
+        raise _Unsaved("your peer cannot save its newest weights", why=error.summary, do=do) from None
     return True
 
 
-def _result_of(
-    run: RunConfig, store: RunStore, newest: Checkpoint, load_best: Callable[[], Checkpoint | None], say: Say
-) -> Checkpoint:
-    """The best checkpoint if it is the result of a complete run, and otherwise `newest`."""
+def _better_model(
+    run: RunConfig, store: RunStore, newest: list[GlobalState], wanted: Wanted, say: Say
+) -> StoredModel | None:
+    """The best checkpoint, if it is the result of a complete run in place of the `newest` states."""
     result, record = load_result(store, run), read_validations(store)
-    if result is not None and result.weights[0] == [state.digest for state in newest.states]:
+    if result is not None and result.weights[0] == [state.digest for state in newest]:
         has_best, scores = bool(result.best), (result.best_score, result.final_score)
     elif record is not None:  # the run has no signed result
-        result, has_best = None, is_best_the_result(store, record, newest.states)
+        result, has_best = None, is_best_the_result(store, record, newest)
         scores = record.best, record.newest
     else:
-        return newest
+        return None
     if not has_best:
-        return newest
-    is_wanted = _progress_of(run, store, newest.states).is_complete
-    best = load_best() if is_wanted else None
-    if best is not None and result is not None and result.weights[1] != [state.digest for state in best.states]:
-        best = None
+        return None
+    found = best_model(store, wanted) if _progress_of(run, store, newest).is_complete else NO_MODEL
+    is_result = result is None or result.weights[1] == [state.digest for state in found.states]
+    best = found if found.states and is_result else None
     better, last = (
         f" after {score.swarm_tokens:,} tokens ({validation_line(score)})" if score else "" for score in scores
     )
@@ -512,7 +511,7 @@ def _result_of(
         f"the best checkpoint{better} did better on held-out text than the last one{last}: "
         + ("using the better one; --newest gives the last one" if best else "--best gives the better one")
     )
-    return best or newest
+    return best
 
 
 def _progress_of(run: RunConfig, store: RunStore | None, states: list[GlobalState]) -> StoredProgress:

@@ -7,37 +7,46 @@ import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from pathlib import Path
 
 from filelock import FileLock
 
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.saved_states import SavedStates
 from swarm.errors import DiskFull, HomeError
 from swarm.host import operations
 from swarm.host.hardware.device import available_bytes
+from swarm.host.hardware.disk_use import existing_folder, folder_bytes
 from swarm.host.program import default_home
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
 from swarm.model.base.received_base import base_layouts, is_received, wire_bytes
-from swarm.network.chunk_transfer import LARGE_BYTES, require_room
 from swarm.observer import Observer
 from swarm.participant.entry.run_folder import resolve_base_folder
+from swarm.store.garbage import free_bytes, require_room
+from swarm.store.objects import Objects
+from swarm.store.transfer import LARGE_BYTES
 from swarm.train.holding.model_sharing import ModelReceiver
 
 ABANDONED_S = 7 * 86_400
 """An interrupted download is deleted after this time"""
+BESIDE_EXPORT = ".swarm-download"
 
 _complete: set[Path] = set()
 """The downloads that are deleted at the exit"""
+_export: ContextVar[Path | None] = ContextVar("export", default=None)
 
 
 @contextlib.contextmanager
-def keeping_downloads() -> Iterator[None]:
-    """If the body fails, keep what it has downloaded, so that the next attempt does not take hours again."""
+def keeping_downloads(beside: Path | None = None) -> Iterator[None]:
+    """If the body fails, keep what it has downloaded, so that the next attempt does not take hours again. A download
+    for which the home folder's disk has no room goes `beside` this path, which is that of an export."""
     earlier = set(_complete)
     try:
-        yield
+        with _export.set(beside):
+            yield
     except BaseException:
         _complete.intersection_update(earlier)
         raise
@@ -58,13 +67,13 @@ def fetch_weights(
         _download_folder(f"{observer.run.run_id}-weights", num_bytes, home) as folder,
         operations.track("downloading the model", num_bytes, operations.TRANSFERRED),
     ):
-        spool = _spool_in(folder, num_bytes)
+        saved = _states_in(folder, num_bytes)
         for index, numel in numels.items():
             say(f"fragment {index + 1} of {len(numels)}")
             digest = digests[index] if digests else ""
             states.append(
                 observer.fetch(
-                    index, numel=numel, num_buffers=num_buffers, spool=spool, with_buffers=False, digest=digest
+                    index, numel=numel, num_buffers=num_buffers, saved=saved, with_buffers=False, digest=digest
                 )
             )
     return states
@@ -87,7 +96,7 @@ def fetch_model(
     return folder
 
 
-def _spool_in(folder: Path, num_bytes: int) -> DiskSpool | None:
+def _states_in(folder: Path, num_bytes: int) -> SavedStates | None:
     """None if the weights go to memory. Raises DiskFull if they fit nowhere."""
     if num_bytes < LARGE_BYTES:
         return None
@@ -99,13 +108,12 @@ def _spool_in(folder: Path, num_bytes: int) -> DiskSpool | None:
         if num_bytes > available_bytes():
             raise
         return None
-    operations.skip(stored, operations.TRANSFERRED)
-    return spool
+    return SavedStates(Objects(spool))
 
 
 @contextlib.contextmanager
 def _download_folder(name: str, num_bytes: int, home: Path | None) -> Iterator[Path]:
-    folder = _lasting_folder(name, home) if num_bytes >= LARGE_BYTES else None
+    folder = _lasting_folder(name, num_bytes, home) if num_bytes >= LARGE_BYTES else None
     if folder is None:
         folder = Path(tempfile.mkdtemp(prefix="swarm-"))
         atexit.register(shutil.rmtree, folder, ignore_errors=True)
@@ -120,13 +128,20 @@ def _download_folder(name: str, num_bytes: int, home: Path | None) -> Iterator[P
 def _remove_if_used(folder: Path) -> None:
     if folder in _complete:
         shutil.rmtree(folder, ignore_errors=True)
+    if folder in _complete and folder.parent.name == BESIDE_EXPORT:
+        with contextlib.suppress(OSError):  # it has another download
+            Path(f"{folder}.lock").unlink()
+            folder.parent.rmdir()
 
 
-def _lasting_folder(name: str, home: Path | None) -> Path | None:
+def _lasting_folder(name: str, num_bytes: int, home: Path | None) -> Path | None:
     """It is locked until the exit. None if it cannot be created, or if another command is using it."""
     home = (home or default_home()).expanduser()
     parent = (home / "cache" if home.is_dir() else Path.home() / ".cache" / "swarm") / "from-swarm"
     try:
+        export = _export.get()
+        if export is not None and free_bytes(existing_folder(parent)) + folder_bytes([parent / name]) < num_bytes:
+            parent = existing_folder(export.expanduser().resolve().parent) / BESIDE_EXPORT
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = FileLock(parent / f"{name}.lock", mode=0o600, thread_local=False)
         lock.acquire(blocking=False)

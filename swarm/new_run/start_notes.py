@@ -21,6 +21,7 @@ from swarm.model.export.exported_run import run_id_of_export
 from swarm.model.export.hf_folder import RUN_FILE
 from swarm.new_run.chosen_text import UNNAMED, choose_data, with_tilde
 from swarm.new_run.from_model import find_run_file
+from swarm.store.models import stored_progress
 from swarm.units import format_count
 
 MAX_CHANGES_SHOWN = 3
@@ -56,7 +57,7 @@ def describe_access(run: RunConfig) -> str:
 
 def trained_tokens(home: Home, run: RunConfig) -> int:
     """Tokens in the newest checkpoint of a run; 0 if it has none."""
-    return RunStore.of(home.path, run.run_id).progress(run, is_quick=True).tokens
+    return stored_progress(RunStore.of(home.path, run.run_id), run, is_quick=True).tokens
 
 
 def _with_edited_file(config: PeerConfig, home: Home) -> PeerConfig:
@@ -72,7 +73,7 @@ def _with_edited_file(config: PeerConfig, home: Home) -> PeerConfig:
 
 
 def _is_unfinished(home: Home, run: RunConfig) -> bool:
-    return not RunStore.of(home.path, run.run_id).progress(run, is_quick=True).is_complete
+    return not stored_progress(RunStore.of(home.path, run.run_id), run, is_quick=True).is_complete
 
 
 def _is_related(earlier: RunConfig, run: RunConfig) -> bool:

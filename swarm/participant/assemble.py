@@ -41,6 +41,7 @@ from swarm.train.holding.plan.memory_planner import HoldingPlan
 from swarm.train.holding.plan.planner import check_keeps_text_home
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.checkpoint import Checkpoint, load_newest
+from swarm.train.storage.state_file import StateReader
 from swarm.version import VERSION
 
 SLOW_PANEL_BYTES = 10**9
@@ -161,14 +162,9 @@ class PartBuilder:
         run = self._entry.run
         fragments = fragments_of(run, build_skeleton(run))[slice(*part)]
         warnings: list[str] = []
-        saved = load_newest(
-            self._entry.store.checkpoints,
-            numels={fragment.index: fragment_layout(fragment).numel for fragment in fragments},
-            num_fragments=run.fragments,
-            num_buffers=outer_step.num_buffers(run),
-            warn=warnings.append,
-            store=store,
-        )
+        numels = {fragment.index: fragment_layout(fragment).numel for fragment in fragments}
+        reader = StateReader(numels, outer_step.num_buffers(run), store)
+        saved = load_newest(self._entry.store, reader, num_fragments=run.fragments, warn=warnings.append)
         for text in warnings if saved else ():  # otherwise `restore_state` reports them
             self._emit(Warning(text))
         return saved

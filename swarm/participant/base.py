@@ -236,7 +236,9 @@ class BaseParticipant(ABC):
 
     def context(self, retention: Retention = FULL_RETENTION) -> Context:
         links, trusted = (self.network.endpoint, self.network.directory), self.entry.trusted
-        return Context(self.run, self.keypair, *links, self.boundary, self.bus.emit, retention, trusted)
+        return Context(
+            self.run, self.keypair, *links, self.boundary, self.bus.emit, retention, trusted, server=self.entry.server
+        )
 
     def _install(self, averager: Averager) -> None:
         """Make this the peer's averager, and bring it the owner's newest changes."""
@@ -382,7 +384,7 @@ class BaseParticipant(ABC):
                 await asyncio.to_thread(self.try_checkpoint, is_regular=True)
             if (averager := self.averager) is not None and self.trainer is not None:
                 autosave = self._saver.autosave
-                if await asyncio.to_thread(autosave.lacks_room, self.entry.store.checkpoints, averager.states()):
+                if await asyncio.to_thread(autosave.lacks_room, self.entry.store, averager.states()):
                     await asyncio.to_thread(self.try_checkpoint)  # it fails at once, and warns
                 averager.awaits_disk = autosave.keeps_failing() and not self._others_keep(averager.held())
                 noted = await asyncio.to_thread(self._save_position, averager, noted)

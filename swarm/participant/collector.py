@@ -13,7 +13,6 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.spares.serving import MAX_ROOM_BYTES
 from swarm.averaging.state import outer_step
-from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import HomeError
@@ -21,10 +20,10 @@ from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.participant.entry.run_folder import needs_model_from_peers
-from swarm.train.storage import checkpoint
-from swarm.train.storage.autosave import thin_out
-from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint
-from swarm.train.storage.spare_disk import SpareDisk, with_spares
+from swarm.store import garbage
+from swarm.store.models import Wanted, newest_model
+from swarm.store.references import NOT_HELD, add_reference, describe
+from swarm.train.storage.spare_disk import SpareDisk
 
 
 def is_needed_owner(run: RunConfig, peer_id: str) -> bool:
@@ -33,25 +32,24 @@ def is_needed_owner(run: RunConfig, peer_id: str) -> bool:
     return is_owner and run.loop is None and (run.is_private or run.share_text or needs_model_from_peers(run, None))
 
 
-class Collector(Averager):
+class Collector:
+    """Its `averager` holds no fragment, and follows the rounds of all of them for the copies."""
+
     def __init__(self, context: Context, fragments: Sequence[FragmentSpec], store: RunStore) -> None:
         """On the network's event loop."""
         layouts = {fragment.index: fragment_layout(fragment) for fragment in fragments}
         self._store = store
-        self._numels = {index: layout.numel for index, layout in layouts.items()}
-        self._num_buffers, self._saving = outer_step.num_buffers(context.run), threading.Lock()
-        self._saved = Checkpoint([])
+        self._wanted = Wanted(len(layouts))
+        self._saving = threading.Lock()
         self._disk = SpareDisk(
-            store.spares,
+            store,
             room_bytes=MAX_ROOM_BYTES,
-            numels=self._numels,
-            num_buffers=self._num_buffers,
+            numels={index: layout.numel for index, layout in layouts.items()},
+            num_buffers=outer_step.num_buffers(context.run),
             warn=lambda text: context.emit(Warning(text)),
         )
         # it has no history to compare with, so in an open run it follows the majority, as a newcomer does
-        super().__init__(dataclasses.replace(context, trusted=()), layouts, {}, {}, spare_store=self._disk)
-        assert self._spare_keeper is not None
-        self._spare_keeper.keeps_all = True
+        self.averager = Averager(dataclasses.replace(context, trusted=()), layouts, {}, {}, spare_store=self._disk)
 
     @classmethod
     async def create(cls, context: Context, fragments: Sequence[FragmentSpec], store: RunStore) -> Collector:
@@ -59,28 +57,19 @@ class Collector(Averager):
 
     def restore(self) -> None:
         """Update the copies from the newest checkpoint, which may have come from the mailbox."""
-        self._saved = checkpoint.load_newest(
-            self._store.checkpoints,
-            numels=self._numels,
-            num_fragments=len(self._numels),
-            num_buffers=self._num_buffers,
-        ) or Checkpoint([])
-        tips = self._disk.tips()
-        for state in self._newest_states():
-            if state.fragment not in tips or tips[state.fragment].digest != state.digest:
-                self._disk.write(state)
-            self._token_counter.on_released(state.fragment, state.tokens)
+        states = newest_model(self._store, self._wanted, with_copies=True).states
+        for state in states:
+            self._disk.keep(state)
+        self.averager.keep_all_copies({state.fragment: state.tokens for state in states})
 
     def write_checkpoint(self) -> None:
-        """Save the copies as a checkpoint, for the mailbox and `swarm runs`. On a full disk the copies suffice."""
+        """List the copies in a checkpoint, for the mailbox and `swarm runs`. On a full disk the copies suffice."""
+        store = self._store
         with self._saving, contextlib.suppress(HomeError, OSError):
-            states = self._newest_states()
-            folder = self._store.checkpoints
-            if [state.digest for state in states] != [state.digest for state in self._saved.states]:
-                saved = Checkpoint(states, self._saved.stream, notes=NOT_HELD)
-                checkpoint.write_checkpoint(folder, saved, num_fragments=len(self._numels), keep=None)
-                self._saved = saved
-                thin_out(folder)
-
-    def _newest_states(self) -> list[GlobalState]:
-        return with_spares(self._saved.states, self._store, numels=self._numels, num_buffers=self._num_buffers)
+            model = newest_model(store, self._wanted, with_copies=True)
+            if model.has_copies:
+                stream = model.checkpoint.manifest["stream"] if model.checkpoint else {}
+                files = describe(model.states, self._wanted.num_fragments, stream=stream, notes=NOT_HELD)
+                with garbage.open_objects(store).holding(model.states):
+                    add_reference(store.checkpoints, files)
+                garbage.thin_out(store)

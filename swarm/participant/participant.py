@@ -65,10 +65,11 @@ from swarm.participant.text.text_balance import TextBalance
 from swarm.participant.text.text_consent import allows_stages, apply_consent
 from swarm.participant.text.text_origin import sharing_checks
 from swarm.participant.text.training_text import LazyText
+from swarm.store.models import stored_progress
 from swarm.train.holding.checks.device_check import choose_checked_device
 from swarm.train.holding.checks.precision_check import PrecisionCheck
 from swarm.train.holding.held_model import CPU, HeldModel, matches_start, start_from_hub
-from swarm.train.holding.model_sharing import ModelSender, tensors_of
+from swarm.train.holding.model_sharing import MODEL, ModelShelf, tensors_of
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.loop.trainer import Trainer
 
@@ -89,6 +90,7 @@ class Participant(BaseParticipant):
         """`on_step(loss, tokens)` is called on the training thread after each step on this peer's text."""
         super().__init__(config, home, bus, on_run=on_run, waits=waits)
         self.role: Role = Joining()
+        self._collector: Collector | None = None
         self.offers_text = False
         """Whether it declares its text without training, because it has joined a complete run"""
         self._training_tasks: list[concurrent.futures.Future[None]] = []
@@ -154,7 +156,7 @@ class Participant(BaseParticipant):
         """Raises TextWithheld. A complete run trains on nothing, and withholds its text only if this peer stays."""
         store = self.home.run_store(run.run_id)
         rows = DeletedRows.of(run, store, noted_files(run, store), self.keypair) if run.text_digest else None
-        if rows is None or (store.progress(run, is_quick=True).is_complete and not self.config.keep_text):
+        if rows is None or (stored_progress(store, run, is_quick=True).is_complete and not self.config.keep_text):
             return
         if rows.withhold_if_any(keeps=self.config.keep_text):
             raise TextWithheld(run.run_id)
@@ -223,15 +225,14 @@ class Participant(BaseParticipant):
     def _provide(self, role: Providing, builder: PartBuilder) -> None:
         self.role = role
         entry = self.entry
-        sender = ModelSender(
+        shelf = ModelShelf(
             entry.run,
-            self.network.endpoint,
             self.tensors,
             base=entry.base_folder,
             store=entry.store,
             cache=builder.base_cache,
         )
-        sender.serve()
+        entry.server.share(MODEL, shelf)
 
     def _plan(self, builder: PartBuilder, choice: RunChoice, device: torch.device, role: Joining) -> HoldingPlan | None:
         try:
@@ -247,11 +248,12 @@ class Participant(BaseParticipant):
         fragments = fragments_of(self.run, build_skeleton(self.run))
         collector = self.network.run(Collector.create(self.context(MINIMAL_RETENTION), fragments, self.entry.store))
         collector.restore()
+        self._collector = collector
         self.blocks = [one.blocks for one in fragments]
-        self._install(collector)
+        self._install(collector.averager)
         self.bus.emit(Check("state", "this peer trains nothing: it serves the run, and collects its result", 0.0))
         if self.shared_text is not None:
-            self.shared_text.follow_additions(collector)
+            self.shared_text.follow_additions(collector.averager)
         elif file_sources(self.run):
             self.bus.emit(Warning("nobody trains on your text, since it is not shared: --share-text would share it"))
 
@@ -459,8 +461,8 @@ class Participant(BaseParticipant):
 
     def leave(self) -> None:
         super().leave()
-        if isinstance(self.averager, Collector):
-            self.averager.write_checkpoint()
+        if self._collector is not None and self.averager is self._collector.averager:
+            self._collector.write_checkpoint()
         for text in self.shared_text, self.text_balance:
             if text is not None and not self.is_complete():
                 text.warn_before_leaving()

@@ -32,6 +32,7 @@ from swarm.participant.text.text_consent import allows_stages
 from swarm.participant.text.text_origin import is_text_origin
 from swarm.participant.text.text_watch import PassCounter, TextWatch
 from swarm.participant.text.training_text import CountedText, open_text, vocabulary_of
+from swarm.store.models import stored_progress
 
 TEXT_STATUS_S = 0.2
 SMALL_TEXT_BYTES = 5_000_000
@@ -73,7 +74,7 @@ class PeerText:
         self.shared: SharedText | None = None
         """None in a run without shared text"""
         if isinstance(entry.files, SharedFiles):
-            self.shared = SharedText(entry.run, entry.store, entry.files, network, config, emit)
+            self.shared = SharedText(entry.run, entry.store, entry.files, network, entry.server, config, emit)
         self._division = Division(self._reader, lambda: reports_of_others(network)) if divides_text(entry.run) else None
         self._is_reader = False
         self._has_data = config.data is not None
@@ -145,7 +146,7 @@ class PeerText:
         if (summary := files.summary()) and (self.shared is None or (readers and not is_origin)):
             self._emit(Check("text", f"{summary}{readers}", round(time.monotonic() - began, 1)))
         watch = TextWatch(entry.run, entry.store, files, self._emit, is_shared=is_origin)
-        watch.begin(is_complete=entry.store.progress(entry.run, is_quick=True).is_complete)
+        watch.begin(is_complete=stored_progress(entry.store, entry.run, is_quick=True).is_complete)
         self._watch = watch
         return stream
 

@@ -14,8 +14,7 @@ from swarm.errors import HomeError, SwarmError
 from swarm.events import Complete, MemberScore, Progress, Warning
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
-from swarm.host.store.states import StoredState
-from swarm.host.store.transaction import numbered_folders
+from swarm.store.references import listed_states
 from swarm.ui.journal import last_ending, last_progress
 lazy from swarm.averaging.state.credit import mean_credit
 lazy from swarm.participant.reports.contributor_book import read_names
@@ -76,8 +75,8 @@ def at_rest(progress: Progress) -> Progress:
 
 def _stored_contributors(store: RunStore) -> list[dict[str, Any]]:
     """The credit in the newest checkpoint whose headers can be read."""
-    for checkpoint in reversed(numbered_folders(store.checkpoints)):
+    for _, states in listed_states(store, store.checkpoints):
         with contextlib.suppress(*UNREADABLE):
-            tables = [StoredState.read(file).credit for file in checkpoint.glob("fragment-*.safetensors")]
+            tables = [state.credit for state in states]
             return contributor_rows(mean_credit(tables), read_names(store), most=MAX_ROWS)
     return []

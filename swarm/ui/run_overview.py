@@ -23,6 +23,7 @@ from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, TokenCount
 from swarm.participant.reports.model_size import stored_parameters
 from swarm.participant.reports.stage_map import Blocks
+from swarm.store.models import stored_progress
 from swarm.train.storage.scorecard import Contributor
 from swarm.train.storage.validation_record import MAX_CURVE_POINTS
 from swarm.ui.recalled_run import MAX_ROWS, LastView
@@ -129,7 +130,7 @@ class OverviewReader:
             if changed_at_ns == self._read_at_ns:
                 return
             self._read_at_ns = changed_at_ns
-            stored = store.progress(self._run, is_quick=True)
+            stored = stored_progress(store, self._run, is_quick=True)
             if self.newest is None or stored.tokens >= self.newest.tokens:
                 status = stored_status(Home.open(self._home, exclusive=False), self._run.run_id)
                 self.newest = overview_of(status, store, tokens=stored.tokens, is_complete=stored.is_complete)

@@ -10,6 +10,7 @@ from swarm.host.home import Home
 from swarm.host.program import start_words
 from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import StoredProgress
+from swarm.store.models import stored_progress
 from swarm.ui.blocks import ending_block
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import last_ending
@@ -39,7 +40,7 @@ def stored_ending(run: RunConfig, home: Home, progress: StoredProgress) -> Compl
 def stored_status(home: Home, run_id: str | None = None) -> dict[str, Any]:
     """The status of a run whose peer has ended, in the form of a running peer's. Raises SwarmError."""
     run = saved_run(home, run_id)
-    stored = home.run_store(run.run_id).progress(run, is_quick=True)
+    stored = stored_progress(home.run_store(run.run_id), run, is_quick=True)
     ending = stored_ending(run, home, stored)
     dashboard = Dashboard()
     dashboard.recall(home, run.run_id)

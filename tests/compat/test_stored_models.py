@@ -4,9 +4,12 @@ import json
 
 import pytest
 
-from swarm.host.store.adoption import Parcel, adopt, pack
 from swarm.host.store.run_store import RunStore
+from swarm.store.models import stored_progress
+from swarm.store.parcel import adopt
 from tests.compat.stored_homes import NAMES, record_of, weights_digest
+from tests.unit.store.support import newest_of
+from tests.unit.store.test_parcel import hand_over
 
 pytestmark = pytest.mark.slow
 
@@ -66,9 +69,8 @@ def test_the_store_knows_each_stored_file(stored, name):
 
 def test_a_stored_checkpoint_is_handed_over_with_its_bytes(stored, tmp_path):
     run, store = stored("0.5-finished").run_and_store()
-    checkpoint, copy = store.newest_checkpoint(run), RunStore(tmp_path / "copy")
-    pack(store, run, checkpoint, Parcel(copy.delivery), with_scores=True)
-    adopt(copy, copy.delivery, run)
-    assert copy.progress(run).tokens == store.progress(run).tokens > 0
-    for file in checkpoint.path.glob("fragment-*"):
-        assert (copy.newest_checkpoint(run).path / file.name).read_bytes() == file.read_bytes()
+    before = [state.path.read_bytes() for state in newest_of(store, run).states]
+    copy = RunStore(tmp_path / "copy")
+    adopt(copy, hand_over(store, copy, run), run)
+    assert stored_progress(copy, run).tokens == stored_progress(store, run).tokens > 0
+    assert [state.path.read_bytes() for state in newest_of(copy, run).states] == before

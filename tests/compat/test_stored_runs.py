@@ -7,8 +7,10 @@ import yaml
 from safetensors import safe_open
 
 from swarm.host.saved_run import saved_runs
+from swarm.store.models import stored_progress
 from swarm.train.storage.validation_record import read_validations
 from tests.compat.stored_homes import NAMES, record_of
+from tests.unit.store.support import newest_of
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +23,7 @@ LOSS_NOISE = 0.4
 def credit_of(folder, peer):
     """The tokens of each contributor in the first fragment that this peer holds."""
     run, store = folder.run_and_store(peer)
-    with safe_open(min(store.newest_checkpoint(run).path.glob("fragment-*")), "pt") as tensors:
+    with safe_open(newest_of(store, run).states[0].path, "pt") as tensors:
         return json.loads(tensors.metadata()["credit"])
 
 
@@ -36,7 +38,7 @@ def check_continues(folder, name, peer):
     assert (ready["run_id"], ready["peer_id"]) == (said["run_id"], said["peer_id"])
     assert first_loss(peer) < said["last_loss"] + LOSS_NOISE
     run, store = folder.run_and_store(name)
-    for state in store.newest_checkpoint(run).states:
+    for state in newest_of(store, run).states:
         assert state.version > said["rounds"][str(state.fragment)][0]
     assert not set(peer.documents("trained")) & set(said.get("held_out", ()))
     assert credit_of(folder, name)[said["peer_id"]] > 0
@@ -74,12 +76,12 @@ def test_the_original_command_resumes_the_run(stored, name):
 def test_a_finished_run_is_not_trained_again(stored, name):
     folder = stored(name)
     run, store = folder.run_and_store()
-    before = [state.digest for state in store.newest_checkpoint(run).states]
+    before = [state.digest for state in newest_of(store, run).states]
     ada = folder.repeat("ada").wait()
     assert ada.events("complete") and not ada.events("round") and not ada.documents("trained")
     run, store = folder.run_and_store()
     assert run.run_id == folder.said["ada"]["run_id"]
-    assert [state.digest for state in store.newest_checkpoint(run).states] == before
+    assert [state.digest for state in newest_of(store, run).states] == before
 
 
 def test_the_owner_continues_a_finished_run(stored):
@@ -87,7 +89,7 @@ def test_the_owner_continues_a_finished_run(stored):
     folder.swarm("run", "set", "--total-tokens", "40000", "--home", "ada", "--join-timeout-s", "1")
     folder.repeat("ada").wait()
     run, store = folder.run_and_store()
-    assert store.progress(run).is_final and store.progress(run).tokens >= 40_000
+    assert stored_progress(store, run).is_final and stored_progress(store, run).tokens >= 40_000
 
 
 def test_an_amendment_still_applies(stored):

@@ -227,7 +227,10 @@ class Writer:
             "checkpoint": {},
         }
         newest = max((self.folder / name / "runs" / ready["run_id"]).glob("checkpoints/0*"), default=None)
-        for file in sorted(newest.glob("fragment-*.safetensors")) if newest else ():
+        for entry in json.loads((newest / "manifest.json").read_bytes())["fragments"] if newest else ():
+            file = newest / f"fragment-{entry['fragment']:03d}.safetensors"
+            if self.number >= 10:
+                file = newest.parents[1] / "objects" / f"fragment-{entry['digest']}.safetensors"
             with safe_open(file, "pt") as tensors:
                 metadata = tensors.metadata()
             kept = {key: json.loads(metadata[key]) for key in ("version", "tokens", "credit") if key in metadata}

@@ -1,6 +1,5 @@
 """A frozen base on a GPU: loading, the 4-bit kernel, sharing, and answering with too little memory."""
 
-import asyncio
 import functools
 import gc
 import json
@@ -102,7 +101,7 @@ def test_chunks_for_newcomers_wait_for_training_only_once(monkeypatch):
     waits, values = [], torch.arange(8.0)
     monkeypatch.setattr(torch.cuda.Stream, "wait_stream", lambda self, other: waits.append(other))
     reader, tensor = BaseReader(lambda fragment: None), values.to(GPU)
-    chunks = [asyncio.run(reader.read(0, "a", tensor, slice(start, start + 4), torch.bfloat16)) for start in (0, 4)]
+    chunks = [reader.read(0, "a", tensor, slice(start, start + 4), torch.bfloat16) for start in (0, 4)]
     assert b"".join(chunks) == values.bfloat16().view(torch.uint8).numpy().tobytes() and len(waits) == 1
 
 

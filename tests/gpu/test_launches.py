@@ -1,6 +1,5 @@
 """The host's share of a step and of a round: kernel launches, waits, and their forecasts."""
 
-import asyncio
 from dataclasses import replace
 
 import pytest
@@ -122,7 +121,7 @@ def test_nf4_in_the_layout_of_the_kernel_is_sent_hashed_and_merged_as_stored(str
     placed = build_held_model(run_with("nf4"), device=GPU, streamed_layers=streamed_layers).model
     name = "model.layers.1.mlp.up_proj"
     codes = placed.get_submodule(name).base
-    sent = asyncio.run(BaseReader(lambda fragment: None).read(1, name, codes, slice(3, 99), torch.uint8))
+    sent = BaseReader(lambda fragment: None).read(1, name, codes, slice(3, 99), torch.uint8)
     assert codes.dtype == torch.int8 and sent == stored.get_submodule(name).base[3:99].numpy().tobytes()
     assert base_digest(frozen_tensors(placed)) == base_digest(frozen_tensors(stored))
     assert torch.equal(merged_tensor(placed, f"{name}.weight"), merged_tensor(stored, f"{name}.weight"))

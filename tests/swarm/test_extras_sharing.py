@@ -12,7 +12,7 @@ from swarm.cli import export
 from swarm.errors import ConfigError
 from swarm.events import Check
 from swarm.model.support.extras import EXTRAS_FILE, persistent_buffers
-from swarm.train.holding import model_sharing
+from swarm.store import chunks, pull, server
 from tests.swarm.support import peers_in_process, write_run
 
 pytestmark = pytest.mark.slow
@@ -20,7 +20,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def make(monkeypatch):
-    monkeypatch.setattr(model_sharing, "EXTRAS_CHUNK_BYTES", 100)
+    for module in chunks, pull, server:  # so that tensors and files have several chunks
+        monkeypatch.setattr(module, "CHUNK_BYTES", 1024)
     with peers_in_process() as make:
         yield make
 

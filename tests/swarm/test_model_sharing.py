@@ -11,7 +11,8 @@ from swarm.errors import ConfigError
 from swarm.events import Check
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.model.lora import frozen_tensors
-from swarm.train.holding import kept_model, model_sharing
+from swarm.store import chunks, pull, server
+from swarm.train.holding import kept_model
 from swarm.train.holding.held_model import build_held_model
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.unit.inference.support import adapted
@@ -19,7 +20,8 @@ from tests.unit.inference.support import adapted
 
 @pytest.fixture
 def make(monkeypatch):
-    monkeypatch.setattr(model_sharing, "SHARED_CHUNK_BYTES", 1024)  # so that tensors and files have several chunks
+    for module in chunks, pull, server:  # so that tensors and files have several chunks
+        monkeypatch.setattr(module, "CHUNK_BYTES", 1024)
     with peers_in_process() as make:
         yield make
 

@@ -11,10 +11,12 @@ from swarm.cli import run as run_command
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
-from swarm.participant.mailbox.snapshot import RunCipher
-from swarm.participant.mailbox.snapshot_files import stage_state
+from swarm.participant.text.own_text import shares_scores
+from swarm.store.mailbox import RunCipher
+from swarm.store.parcel import pack
 from tests.swarm.support import QUICK, Swarm, write_run
 from tests.unit.post_training.support import write_rows
+from tests.unit.store.support import newest_of
 
 WAIT_S = 200
 OWNERS, FRIENDS = b"Walrus fee", b"Quokka tax"
@@ -70,11 +72,12 @@ def test_each_friend_is_scored_on_their_own_rows_which_stay_at_home(tmp_path, ca
     home = Home.open(friend.home, exclusive=False)
     folder = home.run_folder((run := saved_run(home)).run_id)
     store = RunStore(folder)
-    stage_state(store, run, store.newest_checkpoint(run), tmp_path / "deposit")  # the owner may have been first
+    # The owner may have been first, so the mailbox need not have this.
+    deposit = pack(store, run, newest_of(store, run).checkpoint, with_scores=shares_scores(run, store))
     cipher = RunCipher((folder / "mailbox.key").read_bytes(), run.run_id)
     (pieces,) = rendezvous.home.glob("mailbox/*/pieces")
     mailbox = content_of(pieces, cipher.unseal) + content_of(rendezvous.home)
     exports, owners, friends = map(content_of, (tmp_path / "exports", owner.home, friend.home))
     assert b"__metadata__" in mailbox and OWNERS in owners and FRIENDS in friends, "the search finds what is there"
-    assert [FRIENDS in found for found in (owners, mailbox, exports, content_of(tmp_path / "deposit"))] == [False] * 4
+    assert [FRIENDS in found for found in (owners, mailbox, exports, b"".join(deposit.values()))] == [False] * 4
     assert [OWNERS in found for found in (friends, mailbox, exports)] == [share_text, share_text, False]

@@ -11,7 +11,7 @@ from swarm.errors import NobodyAnswers, PeerRefused
 from swarm.host.control_socket import ControlSocket
 from swarm.inference.global_weights import from_home
 from swarm.network.access.tickets import Ticket, encode
-from swarm.participant.result.delivery import DeliveryServer
+from swarm.participant.result.delivery import DELIVERY, DeliveryShelf
 from swarm.peer.group.owned_group import OwnedGroup
 from swarm.peer.taking_turns import deposit_work
 from tests.swarm.test_taking_turns import friends, train, warnings, write_private_run  # noqa: F401
@@ -54,12 +54,14 @@ def test_a_friend_delivers_her_model_before_she_is_removed_and_only_to_the_owner
     bob.close()
     ada, tips = night_of_ada(group)
     peer = ada.participant
-    DeliveryServer(ada.home, peer.write_checkpoint).serve(peer.network.endpoint)
+    peer.entry.server.share(DELIVERY, DeliveryShelf(ada.home, peer.write_checkpoint))
     network = (bob := group.join("bob")).participant.network
     claims = [encode(Ticket(run_id=peer.run.run_id, owner=one)) for one in (network.peer_id, peer.run.access.owner)]
     for ticket in (network.membership.ticket, *claims, "x"):
         with pytest.raises(PeerRefused, match="no such run of yours"):
-            network.run(network.endpoint.call(peer.network.peer_id, "stored_state", {"ticket": ticket}, deadline_s=60))
+            network.run(
+                network.endpoint.call(peer.network.peer_id, "refs", {"kind": DELIVERY, "ticket": ticket}, deadline_s=60)
+            )
     bob.close()
     assert remove.main(["ada", *group.home]) == 0 and owners_tips(group) == tips
 

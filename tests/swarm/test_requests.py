@@ -33,11 +33,10 @@ GROUP = {"group_wait", "group_post"}
 MEMBERS = {
     *("run", "status", "notice", "keys", "advances", "layers", "overview", "provenance"),
     *("open", "coming", "push", "resend", "reduce", "reduced", "work", "abort", "commit", "commits", "result"),
-    *("state", "chunk", "knows", "credit", "catching_up", "downloaded", "roster_notice", "amendment"),
+    *("refs", "manifest", "chunk", "knows", "credit", "catching_up", "downloaded", "roster_notice", "amendment"),
     *("microbatch", "working", "withdrawn", "verdicts"),
-    *("text_manifest", "text_held", "text_chunk", "pauses"),
-    *("base", "tokenizer", "extras", "frozen_sample", "unshared_parameter"),
-    *("validation", "scores", "scorecard", "good_checkpoint", "run_result", "stored_state", "stored_piece"),
+    *("pauses", "frozen_sample", "unshared_parameter"),
+    *("validation", "scores", "scorecard", "good_checkpoint", "run_result"),
 }
 DHT = {"rpc_ping": dht_pb2.PingRequest, "rpc_store": dht_pb2.StoreRequest, "rpc_find": dht_pb2.FindRequest}
 STREAMS = {"self.protocol", "FORWARD_PROTOCOL"}

@@ -15,11 +15,12 @@ from swarm.errors import HomeError
 from swarm.events import Validation
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
-from swarm.network.chunk_transfer import Patience
 from swarm.peer import process
 from swarm.peer.local_swarm import LocalPeer
+from swarm.store.transfer import Patience
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
+from tests.unit.store.support import file_of
 
 ROUND_S = 60.0
 Make = Callable[..., InProcessPeer]
@@ -144,7 +145,7 @@ def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path
         newest = versions(peer)
         peer.close()
         folders = sorted((tmp_path / "0" / "runs").glob("*/checkpoints/*"))
-        file = folders[-1] / "fragment-001.safetensors"
+        file = file_of(folders[-1], 1)
         data = bytearray(file.read_bytes())
         if damage == "truncated":
             del data[len(data) // 2 :]
@@ -213,7 +214,7 @@ def test_a_donor_is_killed_in_the_middle_of_a_download(
 ) -> None:
     run = write_run(folder)
     run.write_text(run.read_text().replace("n_embd: 48", "n_embd: 256"))  # 54 chunks instead of 4
-    caplog.set_level(logging.INFO, logger="swarm.network.chunk_transfer")
+    caplog.set_level(logging.INFO, logger="swarm.store.transfer")
     with Swarm(folder) as swarm, peers_in_process() as make:
         victim = swarm.start_peer("--new-swarm", "--run", str(run))
         swarm.wait_for(lambda: "ready" in victim.newest, timeout_s=60, what="the first donor")

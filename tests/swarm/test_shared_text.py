@@ -175,7 +175,7 @@ def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
 def test_a_peer_with_little_disk_reads_all_of_the_text_in_turn(make, tmp_path, monkeypatch):
     monkeypatch.setattr(chunk_writer, "PIECE_CHARS", 2_000)
     monkeypatch.setattr(chunk_writer, "TEXT_CHUNK_BYTES", 10_000)
-    monkeypatch.setattr("swarm.train.storage.spare_disk.FEWEST_TEXT_BYTES", 0)
+    monkeypatch.setattr("swarm.store.garbage.FEWEST_TEXT_BYTES", 0)
     first = start(make, tmp_path, train=LARGE_STEPS)
     friend = join(make, tmp_path / "friend", first, spare_disk=4_000)
     train(friend)
@@ -196,7 +196,7 @@ def test_a_peer_with_little_disk_reads_all_of_the_text_in_turn(make, tmp_path, m
 def test_only_invited_peers_get_the_text(make, tmp_path, nets, capsys):
     first = start(make, tmp_path, access={"join": "invite"})
     assert said(first, Check, "readers")[0].startswith("everyone that you invite")
-    methods, stranger = ["text_manifest", "text_held", "text_chunk"], nets.start("stranger")
+    methods, stranger = ["refs", "manifest", "chunk"], nets.start("stranger")
     assert stranger.run(ask_everything(stranger, first, methods, 4)) == 4 * len(methods)
     assert not any(first.participant.network.endpoint.answered_bytes[method] for method in methods)
 
@@ -270,7 +270,7 @@ def test_without_sharing_a_friends_text_is_checked_before_any_download_and_a_tin
             friend.join()
         assert not said(friend, Check, "memory") and not said(friend, Check, "state")
         friend.close()
-    assert not {"text_manifest", "text_chunk"} & first.participant.network.endpoint._methods.keys()
+    assert "text" not in first.participant.entry.server._shelves
 
     (mine / "a.txt").write_text("A few words of my own. " * 50)
     friend = join(make, tmp_path / "friend", first, data=str(mine))

@@ -7,10 +7,11 @@ import pytest
 
 from simulators.forked import Forked
 from swarm.averaging.spares import rebuild
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Tip
 from swarm.peer.local_swarm import LocalPeer, LocalSwarm
-from swarm.train.storage import state_file
+from swarm.store.references import spare_states
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import GPTJ, Swarm, write_run
 from tests.swarm.test_faults import Watch, assert_gone, kill, rounds_go_on
@@ -49,13 +50,9 @@ def three_fragments(folder: Path) -> Path:
     )
 
 
-def spare_files(peer: LocalPeer) -> list[Path]:
-    return sorted(peer.home.glob("runs/*/spares/*.safetensors"))
-
-
 def spares(peer: LocalPeer) -> dict[int, Tip]:
     """What is on its disk."""
-    return dict(state_file.read_tip(path) for path in spare_files(peer))
+    return {one.fragment: one.tip for store in RunStore.all_in(peer.home) for one in spare_states(store)}
 
 
 @pytest.mark.slow
@@ -115,7 +112,7 @@ def test_fragment_without_spare_copies_is_rebuilt_only_at_the_owners_request(tmp
             lambda: "FRAGMENT 1 WAS LOST AND IS REBUILT" in watch.of(newcomer), timeout_s=120, what="a word of it"
         )
         swarm.wait_for(lambda: newcomer.tips.get(1, (0, ""))[0] >= 1, timeout_s=90, what="a round of it")
-        assert not any(spare_files(peer) for peer in (first, victim, last, newcomer))
+        assert not any(spares(peer) for peer in (first, victim, last, newcomer))
         assert newcomer.last("check", "text") and not watch.disagreements([first, last, newcomer])
         swarm.finish()
         assert [peer.process.returncode for peer in (first, last, newcomer)] == [0] * 3, newcomer.stderr

@@ -9,14 +9,15 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from swarm.host.store.checkpoints import intact_checkpoints
 
 from simulators.forked import Forked
 from swarm.host.control_socket import ask_peer
 from swarm.host.hardware.retention import FILE_RETENTION
-from swarm.host.store.checkpoints import intact_checkpoints
 from swarm.inference.global_weights import from_home
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import Swarm, write_run
+from tests.unit.store.support import file_of
 
 WAIT_S = 180
 
@@ -24,10 +25,10 @@ WAIT_S = 180
 def peer_in_files(arguments):
     """It is killed in the middle of a checkpoint once its home has the file `kill`."""
     from swarm.train.holding.plan import memory_modes
-    from swarm.train.storage import autosave, state_file
+    from swarm.train.storage import autosave, tensor_file
 
     trigger = Path(arguments[arguments.index("--home") + 1], "kill")
-    pieces = state_file._pieces
+    pieces = tensor_file.file_pieces
 
     def pieces_until_killed(tensors, metadata, dtype):
         for piece in pieces(tensors, metadata, dtype):
@@ -36,7 +37,7 @@ def peer_in_files(arguments):
                 trigger.unlink()
                 os.kill(os.getpid(), signal.SIGKILL)
 
-    state_file._pieces = pieces_until_killed
+    tensor_file.file_pieces = pieces_until_killed
     memory_modes.LEAST_RETENTIONS = (FILE_RETENTION,)
     memory_modes.FEWEST_FILE_ROUND_BYTES = 0
     if trigger.with_name("rare-checkpoints").exists():
@@ -123,7 +124,7 @@ def test_a_lone_peer_returns_to_an_intact_checkpoint(tmp_path):
         version = owner.tips[0][0]
         swarm.wait_for(lambda: owner.tips[0][0] > version + 1, timeout_s=WAIT_S, what="more rounds")
         ask_peer(owner.home, "checkpoint")
-        damaged = max(owner.home.glob("runs/*/checkpoints/0*/fragment-000.safetensors"))
+        damaged = file_of(max(owner.home.glob("runs/*/checkpoints/0*")))
         damage(damaged)
         swarm.wait_for(lambda: "was ignored" in " ".join(owner.warnings), timeout_s=WAIT_S, what="the return")
         version = max(version for fragment, version in owner.digests if fragment == 0)
@@ -147,7 +148,7 @@ def test_a_friend_repairs_a_damaged_checkpoint(tmp_path):
         swarm.wait_for(lambda: "ready" in owner.newest, timeout_s=WAIT_S, what="the owner")
         friend = swarm.start_peer("--initial-peers", *owner.last("ready", "maddrs"), number=1)
         swarm.wait_for(lambda: owner.last("round", "contributors") == 2, timeout_s=WAIT_S, what="a round of both")
-        damage(max(owner.home.glob("runs/*/checkpoints/0*/fragment-000.safetensors")))
+        damage(file_of(max(owner.home.glob("runs/*/checkpoints/0*"))))
         swarm.wait_for(lambda: "repaired" in said, timeout_s=WAIT_S, what="the repair")
         swarm.wait_for(lambda: 0 in friend.tips, timeout_s=WAIT_S, what="the friend's round of that fragment")
         version = friend.tips[0][0]

@@ -10,7 +10,9 @@ import sys
 import psutil
 import pytest
 
+from swarm.host.store.transaction import numbered_folders
 from swarm.participant import base
+from swarm.store import garbage
 from swarm.train.storage import autosave, checkpoint
 from swarm.train.storage.paused import PausedState
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run
@@ -94,10 +96,10 @@ def test_a_peer_that_has_left_does_not_keep_saving_the_rounds_of_others(tmp_path
         peer = leaver.participant
         peer.start()
         peer.leave()
-        saved, tips = checkpoint.all_checkpoints(peer.entry.store.checkpoints), leaver.tips()
+        saved, tips = numbered_folders(peer.entry.store.checkpoints), leaver.tips()
         wait_until(lambda: leaver.tips() != tips, timeout_s=60, what="another round")
         leaver.close()
-        assert checkpoint.all_checkpoints(peer.entry.store.checkpoints) == saved
+        assert numbered_folders(peer.entry.store.checkpoints) == saved
 
 
 def test_stages_whose_whole_job_is_signaled_save_and_exit_with_0(tmp_path):
@@ -143,7 +145,7 @@ def test_a_lone_peer_does_not_train_what_it_cannot_save(tmp_path, monkeypatch):
             return any(event.kind == "activity" and "free some disk space" in event.text for event in lone.events)
 
         with monkeypatch.context() as patch:
-            patch.setattr(autosave.state_file, "free_bytes", lambda folder: -(10**12))
+            patch.setattr(garbage, "free_bytes", lambda folder: -(10**12))
             peer.start()
             wait_until(waits, timeout_s=60, what="the pause")
             assert peer.averager.must_pause()

@@ -34,6 +34,7 @@ from swarm.host.hardware.malloc import return_freed_memory
 from swarm.host.hardware.workload import StageSize, Workload
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.spool import DiskSpool
+from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from swarm.train.holding.plan.disk_needs import plan_disk
@@ -125,8 +126,9 @@ async def measure(loop: StepLoop, options: argparse.Namespace, folder: Path) -> 
     seconds = [await timed_round(peers) for _ in range(options.rounds)]
     began = time.process_time()
     for peer in peers:
+        (folder / peer.name).mkdir()
         Autosave(print, store=peer.averager.context.states).write(
-            folder / peer.name, peer.averager, dict, num_fragments=1
+            RunStore(folder / peer.name), peer.averager, dict, num_fragments=1
         )
     checkpoint_s = (time.process_time() - began) / len(peers)
 

@@ -38,6 +38,8 @@ lazy import torch
 
 from benches.scale.paced_peer import LEVELS, SCALE, Resumed, StepRecord, cpu_seconds
 from swarm.host.files import atomic_write
+from swarm.host.store.run_store import RunStore
+from swarm.store.garbage import checkpoint_bytes
 lazy from benches.systems.whole_hivemind import import_whole_hivemind
 
 SCRIPTS = Path(__file__).resolve().parents[2]
@@ -171,7 +173,7 @@ def killed_stop(work: Path, options: argparse.Namespace) -> dict[str, Any]:
     stayer, leaver = work / "0", work / "1"
     with two_peers(work, options.level, GPU_STEP_S, words) as process:
         checkpoint = min(stayer.glob("home/runs/*/checkpoints/0*"))
-        state_bytes = sum(file.stat().st_size for file in checkpoint.iterdir()) + PAUSED_BYTES
+        state_bytes = checkpoint_bytes(RunStore(checkpoint.parents[1]), checkpoint) + PAUSED_BYTES
         disk_s = disk_seconds(work, state_bytes)
         peer_id = events(leaver, "ready")[0]["peer_id"]
         time.sleep(options.seconds or 60)

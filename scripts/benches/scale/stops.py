@@ -65,7 +65,7 @@ def run_watched_peer() -> None:
         Path("resumed").write_text(json.dumps([one.steps for one in optimizers.values()]), encoding="ascii")
 
     def slow_fsync(descriptor: int) -> None:
-        if Path("slow").exists() and "tmp/.fragment-" in os.readlink(f"/proc/self/fd/{descriptor}"):
+        if Path("slow").exists() and "objects/.fragment-" in os.readlink(f"/proc/self/fd/{descriptor}"):
             time.sleep(float(Path("slow").read_text(encoding="ascii")))
         fsync(descriptor)
 

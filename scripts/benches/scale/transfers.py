@@ -26,6 +26,8 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from swarm.host.control_socket import ask_peer
+from swarm.host.store.run_store import RunStore
+from swarm.store.garbage import checkpoint_bytes
 
 ROOT = Path(__file__).resolve().parents[3]
 MODEL = {
@@ -153,7 +155,8 @@ class Side:
         return [entry["digest"] for entry in manifest["fragments"]]
 
     def state_bytes(self) -> int:
-        return sum(path.stat().st_size for path in max(self.home.glob("runs/*/checkpoints/0*")).iterdir())
+        newest = max(self.home.glob("runs/*/checkpoints/0*"))
+        return checkpoint_bytes(RunStore(newest.parents[1]), newest)
 
     def has_ended(self) -> bool:
         return self.process.poll() is not None

@@ -31,9 +31,9 @@ from benches.public_tasks import Task, banking77, task_folder
 from swarm.cli.plan import KNOWN_SHAPES
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.saved_run import saved_runs
-from swarm.host.store.states import sha256
 from swarm.peer.local_swarm import LocalPeer, LocalSwarm, environment
 from swarm.peer.supervision.peer_signals import finish_with_parent
+from swarm.train.storage.tensor_file import sha256
 
 NAME = "all-weights"
 HELP = "real peers that each train all weights of a large model: memory, disk and times"

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.latecomers import NOTICE_S, CatchUpNotice
-from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import in_chunks

@@ -1,12 +1,11 @@
 """Serves the states of a fragment to peers that download them.
 
 A requested state becomes a snapshot, which stays available however many rounds follow. Once the rounds no longer need
-it, it is saved like a checkpoint (state/saved_states.py), so that it takes no memory and survives a restart.
+it, it is saved under a lease (state/saved_states.py), so that it takes no memory and survives a restart.
 """
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -16,10 +15,9 @@ from swarm.averaging.state.agreement import Agreement
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState, Manifest
-from swarm.averaging.state.saved_states import SNAPSHOT_PREFIX, SavedStates
+from swarm.averaging.state.saved_states import SNAPSHOT, SavedStates
 from swarm.averaging.state.state_store import is_worth_saving
 from swarm.errors import BadMessage, PeerRefused
-from swarm.host.spool import MemorySpool, Spool
 
 MAX_SNAPSHOTS = 4
 MAX_USERS = 64
@@ -40,7 +38,8 @@ class _Snapshot:
 
     @property
     def name(self) -> str:
-        return f"{SNAPSHOT_PREFIX}{self.state.fragment}-{self.state.digest}"
+        """Of the holder of its lease."""
+        return f"{SNAPSHOT}{self.state.fragment}-{self.state.digest[:8]}"
 
     @property
     def needs_saving(self) -> bool:
@@ -49,26 +48,24 @@ class _Snapshot:
 
 class Donor:
     def __init__(
-        self,
-        states: Callable[[], Iterable[GlobalState]],
-        clock: Callable[[], float],
-        spool: Spool | None = None,
-        saved: SavedStates | None = None,
+        self, states: Callable[[], Iterable[GlobalState]], clock: Callable[[], float], saved: SavedStates | None = None
     ) -> None:
         """`states` returns those that this peer has anyway, the newest first. Only `tidy` writes to the disk."""
         self._states = states
         self._clock = clock
-        self._spool = spool or MemorySpool()
         self._saved = saved or SavedStates()
+        self._objects = self._saved.objects
+        self._spool = self._objects.spool
         self._snapshots: dict[str, _Snapshot] = {}
         self._computing = asyncio.Lock()
         self._opening = asyncio.Lock()
         self._delete_at: dict[str, float] = {}
-        """For files without a snapshot"""
+        """For leases without a snapshot"""
 
     def resume(self, fragment: int) -> None:
         """Keep the files of an earlier process for as long as their downloads may be resumed."""
-        self._delete_at = dict.fromkeys(self._spool.sizes(f"{SNAPSHOT_PREFIX}{fragment}-"), self._clock() + RESUME_S)
+        leases = self._objects.leases(f"{SNAPSHOT}{fragment}-")
+        self._delete_at = {lease.holder: self._clock() + RESUME_S for lease in leases}
 
     async def open(self, digest: object) -> None:
         """Serve a state from the disk, if it is only there. One is opened at a time, since that reads all of it."""
@@ -123,24 +120,14 @@ class Donor:
         """Of the same state as `credit`."""
         return self._find(digest).state.control.agreement
 
-    def chunk(self, digest: object, index: object) -> bytes:
-        with self._reading(digest, index) as read:
-            return read()
-
-    async def read_chunk(self, digest: object, index: object) -> bytes:
-        """Like `chunk`, but the event loop does not wait for the read."""
-        with self._reading(digest, index) as read:
-            async with self._computing:  # or downloads would occupy the threads that rounds need
-                return await self._spool.run(read)
-
-    @contextlib.contextmanager
-    def _reading(self, digest: object, index: object) -> Iterator[Callable[[], bytes]]:
+    async def chunk(self, digest: object, index: object) -> bytes:
         snapshot = self._add(self._find(digest))
         if not isinstance(index, int) or not 0 <= index < snapshot.state.num_chunks:
             raise BadMessage("there is no such chunk")
         snapshot.kept_s = RESUME_S
         try:
-            yield lambda: bytes(snapshot.state.chunk(index))
+            async with self._computing:  # or downloads would occupy the threads that rounds need
+                return await self._spool.run(lambda: bytes(snapshot.state.chunk(index)))
         except OSError:
             self._drop(snapshot)
             raise PeerRefused("this peer cannot read that version") from None
@@ -156,10 +143,12 @@ class Donor:
         await self._delete(self._unused_files())
         for snapshot in self._outdated():
             try:
-                snapshot.state = await self._spool.run(partial(self._saved.save, snapshot.name, snapshot.state))
+                await self._spool.run(partial(self._objects.lease, snapshot.name, [snapshot.state.digest]))
+                snapshot.state = await self._spool.run(partial(self._saved.save, snapshot.state))
                 snapshot.is_saved = True
             except OSError:
                 self._drop(snapshot)
+                await self._delete([snapshot.name])
                 raise
 
     def is_in_use(self) -> bool:
@@ -211,5 +200,5 @@ class Donor:
     async def _delete(self, names: list[str]) -> None:
         for name in names:
             del self._delete_at[name]
-        if names:
-            await self._spool.run(lambda: self._spool.remove(*names))
+        for name in names:
+            await self._spool.run(partial(self._objects.release, name))

@@ -13,26 +13,28 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+import torch
+
 from swarm.averaging.catch_up.ask_credit import ask_credit
-from swarm.averaging.catch_up.partial_state import PartialState, StateInMemory, StateOnDisk, StateShape
 from swarm.averaging.commits.network import Messenger
 from swarm.averaging.commits.request_windows import CHUNKS_IN_FLIGHT, RequestWindows
-from swarm.averaging.state import contributor_history
+from swarm.averaging.methods import method_of
+from swarm.averaging.state import contributor_history, vectors
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
-from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, hash_chunk
+from swarm.averaging.state.global_state import GlobalState, Manifest, chunk_list, digest_of, num_chunks, stored_state
 from swarm.codec import byte_floats
+from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
-from swarm.host.spool import Spool
-from swarm.host.store.states import MAX_HEADER_BYTES
-from swarm.network.chunk_transfer import ChunkTransfer, OnProgress
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import MAX_TOKENS, Tip
+from swarm.store.chunks import HASH_BYTES
+from swarm.store.pull import InFile, InMemory, PeerPull, Target
+from swarm.store.transfer import OnProgress
 
 MAX_VERSION = 2**40
 CHUNK_S = 30.0
-OFFER_PREFIX = "offer-"
 CREDIT_S = (5.0, 25.0)
 """deadlines of two attempts: a state that arrives without its credit table loses the older entries for good"""
 
@@ -40,17 +42,33 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class DownloadTarget:
-    """What to download: a state with this digest, which the swarm attests, and its size."""
+class StateShape:
+    """Size of a fragment's state, which follows from the run config."""
 
     fragment: int
-    digest: str
     numel: int
     num_buffers: int
 
+    @classmethod
+    def of(cls, state: GlobalState) -> StateShape:
+        return cls(state.fragment, state.weights.numel(), len(state.buffers))
+
     @property
-    def shape(self) -> StateShape:
-        return StateShape(self.fragment, self.numel, self.num_buffers)
+    def num_chunks(self) -> int:
+        return num_chunks(self.numel, self.num_buffers)
+
+    @property
+    def num_bytes(self) -> int:
+        return 4 * self.numel * (1 + self.num_buffers)
+
+    def download_bytes(self, run: RunConfig) -> int:
+        return self.numel * (4 + self.num_buffers * method_of(run).buffer_bytes)
+
+
+class StateInMemory(InMemory):
+    def __init__(self, shape: StateShape) -> None:
+        self.vectors = [torch.empty(shape.numel) for _ in range(1 + shape.num_buffers)]
+        super().__init__([vectors.bytes_of(vector) for vector in self.vectors])
 
 
 class Offer(NamedTuple):
@@ -68,18 +86,18 @@ class StateGone(StateError):
     """No donor that answers has the state any more."""
 
 
-class Download(ChunkTransfer):
+class Download(PeerPull):
     def __init__(self, endpoint: Messenger, shape: StateShape, offer: Offer, witnesses: Sequence[str]) -> None:
-        """`witnesses` are asked for the credit table."""
-        super().__init__(shape.num_chunks)
+        """`witnesses` are asked for the credit table. A `shape` without buffers fetches only the weights."""
+        chunks = chunk_list(shape.numel, shape.num_buffers, offer.hashes, offer.manifest.control)
+        super().__init__(endpoint, {"fragment": shape.fragment, "digest": offer.manifest.digest}, chunks)
         self.window = CHUNKS_IN_FLIGHT
         self.offer = offer
         self.manifest = offer.manifest
-        self._endpoint = endpoint
+        self.witnesses = witnesses
+        self._messenger = endpoint
         self._shape = shape
-        self._witnesses = witnesses
         self._credit: list[Credit] = []
-        self._partial: PartialState
         self._windows: RequestWindows
 
     @classmethod
@@ -102,15 +120,14 @@ class Download(ChunkTransfer):
         )
 
     async def fetch(
-        self, partial: PartialState, donors: Sequence[str], windows: RequestWindows, on_progress: OnProgress
+        self, target: Target, donors: Sequence[str], windows: RequestWindows, on_progress: OnProgress
     ) -> None:
-        """Add the chunks that `partial` lacks. Raises StateError and OSError."""
+        """Add the chunks that `target` lacks. Raises StateError and OSError."""
         fragment = self._shape.fragment
-        self._partial = partial
         self._windows = windows
-        self.missing = set(await partial.missing(self._is_right))
+        await self.resume(target)
         credit = asyncio.ensure_future(
-            ask_credit(self._endpoint, fragment, self._witnesses, digest=self.manifest.digest, deadlines_s=CREDIT_S)
+            ask_credit(self._messenger, fragment, self.witnesses, digest=self.manifest.digest, deadlines_s=CREDIT_S)
         )
         try:
             await self.attempt(donors, on_progress)
@@ -124,93 +141,75 @@ class Download(ChunkTransfer):
         finally:
             await cancel_and_wait([credit])
 
-    async def load(self, partial: PartialState) -> GlobalState:
+    async def load(self, target: StateInMemory | InFile) -> GlobalState:
         """The state, after `fetch`. One without its buffers still has the digest of the whole. Raises StateError and
         OSError."""
         manifest = self.manifest
-        state = replace(
-            await partial.load(),
-            version=manifest.version,
-            tokens=manifest.tokens,
-            contributor_history=manifest.contributor_history,
-            credit=agreed_credit(self._credit, manifest.contributor_history, manifest.tokens),
-            control=manifest.control,
+        fragment, numel = self._shape.fragment, self._shape.numel
+        values: Sequence[vectors.Vector]
+        if isinstance(target, StateInMemory):
+            values = target.vectors
+        else:
+            file = await target.spool.run(lambda: target.spool.open(target.name))
+            starts = range(target.start, target.start + self._shape.num_bytes, 4 * numel)
+            values = stored_state(fragment, [vectors.stored(file, start, numel) for start in starts]).vectors
+        history = manifest.contributor_history
+        credit = agreed_credit(self._credit, history, manifest.tokens)
+        state = GlobalState(
+            fragment, manifest.version, manifest.tokens, values[0], tuple(values[1:]), history, credit, manifest.control
         )
         if not self.offer.hashes.startswith(await asyncio.to_thread(lambda: state.chunk_hashes)):
-            raise StateError(f"fragment {state.fragment}: the downloaded state does not match its digest")
+            raise StateError(f"fragment {fragment}: the downloaded state does not match its digest")
         vars(state)["chunk_hashes"] = self.offer.hashes
         return state
 
     def reserve(self, source: str) -> AbstractAsyncContextManager[object]:
-        return self._windows.reserve([source], chunk_length(self._shape.numel, 0))
+        return self._windows.reserve([source], len(self.chunks.spans[0]))
 
-    async def request(self, source: str, index: int) -> bytes:
-        header = {"fragment": self._shape.fragment, "digest": self.manifest.digest, "index": index}
-        size = chunk_length(self._shape.numel, index)
-        _, data = await self._endpoint.call(source, "chunk", header, deadline_s=CHUNK_S, max_answer=size)
-        if 4 * len(data) == size:
-            data = byte_floats.unpack(data)
-        if not self._is_right(index, data):
-            raise BadMessage(f"chunk {index} does not match its hash, or the run config's shape")
-        return data
-
-    async def keep(self, index: int, data: bytes) -> None:
-        await self._partial.write(index, data)
-
-    async def is_complete(self, partial: PartialState) -> bool:
-        """Raises OSError."""
-        return not await partial.missing(self._is_right)
-
-    def _is_right(self, index: int, data: bytes) -> bool:
-        if len(data) != chunk_length(self._shape.numel, index):
-            return False
-        expected = self.offer.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]
-        return hash_chunk(data, self.manifest.control) == expected
+    async def ask(self, source: str, index: int) -> bytes:
+        """Momentum may come with one byte for each value."""
+        data = await self.call(source, index, CHUNK_S)
+        return byte_floats.unpack(data) if 4 * len(data) == len(self.chunks.spans[index]) else data
 
 
 async def download(
     endpoint: Messenger,
-    wanted: DownloadTarget,
+    shape: StateShape,
+    digest: str,
     donors: list[str],
     *,
     on_progress: OnProgress = lambda done, total: None,
-    spool: Spool | None = None,
+    file: InFile | None = None,
     with_buffers: bool = True,
+    waits_for_space: bool = True,
 ) -> GlobalState:
-    """For a peer outside the rounds: fetch one state into memory, or into a `spool`, where the next call continues.
-    The file has room for the header of a checkpoint's. Raises StateError and OSError."""
-    shape = wanted.shape
+    """For a peer outside the rounds: fetch one state into memory, or into a `file`, where the next call continues.
+    Raises StateError and OSError."""
     kept_shape = shape if with_buffers else replace(shape, num_buffers=0)
-    partial: PartialState
-    if spool is None:
-        transfer = await Download.begin(endpoint, shape, wanted.digest, donors)
-        partial = StateInMemory(kept_shape)
-    else:
-        transfer, partial = await _resume(endpoint, wanted, donors, spool, kept_shape)
-        transfer.waits_for_space = True
-    await transfer.fetch(partial, donors, RequestWindows(), on_progress)
-    return await transfer.load(partial)
+    offer = None if file is None else await _finished_offer(shape, kept_shape, digest, file)
+    witnesses: Sequence[str] = donors
+    if offer is None:
+        begun = await Download.begin(endpoint, shape, digest, donors)
+        offer, witnesses = begun.offer, begun.witnesses
+        if file is not None:  # donors drop a state long before a large model's last fragment has arrived
+            file.spool.remove(f"{file.name}.offer")
+            file.spool.write(f"{file.name}.offer", json.dumps(offer.header).encode() + b"\n" + offer.hashes)
+    transfer = Download(endpoint, kept_shape, offer, witnesses)
+    transfer.waits_for_space = file is not None and waits_for_space
+    target = file or StateInMemory(kept_shape)
+    await transfer.fetch(target, donors, RequestWindows(), on_progress)
+    return await transfer.load(target)
 
 
-async def _resume(
-    endpoint: Messenger, wanted: DownloadTarget, donors: list[str], spool: Spool, kept_shape: StateShape
-) -> tuple[Download, StateOnDisk]:
-    """The offer is stored too, since donors drop a state long before a large model's last fragment has arrived."""
-    shape = wanted.shape
-    name = f"{OFFER_PREFIX}{shape.fragment}"
-    earlier = StateOnDisk.find(spool, kept_shape, start=MAX_HEADER_BYTES)
-    if earlier is not None and earlier.tip.digest != wanted.digest:
-        await earlier.remove()
-    elif earlier is not None:
-        with contextlib.suppress(OSError, ValueError, BadMessage):
-            header, _, hashes = spool.open(name)[:].partition(b"\n")
-            stored = Download(endpoint, shape, parse_offer(shape, dict(json.loads(header)), hashes), donors)
-            if stored.manifest.digest == wanted.digest and await stored.is_complete(earlier):
-                return stored, earlier
-    transfer = await Download.begin(endpoint, shape, wanted.digest, donors)
-    spool.remove(name)
-    spool.write(name, json.dumps(transfer.offer.header).encode() + b"\n" + transfer.offer.hashes)
-    return transfer, StateOnDisk(spool, kept_shape, transfer.manifest.tip, start=MAX_HEADER_BYTES)
+async def _finished_offer(shape: StateShape, kept_shape: StateShape, digest: str, file: InFile) -> Offer | None:
+    """The offer that an earlier call has stored, if all its chunks are there."""
+    with contextlib.suppress(OSError, ValueError, BadMessage):
+        header, _, hashes = file.spool.open(f"{file.name}.offer")[:].partition(b"\n")
+        offer = parse_offer(shape, dict(json.loads(header)), hashes)
+        chunks = chunk_list(shape.numel, kept_shape.num_buffers, hashes, offer.manifest.control)
+        if offer.manifest.digest == digest and not await file.missing(chunks):
+            return offer
+    return None
 
 
 async def ask_offer(endpoint: Messenger, donor: str, shape: StateShape, **which: str) -> Offer:
@@ -218,7 +217,7 @@ async def ask_offer(endpoint: Messenger, donor: str, shape: StateShape, **which:
     be replaced already. Raises NetworkError."""
     asked = {"fragment": shape.fragment, **which}
     size = shape.num_chunks * HASH_BYTES
-    header, hashes = await endpoint.call(donor, "state", asked, deadline_s=CHUNK_S, max_answer=size)
+    header, hashes = await endpoint.call(donor, "manifest", asked, deadline_s=CHUNK_S, max_answer=size)
     return parse_offer(shape, header, hashes)
 
 

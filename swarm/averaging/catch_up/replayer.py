@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Sequence
 
 from swarm.averaging.catch_up.backlog import Backlog
-from swarm.averaging.catch_up.partial_state import StateShape
+from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.replay import ReplayStep, fetch_commits_leading_to, fetch_steps, version_of
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.history import COMMITS_AT_ONCE

@@ -8,8 +8,7 @@ import statistics
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from swarm.averaging.catch_up.download import Offer, ask_offer
-from swarm.averaging.catch_up.partial_state import StateShape
+from swarm.averaging.catch_up.download import Offer, StateShape, ask_offer
 from swarm.averaging.catch_up.tips import ATTEST_S, MAX_TIP_QUERIES, TIP_RETRY_S, AttestedTip, choose_tip
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context

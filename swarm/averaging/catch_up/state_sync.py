@@ -14,8 +14,7 @@ from functools import partial
 
 from swarm.averaging.catch_up.backlog import Backlog, Lag
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
-from swarm.averaging.catch_up.download import Download, Offer
-from swarm.averaging.catch_up.partial_state import StateOnDisk, StateShape
+from swarm.averaging.catch_up.download import Download, Offer, StateShape
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
 from swarm.averaging.catch_up.replay import furthest_holder, replay_stored_commits
 from swarm.averaging.catch_up.replayer import Replayer, is_large
@@ -28,8 +27,8 @@ from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.state.global_state import GlobalState, Manifest, Ranked, outranks
 from swarm.errors import NetworkError, StateError
 from swarm.events import Activity, Warning
-from swarm.network.chunk_transfer import OnProgress, Patience
 from swarm.network.wire.records import Tip
+from swarm.store.transfer import OnProgress, Patience
 
 SWITCHING_S = 5.0
 """a failed attempt to compare histories counts as under way for this long: the next attempt comes before"""
@@ -94,11 +93,11 @@ class Synchroniser:
         """Take the state that an earlier process has downloaded, if no checkpoint has followed it."""
         context = self._context
         own = applier.ledger.state
-        file = StateOnDisk.find(context.spool, StateShape.of(own))
-        if file is None or (applier.start_is_valid and file.tip.tokens <= own.tokens):
+        tip = context.saved.downloaded_tip(own.fragment)
+        if tip is None or (applier.start_is_valid and tip.tokens <= own.tokens):
             return
         async with self._loading:
-            if state := await context.states.open(own, file.tip.digest):
+            if state := await context.states.open(own, tip.digest):
                 await applier.adopt(state)
                 self.unsaved[state.fragment] = state.version
 
@@ -237,7 +236,7 @@ class Synchroniser:
         """Large fragments are downloaded one at a time, until `turn` is closed. Each then uses the donors that are
         online by that time, and donors who vanish with their snapshots cost only one fragment. An interrupted download
         does not wait, since its snapshot would expire. Returns whether this call had to wait."""
-        has_file = StateOnDisk.find(self._context.spool, lag.shape) is not None
+        has_file = self._context.saved.downloaded_tip(lag.shape.fragment) is not None
         if not is_large(lag.shape) or (has_file and lag.shape.fragment not in self.unsaved):
             return False
         lag.state_bytes = lag.shape.download_bytes(self._context.run)
@@ -254,10 +253,10 @@ class Synchroniser:
         return bool(attesting) and is_theirs and self.replayer.is_costly(applier)
 
     async def discard_download(self, shape: StateShape) -> None:
-        """Delete the file of a download that is no longer needed."""
+        """End the lease of a download that is no longer needed."""
         is_needed = self._moving[shape.fragment] or shape.fragment in self.unsaved
-        if not is_needed and (earlier := StateOnDisk.find(self._context.spool, shape)):
-            await earlier.remove()
+        if not is_needed:
+            await self._context.saved.end_download(shape.fragment)
 
     async def _if_preferred(self, applier: Applier, manifest: Manifest, donors: list[str]) -> Reconciliation | None:
         """How that history is related to this peer's, or None if this peer stays in its own."""

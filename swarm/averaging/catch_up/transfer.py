@@ -6,11 +6,13 @@ A catch-up also gets the results of all rounds that follow that state. A repair 
 import asyncio
 import contextlib
 import logging
+import weakref
 from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
 
 from swarm.averaging.catch_up.backlog import Lag
-from swarm.averaging.catch_up.download import Download, Offer, StateGone
-from swarm.averaging.catch_up.partial_state import PartialState, StateInFile, StateOnDisk, StateShape, temporary_state
+from swarm.averaging.catch_up.download import Download, Offer, StateGone, StateInMemory, StateShape
 from swarm.averaging.catch_up.replay import fetch_commits, furthest_holder
 from swarm.averaging.catch_up.tips import peers_with_tip
 from swarm.averaging.commits.apply import Applier
@@ -18,9 +20,12 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
 from swarm.events import Check, Warning
-from swarm.network.chunk_transfer import OnProgress, is_disk_full
+from swarm.host.spool import scratch_name
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import Tip
+from swarm.store.objects import digest_in, partial_name
+from swarm.store.pull import InFile
+from swarm.store.transfer import OnProgress, is_disk_full
 from swarm.units import format_bytes
 
 SPOOL_POLL_S = 1.0
@@ -38,7 +43,8 @@ class Transfer:
         self._uses_disk = uses_disk
         self._is_exact = False
         self._download: Download
-        self._partial: PartialState
+        self._partial: StateInMemory | InFile
+        self._is_leased = False
 
     async def begin(self, offer: Offer, *, is_exact: bool = False) -> Tip:
         """Choose the state: that of an interrupted transfer, the snapshot that a donor names, or the offered one. With
@@ -46,14 +52,14 @@ class Transfer:
         context = self._context
         self._is_exact = is_exact
         self._download = Download(context.endpoint, self._shape, offer, self._donors)
-        earlier = StateOnDisk.find(context.spool, self._shape) if self._uses_disk else None
-        if not is_exact and not (earlier and await self._begin_at(earlier.tip)):
+        earlier = context.saved.downloaded_tip(self._shape.fragment) if self._uses_disk else None
+        if not is_exact and not (earlier and await self._begin_at(earlier)):
             own_version = self._lag.applier.ledger.state.version if self._lag.applier else 0
             if offer.snapshot is not None and offer.snapshot.version > own_version:
                 await self._begin_at(offer.snapshot)
         tip = self._download.manifest.tip
-        if earlier is not None and earlier.tip != tip:
-            await earlier.remove()
+        if earlier is not None and earlier != tip:
+            await context.saved.end_download(self._shape.fragment)
             earlier = None
         needed_spool = context.states.download_spool
         if needed_spool and not earlier and not needed_spool.has_room(self._shape.num_bytes):
@@ -61,9 +67,13 @@ class Transfer:
             text = f"a download of {size} leaves too little disk space for the next checkpoint. Free some disk space"
             context.emit(Warning(text))
         if self._uses_disk and (earlier or needed_spool or context.spool.has_room(self._shape.num_bytes)):
-            self._partial = StateOnDisk(context.spool, self._shape, tip, start=context.saved.header_bytes)
+            self._partial = await context.saved.begin_download(self._shape.fragment, tip)
+            self._is_leased = True
+        elif needed_spool:
+            self._partial = InFile(needed_spool, scratch_name())
+            weakref.finalize(self._partial, needed_spool.remove, self._partial.name)
         else:
-            self._partial = temporary_state(self._shape, needed_spool)
+            self._partial = StateInMemory(self._shape)
         return tip
 
     async def fetch(self, on_progress: OnProgress) -> None:
@@ -100,9 +110,9 @@ class Transfer:
     async def save(self, state: GlobalState) -> None:
         """Make the file of the loaded `state` a saved state, which needs no donor after a restart."""
         file = self._partial
-        if isinstance(file, StateOnDisk):
+        if self._is_leased and isinstance(file, InFile):
             with contextlib.suppress(OSError):
-                await self._context.spool.run(lambda: self._context.saved.complete(file.name, state))
+                await file.spool.run(lambda: self._context.saved.complete(file, state))
 
     async def _fetch_chunks(self, on_progress: OnProgress) -> None:
         """If the disk fills, the download continues in memory, or waits for space if the state must be in a file."""
@@ -112,11 +122,20 @@ class Transfer:
         try:
             await download.fetch(self._partial, self._donors, context.windows, on_progress)
         except OSError as error:
-            if download.waits_for_space or not is_disk_full(error) or not isinstance(self._partial, StateInFile):
+            if download.waits_for_space or not is_disk_full(error) or not isinstance(self._partial, InFile):
                 raise
             context.emit(Warning("the disk is full, so a download continues in memory. Free some disk space"))
-            self._partial = await self._partial.move_to_memory(download.missing)
+            self._partial = await self._move_to_memory(self._partial)
             await download.fetch(self._partial, self._donors, context.windows, on_progress)
+
+    async def _move_to_memory(self, file: InFile) -> StateInMemory:
+        """Take the chunks that have arrived, and give up the file."""
+        state = StateInMemory(self._shape)
+        for index, span in enumerate(self._download.chunks.spans):
+            if index not in self._download.missing:
+                await state.write(span, await file.spool.run(partial(file.read, span)))
+        await self._context.saved.end_download(self._shape.fragment)
+        return state
 
     async def _begin_at(self, tip: Tip) -> bool:
         """Begin with an earlier state, if it belongs to the donors' history and one of them still has it."""
@@ -164,15 +183,14 @@ async def repair_file(context: Context, state: GlobalState, donors: Sequence[str
     """Fetch the damaged chunks of the checkpoint that a state reads. Holders save the same versions, so a donor usually
     has it. Returns False if none does, or if the damage is elsewhere."""
     path = state.damaged_checkpoint
-    if path is None or (file := context.saved.file_at(path)) is None:
+    digest = digest_in(Path(path or "").name)
+    if not digest or (file := context.saved.file_for(digest)).name == partial_name(digest):
         return False
-    shape = StateShape.of(state)
-    partial = StateInFile(file.spool, shape, file.name, start=file.start)
     try:
-        download = await Download.begin(context.endpoint, shape, file.digest, donors)
-        if await download.is_complete(partial):
+        download = await Download.begin(context.endpoint, StateShape.of(state), digest, donors)
+        if not await file.missing(download.chunks):
             return False
-        await download.fetch(partial, donors, context.windows, lambda done, total: None)
+        await download.fetch(file, donors, context.windows, lambda done, total: None)
     except (StateError, OSError) as error:
         log.info("%s cannot be repaired: %s", file.name, error)
         return False

@@ -39,6 +39,7 @@ from swarm.network.access.peer_names import PeerNames
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
+from swarm.store.server import Server
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +83,8 @@ class Context:
     """Set once the drift is being saved. It gets each contribution to a fragment before that is sent, and may refuse"""
     spool: Spool = field(default_factory=MemorySpool)
     saved: SavedStates = field(default_factory=SavedStates)
+    server: Server | None = None
+    """That of the endpoint, if the peer shares other objects than states"""
     precautions: DailyAllowance = field(
         init=False,
         default_factory=lambda: DailyAllowance(PRECAUTION_BYTES, clock=lambda: asyncio.get_running_loop().time()),

@@ -19,7 +19,7 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
-from swarm.averaging.catch_up.partial_state import StateShape
+from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.replayer import is_large
 from swarm.averaging.catch_up.state_sync import Synchroniser

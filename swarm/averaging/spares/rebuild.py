@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 
-from swarm.averaging.catch_up.partial_state import StateShape
+from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.apply import Applier

@@ -25,10 +25,12 @@ from swarm.averaging.state.vectors import Vector, bytes_of
 from swarm.errors import HomeError
 from swarm.host import operations
 from swarm.host.blobs import temporary_blob
-from swarm.host.store.states import STATE_CHUNK_BYTES, chunk_digest, state_digest
 from swarm.network.wire.records import Tip
+from swarm.store.chunks import CHUNK_BYTES, ChunkList, cut, hash_named
+from swarm.store.state_file import state_digest
 
-HASH_BYTES = 32
+STATE_CHUNK_BYTES = CHUNK_BYTES
+"""A simulator scales it with its model"""
 
 
 @dataclass(frozen=True)
@@ -195,14 +197,14 @@ def stored_state(fragment: int, stored: Sequence[Vector], name: str = UNNAMED_FI
     return GlobalState(fragment, 0, 0, weights, tuple(buffers))
 
 
-def hash_chunk(data: bytes | memoryview, control: ControlState) -> bytes:
-    """The state names its hash function, so a stored one can be verified without its run config."""
-    return chunk_digest(data, control.chunk_hash)
-
-
 def hash_chunks(data: memoryview, control: ControlState) -> bytes:
-    offsets = range(0, len(data), STATE_CHUNK_BYTES)
-    return b"".join(hash_chunk(data[offset : offset + STATE_CHUNK_BYTES], control) for offset in offsets)
+    hash_of = hash_named(control.chunk_hash)
+    return b"".join(hash_of(data[at : at + STATE_CHUNK_BYTES]) for at in range(0, len(data), STATE_CHUNK_BYTES))
+
+
+def chunk_list(numel: int, num_buffers: int, hashes: bytes, control: ControlState) -> ChunkList:
+    """Of a state whose vectors follow each other."""
+    return ChunkList(cut([4 * numel] * (1 + num_buffers), STATE_CHUNK_BYTES), hashes, hash_named(control.chunk_hash))
 
 
 def digest_of(
@@ -221,21 +223,9 @@ def num_chunks(numel: int, num_buffers: int) -> int:
     return _chunks_of(numel) * (1 + num_buffers)
 
 
-def chunk_length(numel: int, index: int) -> int:
-    """Bytes of chunk `index` of a state whose tensors have `numel` values."""
-    start = index % _chunks_of(numel) * STATE_CHUNK_BYTES
-    return min(STATE_CHUNK_BYTES, numel * 4 - start)
-
-
 def in_chunks(num_bytes: int) -> float:
     """A size in units of chunks."""
     return num_bytes / STATE_CHUNK_BYTES
-
-
-def chunk_offset(numel: int, index: int) -> int:
-    """Where chunk `index` begins if a state's tensors follow each other."""
-    tensor, place = divmod(index, _chunks_of(numel))
-    return tensor * numel * 4 + place * STATE_CHUNK_BYTES
 
 
 def _chunks_of(numel: int) -> int:

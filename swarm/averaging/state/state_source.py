@@ -13,7 +13,6 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -87,8 +86,6 @@ class StateSource:
     def __init__(self, origin: _Base | _Derived, shape: tuple[int, ...], cache: WindowCache | None = None) -> None:
         """`shape` has the numbers of windows and of vectors."""
         self._cache = cache
-        self.saved: dict[str, tuple[Path, str]] = {}
-        """By the digest of a state with these vectors, its newest file and the SHA-256 of that"""
         self._origin = origin
         self._checksums = np.full(shape, _UNKNOWN, np.int64)
         self._key = object()  # stands for this source in `_last_read`, which must not keep its files alive

@@ -8,7 +8,7 @@ from swarm.events import Validation, Warning
 from swarm.host.store.run_store import RunStore
 from swarm.participant.control.loss_watch import is_collapsed
 from swarm.participant.result.own_result import is_best_rolled_back
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.storage.checkpoint import keep_best
 from swarm.train.storage.validation_record import (
     ValidationRecord,
     change_of,
@@ -50,7 +50,7 @@ def keep_if_best(
         return None
     if best is None or (states is not None and result.swarm_tokens and not _stays_best(best, result, run)):
         if states is not None and result.swarm_tokens:
-            write_checkpoint(store.best, Checkpoint(states), num_fragments=len(states), keep=1)
+            keep_best(store, states)
         best = result
     record = ValidationRecord(result.held_out, curve[0], best, result, curve)
     write_validations(store, record)

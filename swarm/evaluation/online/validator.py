@@ -41,11 +41,12 @@ from swarm.host.hardware.malloc import trim_heaps
 from swarm.host.hardware.memory import MemoryPlan
 from swarm.host.hardware.write_budget import ALL_WRITES, best_bytes_allowed
 from swarm.participant.entry.run_folder import noted_folder
+from swarm.store.garbage import free_bytes
+from swarm.store.models import Wanted, best_model
 from swarm.train.loop.trainer import Trainer, lower_thread_priority
-from swarm.train.storage.checkpoint import load_newest
 from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.scorecard import MAX_SAMPLES
-from swarm.train.storage.state_file import free_bytes
+from swarm.train.storage.state_file import StateReader
 from swarm.train.storage.validation_record import (
     MILESTONES,
     ValidationRecord,
@@ -392,16 +393,12 @@ class Validator:
     def _measure_best_again(self, states: list[GlobalState]) -> list[Validation]:
         """Results on different texts cannot be compared. So a new record begins with the best checkpoint, which stays
         until a later one does better on the new text."""
-        saved = load_newest(
-            self._peer.entry.store.best,
-            numels={state.fragment: state.weights.numel() for state in states},
-            num_fragments=len(states),
-            num_buffers=len(states[0].buffers),
-            store=self._store,
-        )
-        if saved is None:
+        numels = {state.fragment: state.weights.numel() for state in states}
+        reader = StateReader(numels, len(states[0].buffers), self._store)
+        best = reader.states(best_model(self._peer.entry.store, Wanted(len(states), verify=reader.read)))
+        if not best:
             return []
-        result = self._measure(_Snapshot(saved.states, 0.0), self._evaluator.measurement(saved.states))
+        result = self._measure(_Snapshot(best, 0.0), self._evaluator.measurement(best))
         return [result] if result and not is_loss_only(result, self._shared.first) else []
 
     def _record(self, result: Validation, states: list[GlobalState] | None) -> None:

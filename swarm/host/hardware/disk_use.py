@@ -1,4 +1,4 @@
-"""The disk space of folders. Checkpoints and frozen bases share files through hard links, which count once."""
+"""The disk space of folders. Frozen bases share files through hard links, which count once."""
 
 import contextlib
 import os

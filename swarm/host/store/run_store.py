@@ -2,23 +2,43 @@
 
 import contextlib
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from swarm.config import RunConfig
 from swarm.errors import HomeError
-from swarm.host.files import remove_folder
-from swarm.host.store.checkpoints import StoredCheckpoint, intact_checkpoints, is_slow_to_hash, link_checkpoint
-from swarm.host.store.entries import UNREADABLE, Entry, File, Folder, Recovery, Refuse
-from swarm.host.store.states import Schedule, StoredState, state_name
-from swarm.host.store.transaction import LOCK_FILE, PENDING_FOLDER, append_numbered, numbered_folders
+from swarm.host.store.entries import Entry, File, Folder, Recovery, Refuse
+from swarm.host.store.transaction import LOCK_FILE, PENDING_FOLDER, numbered_folders
 
 RUNS_FOLDER = "runs"
 IGNORE = Recovery.IGNORE
 SKIP = Recovery.SKIP
 REBUILD = Recovery.REBUILD
 NOT_READ = Recovery.NOT_READ
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The fields of the owner's `Changes` (averaging/state/control.py) that say where a run ends."""
+
+    number: int = 0
+    total_tokens: int = 0
+    """0 if the run has its first length"""
+    is_stopped: bool = False
+    rollback_number: int = 0
+    has_added_text: bool = False
+
+    @classmethod
+    def of(cls, changes: Mapping[str, Any]) -> Schedule:
+        return cls(
+            number=int(changes.get("number", 0)),
+            total_tokens=int(changes.get("total_tokens") or 0),
+            is_stopped=bool(changes.get("is_stopped")),
+            rollback_number=int(changes.get("rollback_number", 0)),
+            has_added_text=bool(changes.get("added_text")),
+        )
 
 
 @dataclass(frozen=True)
@@ -81,32 +101,6 @@ class StoredProgress:
         return min(99, 100 * self.tokens // max(1, self.tokens + self.missing_tokens))
 
 
-def newer_spares(store: RunStore, held: Mapping[int, tuple[int, int]], fragments: Iterable[int]) -> list[StoredState]:
-    """The spare copies of `fragments` that complete or update the held states, and are not older than a rollback. Only
-    their headers are checked. `held` has the rollback number and the tokens of each state."""
-    rollback = min((number for number, _ in held.values()), default=0)
-    newer = []
-    for index in fragments:
-        with contextlib.suppress(*UNREADABLE):
-            spare = StoredState.read(store.spares / state_name(index))
-            rank = spare.schedule.rollback_number, spare.tokens
-            if spare.fragment == index and rank > held.get(index, (rollback, -1)):
-                newer.append(spare)
-    return newer
-
-
-def _with_spares(store: RunStore, held: list[StoredState], num_fragments: int, *, is_quick: bool) -> list[StoredState]:
-    ranks = {state.fragment: (state.schedule.rollback_number, state.tokens) for state in held}
-    newer = newer_spares(store, ranks, range(num_fragments))
-    found = {state.fragment: state for state in held}
-    for spare in newer:
-        with contextlib.suppress(*UNREADABLE):
-            if not (is_quick and is_slow_to_hash(newer)):
-                spare.check_digest()
-            found[spare.fragment] = spare
-    return list(found.values())
-
-
 @dataclass(frozen=True)
 class RunStore:
     """Each declared `File` is a `StoredFile` in `store`, and each `Folder` is a path. Creating a store is free."""
@@ -132,11 +126,13 @@ class RunStore:
     provenance = File("provenance.json", "History, license and languages from the original model's card", IGNORE)
 
     # Weights
-    checkpoints = Folder("checkpoints", "Numbered checkpoints of the global state", SKIP)
+    objects = Folder("objects", "The states of fragments, named by their digests; downloads, and leases on both", SKIP)
+    objects_lock = File("objects.lock", "Held while a lease is taken or garbage is collected", NOT_READ)
+    checkpoints = Folder("checkpoints", "Numbered checkpoints of the global state. Each lists its objects", SKIP)
     best = Folder("best", "The checkpoint that did best on held-out text", SKIP)
     left_histories = Folder("left-histories", "Checkpoints with work that the swarm has discarded", SKIP)
     before_upgrade = Folder("before-upgrade", "Validation results and weights that an upgrade may replace", NOT_READ)
-    spares = Folder("spares", "Spare copies of other peers' fragments, one file each as in a checkpoint", REBUILD)
+    spares = Folder("spares", "References to spare copies of other peers' fragments", REBUILD)
     paused = Folder("paused", "Drift and inner optimizer state after a clean stop. Used at most once", SKIP)
     position = File("position.json", "The position in the text after the newest round of a state in files", IGNORE)
     received = Folder(
@@ -161,15 +157,8 @@ class RunStore:
     )
 
     # Transfers
-    downloads = Folder("downloads", "The chunks and fragments of the result that have arrived", REBUILD)
-    catch_up = Folder(
-        "catch-up",
-        "States and results of rounds for catching up, and the results and buffers of a state in files",
-        REBUILD,
-    )
-    delivery = Folder("delivery", "The files of a running delivery to the owner", REBUILD)
-    mailbox_transfer = Folder("mailbox-transfer", "The files of a running transfer to or from the mailbox", REBUILD)
-    partial = Folder("partial-files", "The chunks of a delivery or of the mailbox's files that have arrived", REBUILD)
+    catch_up = Folder("catch-up", "Results of rounds for catching up, and the buffers of a state in files", REBUILD)
+    offer = File("offer", "At the owner, the checkpoint whose objects a member is delivering", IGNORE)
     pending = Folder(PENDING_FOLDER, "A verified checkpoint and its scores, while they are moved into place", SKIP)
     pending_lock = File(LOCK_FILE, "Held during that move", NOT_READ)
 
@@ -250,19 +239,6 @@ class RunStore:
         stores = [store for store in map(cls, (home / RUNS_FOLDER).glob(pattern)) if store.config.exists()]
         return sorted(stores, key=lambda store: store.config.path.stat().st_mtime, reverse=True)
 
-    def progress(self, run: RunConfig, *, is_quick: bool = False) -> StoredProgress:
-        """How far the stored run is. Damaged weights do not count, so it reads them, and should not be called on an
-        event loop. `is_quick` is for listings (see `QUICK_HASH_BYTES`)."""
-        signature = self.result_signature()
-        newest = next(intact_checkpoints(self.checkpoints, run.fragments, is_quick=is_quick), None)
-        states = newest.states if newest else []
-        if newest is not None and (not newest.is_whole or signature is None):
-            model = _with_spares(self, states, run.fragments, is_quick=is_quick)
-            if len(model) == run.fragments:  # otherwise a stale copy says nothing about this stage
-                states = model
-        progress = StoredProgress.of(run, [(state.tokens, state.schedule) for state in states], self)
-        return replace(progress, has_signed_result=bool(signature))
-
     def schedule(self) -> Schedule:
         """According to the stored amendment. A damaged one is left for the peer to report when it starts."""
         with contextlib.suppress(HomeError):
@@ -288,24 +264,3 @@ class RunStore:
 
     def has_checkpoints(self) -> bool:
         return bool(numbered_folders(self.checkpoints))
-
-    def newest_checkpoint(self, run: RunConfig, *, whole: bool = False) -> StoredCheckpoint | None:
-        """The newest undamaged checkpoint. With `whole`, the newest such one that has every fragment."""
-        return next(intact_checkpoints(self.checkpoints, run.fragments, whole=whole), None)
-
-    def keep_checkpoint(self, path: Path) -> Path:
-        """Add the checkpoint at `path` to the left histories, and return its place there. Raises OSError."""
-        with scratch_folder(self.folder / ".left.tmp") as scratch:
-            link_checkpoint(path, scratch / path.name)
-            return append_numbered(self.left_histories, scratch / path.name)
-
-
-@contextlib.contextmanager
-def scratch_folder(path: Path) -> Iterator[Path]:
-    """An empty folder that is deleted afterwards. Raises OSError."""
-    remove_folder(path)  # left by a peer that was killed
-    path.mkdir(mode=0o700)
-    try:
-        yield path
-    finally:
-        remove_folder(path)

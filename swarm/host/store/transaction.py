@@ -10,6 +10,7 @@ instruction, so whoever finds that folder can finish the work.
 
 import contextlib
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 
 from filelock import FileLock
@@ -22,7 +23,7 @@ LOCK_TIMEOUT_S = 60.0
 
 
 class Transaction:
-    """`scratch` is a new folder on the same file system as `folder`. Sources are moved. Methods raise OSError."""
+    """`scratch` is a new folder on the same file system as `folder`. Methods raise OSError."""
 
     def __init__(self, folder: Path, scratch: Path) -> None:
         self._folder = folder
@@ -32,18 +33,16 @@ class Transaction:
         self._slot("delete", target).touch()
 
     def write(self, target: Path, content: bytes) -> None:
-        file = self._slot("replace", target)
-        file.touch(mode=0o600)
-        file.write_bytes(content)
+        _write(self._slot("replace", target), content)
 
-    def replace_numbered(self, target: Path, source: Path) -> None:
-        """Make `source` the only subfolder of `target`."""
-        folder = self._slot("replace", target)
-        folder.mkdir()
-        replace_path(source, folder / next_numbered(target).name)
+    def replace_numbered(self, target: Path, files: Mapping[str, bytes]) -> None:
+        """Make a folder with these files the only subfolder of `target`."""
+        for name, content in files.items():
+            _write(self._slot("replace", target) / next_numbered(target).name / name, content)
 
-    def append(self, target: Path, source: Path) -> None:
-        replace_path(source, self._slot("append", target))
+    def append(self, target: Path, files: Mapping[str, bytes]) -> None:
+        for name, content in files.items():
+            _write(self._slot("append", target) / name, content)
 
     def commit(self) -> None:
         for path in [*self._scratch.rglob("*"), self._scratch]:
@@ -80,7 +79,7 @@ def next_numbered(folder: Path) -> Path:
     return folder / f"{last + 1:06d}"
 
 
-def append_numbered(folder: Path, source: Path) -> Path:
+def _append_numbered(folder: Path, source: Path) -> Path:
     """Move `source` into `folder` under the next number, and return its new path."""
     folder.mkdir(exist_ok=True)
     target = next_numbered(folder)
@@ -90,12 +89,18 @@ def append_numbered(folder: Path, source: Path) -> Path:
     return target
 
 
+def _write(file: Path, content: bytes) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.touch(mode=0o600)
+    file.write_bytes(content)
+
+
 def _apply(folder: Path) -> None:
     pending = folder / PENDING_FOLDER
     if not pending.exists():
         return
     for source in sorted(pending.glob("append/*")):
-        append_numbered(folder / source.name, source)
+        _append_numbered(folder / source.name, source)
     for marker in sorted(pending.glob("delete/*")):
         remove_folder(folder / marker.name)
         remove_file(folder / marker.name)

@@ -4,6 +4,7 @@ Names, shapes and dtypes of the tensors follow from the run config, so only thei
 receives as one safetensors file per fragment.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import torch
@@ -39,5 +40,5 @@ def wire_dtype(run: RunConfig, tensor: torch.Tensor) -> torch.dtype:
     return torch.bfloat16 if tensor.is_floating_point() and run.model.lora.base != "fp32" else tensor.dtype
 
 
-def wire_bytes(run: RunConfig, layout: dict[str, torch.Tensor]) -> int:
+def wire_bytes(run: RunConfig, layout: Mapping[str, torch.Tensor]) -> int:
     return sum(tensor.numel() * wire_dtype(run, tensor).itemsize for tensor in layout.values())

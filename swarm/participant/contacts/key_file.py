@@ -8,9 +8,9 @@ from swarm.config import RunConfig, canonical_json
 from swarm.host.home import Home
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
-from swarm.host.store.states import StoredState
 from swarm.network.access.address_keys import AddressKeys, KeyList
 from swarm.network.wire.records import Strict
+from swarm.store.references import listed_states, spare_states
 
 
 class _StoredKeys(Strict):
@@ -67,8 +67,8 @@ def _read(store: RunStore) -> _StoredKeys:
 def _stored_contributors(store: RunStore) -> set[str]:
     """Only headers are read, since this precedes networking and a checkpoint can have many gigabytes."""
     found = {*store.colleagues.read_words(), *(store.names.read_dict() or ())}
-    for path in (*store.checkpoints.glob("*/*.safetensors"), *store.spares.glob("*.safetensors")):
+    states = [state for _, listed in listed_states(store, store.checkpoints) for state in listed]
+    for state in (*states, *spare_states(store)):
         with contextlib.suppress(*UNREADABLE):
-            state = StoredState.read(path)
             found.update(state.credit, (entry["peer_id"] for entry in json.loads(state.metadata.get("roll", "[]"))))
     return found

@@ -8,8 +8,9 @@ from swarm.averaging.state.control import NO_CHANGES, SAME_SCHEDULE, Amendment
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
 from swarm.host.store.run_store import RunStore
-from swarm.train.storage import checkpoint
+from swarm.store.models import Wanted, model_at
 from swarm.train.storage.amendment_file import kept_states, load_amendment, save_if_newer
+from swarm.train.storage.state_file import StateReader
 
 LOAD_AGAIN_S = 10.0
 
@@ -61,15 +62,10 @@ class AmendmentKeeper:
             if (path := paths.get(amendment.rollback_digests[state.fragment])) is None:
                 self._report_missing(amendment)
                 continue
-            saved = await asyncio.to_thread(
-                checkpoint.load,
-                path,
-                numels={state.fragment: state.weights.numel()},
-                num_fragments=run.fragments,
-                num_buffers=len(state.buffers),
-                store=self._context.states,
-            )
-            known.earlier_states |= {one.fragment: one for one in saved.states}
+            reader = StateReader({state.fragment: state.weights.numel()}, len(state.buffers), self._context.states)
+            only = Wanted(run.fragments, [state.fragment], verify=reader.read)
+            model = await asyncio.to_thread(model_at, self._store, path, only)
+            known.earlier_states |= {one.fragment: one for one in reader.states(model)}
 
     def _report_missing(self, amendment: Amendment) -> None:
         access = self._context.run.access

@@ -61,7 +61,8 @@ from swarm.participant.mailbox.base_files import has_model_files
 from swarm.participant.mailbox.run_key import can_use_mailbox
 from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.reports.contributor_book import read_names
-from swarm.train.storage.spare_disk import text_budget_bytes
+from swarm.store.garbage import text_budget_bytes
+from swarm.store.server import Server
 
 MEET_S = 5.0
 """how long a newcomer waits until it knows a holder of every fragment"""
@@ -92,6 +93,8 @@ class SwarmEntry:
     trusted: Sequence[str]
     """the peers that this one trusts before it has a history of its own"""
     connection: SwarmConnection
+    server: Server
+    """gives other peers the objects that this one shares"""
     mailbox: RunMailbox | None = None
     """None unless the run is private and has a rendezvous peer"""
 
@@ -158,7 +161,7 @@ def enter_swarm(
     trusted = trusted_peers(store, config, me=network.peer_id, told=told)
     if mailbox is not None:
         network.run(connection.use_mailbox(run, store.folder))
-    return SwarmEntry(run, store.folder, base_folder, files, trusted, connection, mailbox)
+    return SwarmEntry(run, store.folder, base_folder, files, trusted, connection, Server(network.endpoint), mailbox)
 
 
 def _run_of_line(config: PeerConfig, home: Home) -> RunConfig | None:

@@ -16,11 +16,11 @@ from swarm.model.support.trial import find_structure
 from swarm.network.wire.records import Status
 from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer, StageSpan
 from swarm.placement.stage_transition import next_fragment
+from swarm.store.references import references
 from swarm.train.holding.plan import peer_snapshot
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.plan.planner import plan_holding
 from swarm.train.holding.plan.text_needs import PUBLIC_TEXT, TextNeeds
-from swarm.train.storage.checkpoint import newest_span
 
 PLAN_ATTEMPTS, MAX_BACKOFF_S = 8, 1.0
 
@@ -38,7 +38,8 @@ def plan_part(
     """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
     `statuses`: of the other peers that are alive. `store` is given if the peer may have taken part in the run before.
     Raises DoesNotFit and NeedsConsent."""
-    previous = NO_STAGE if store is None else newest_span(store.checkpoints)
+    newest = None if store is None else next(references(store, store.checkpoints), None)
+    previous = NO_STAGE if newest is None else (newest.entries[0].fragment, newest.entries[-1].fragment + 1)
     plan = plan_holding(
         run,
         config,

@@ -16,7 +16,7 @@ from swarm.averaging.spares.last_holders import UNKNOWN_HOLDER, Holder
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
-from swarm.averaging.state.saved_states import SNAPSHOT_PREFIX
+from swarm.averaging.state.saved_states import SNAPSHOT
 from swarm.config import RunConfig
 from swarm.events import Warning
 from swarm.host.hardware.stay_awake import stay_awake
@@ -25,15 +25,16 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.network.network import Network
 from swarm.participant.reports.stage_map import format_stage
+from swarm.store.garbage import RunObjects, copies_budget_bytes
+from swarm.store.models import Wanted, newest_model
+from swarm.store.state_file import file_bytes
 from swarm.train.storage import checkpoint
 from swarm.train.storage.autosave import position_after
 from swarm.train.storage.colleague_file import load_colleagues, save_colleagues_forever
 from swarm.train.storage.company_file import load_holders
-from swarm.train.storage.left_histories import keep_left_history
 from swarm.train.storage.paused import PausedState
-from swarm.train.storage.saved_files import SavedFiles
-from swarm.train.storage.spare_disk import SpareDisk, copies_budget_bytes
-from swarm.train.storage.state_file import file_bytes
+from swarm.train.storage.spare_disk import SpareDisk
+from swarm.train.storage.state_file import SavedFiles, StateReader
 from swarm.units import format_count
 
 
@@ -97,42 +98,29 @@ def restore_state(
     numels = {index: layout.numel for index, layout in layouts.items()}
     checkpoint_bytes = sum(state.num_bytes for state in held.states.values())
     spool = DiskSpool(store.catch_up, reserved_bytes=checkpoint_bytes)
-    for prefix in [".", SCRATCH_PREFIX, *(f"{SNAPSHOT_PREFIX}{index}-" for index in layouts.keys() - held.states)]:
+    for prefix in ".", SCRATCH_PREFIX:
         spool.remove(*spool.sizes(prefix))
-    checkpoint.remove_unfinished(store.checkpoints)
-    context = replace(context, spool=spool, saved=SavedFiles(store, spool))
+    objects = RunObjects(store, reserved_bytes=checkpoint_bytes)
+    for index in layouts.keys() - held.states:
+        objects.release(f"{SNAPSHOT}{index}-")
+    context = replace(context, spool=spool, saved=SavedFiles(objects))
     room_bytes = copies_budget_bytes(spare_disk, store, checkpoint_bytes=checkpoint_bytes)
     if _is_source_of_initial_states(run, network.peer_id):
         unheld = (file_bytes(numels[index], num_buffers) for index in numels if index not in held.states)
         room_bytes = max(room_bytes, sum(unheld))
-    disk = SpareDisk(
-        store.spares,
-        room_bytes=room_bytes,
-        numels=numels,
-        num_buffers=num_buffers,
-        warn=warn,
-    )
-    saved = held.saved or checkpoint.load_newest(
-        store.checkpoints,
-        numels={index: numels[index] for index in held.states},
-        num_fragments=run.fragments,
-        num_buffers=num_buffers,
-        warn=warn,
-        store=context.states,
-    )
+    disk = SpareDisk(store, room_bytes=room_bytes, numels=numels, num_buffers=num_buffers, warn=warn)
+    reader = StateReader({index: numels[index] for index in held.states}, num_buffers, context.states)
+    saved = held.saved or checkpoint.load_newest(store, reader, num_fragments=run.fragments, warn=warn)
     states = {state.fragment: state for state in saved.states} if saved is not None else {}
-    for state in checkpoint.newest_states(
-        store.checkpoints,
-        numels={i: numel for i, numel in numels.items() if i not in states},
-        num_fragments=run.fragments,
-        num_buffers=num_buffers,
-        store=context.states,
-    ):
-        known = disk.tips().get(state.fragment)
-        if state.fragment in held.states:
-            states[state.fragment] = state
-        elif known is None or known.tokens < state.tokens:
-            disk.write(state)  # a fragment that this peer held before becomes a spare copy
+    for index in sorted(numels.keys() - states):  # this peer may have held it before
+        if index in held.states:
+            found = newest_model(store, Wanted(run.fragments, [index], verify=reader.read))
+            states |= {state.fragment: state for state in reader.states(found)}
+            continue
+        for stored in newest_model(store, Wanted(run.fragments, [index])).states:
+            if index not in disk.tips() or disk.tips()[index].tokens < stored.tokens:
+                disk.keep(stored)
+    del reader
     if not held.spares_fit:
         disk.stop_offering_space()
     for state in states.values():
@@ -154,7 +142,7 @@ def restore_state(
             held.parameters,
             commits=saved.commits if saved is not None else {},
             invalid_starts=[index for index in held.states if not held.valid_starts[index] and index not in states],
-            keep_left_history=partial(keep_left_history, store, run.fragments),
+            keep_left_history=partial(checkpoint.keep_left_history, store, run.fragments),
             spare_store=disk,
             specs=held.fragments,
             blocks_at=held.blocks_at,

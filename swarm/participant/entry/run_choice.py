@@ -62,6 +62,7 @@ from swarm.participant.text.long_rows import (
 )
 from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.text_origin import prepare_shared_text
+from swarm.store.references import NOT_HELD
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model, open_initial_state
 from swarm.train.holding.kept_model import keep_model
@@ -70,7 +71,7 @@ from swarm.train.holding.model_growth import with_grown_model
 from swarm.train.holding.model_sharing import store_extras
 from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
-from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, write_checkpoint
+from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 from swarm.units import is_path
 
 _Digests = dict[int, tuple[str, str]]
@@ -129,7 +130,7 @@ def choose_run(
         store.base_stamp.write(folder_stamp(draft.weights_from))
     if others and (draft.is_only_source or is_needed_owner(run, peer_id)) and not store.has_checkpoints():
         states = sorted([*others, *(held.states.values() if held else ())], key=lambda state: state.fragment)
-        write_checkpoint(store.checkpoints, Checkpoint(states, notes=NOT_HELD), num_fragments=run.fragments)
+        write_checkpoint(store, Checkpoint(states, notes=NOT_HELD), num_fragments=run.fragments)
     if plan is not None and (kept := kept_base(run, store)):
         plan = dataclasses.replace(plan, planner=plan.planner.with_mode(base=kept))
     return RunChoice(run, draft.base_folder, plan, held)

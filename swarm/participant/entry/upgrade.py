@@ -2,6 +2,8 @@
 
 import contextlib
 import json
+import os
+import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -10,10 +12,11 @@ from swarm.config import ModelConfig, RunConfig, canonical_json, load_run
 from swarm.config.migration import FORMAT, format_of
 from swarm.errors import HomeError, SwarmError
 from swarm.events import Event, Warning
-from swarm.host.files import remove_folder
-from swarm.host.store.checkpoints import link_checkpoint
+from swarm.host.files import explain_os_error, remove_folder
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
+from swarm.store.garbage import clear_unfinished
+from swarm.store.models import Wanted, newest_model
 lazy from swarm.model.architecture import architecture
 lazy from swarm.model.support.trial import find_structure
 lazy from swarm.participant.entry.hub_revisions import with_model_commits
@@ -21,8 +24,12 @@ lazy from swarm.train.holding.model_details import planned_run
 
 
 def upgrade_folder(run: RunConfig, store: RunStore, emit: Callable[[Event], None]) -> None:
-    """Once for a folder that an earlier release has written: set aside what today's rules may replace, and say what has
-    changed. Call it before the run's config is saved there. Raises HomeError."""
+    """Bring a run's weights into today's layout. Once for a folder that an earlier release has written, set aside what
+    today's rules may replace, and say what has changed. Call it before the run's config is saved. Raises HomeError."""
+    try:
+        clear_unfinished(store)
+    except OSError as error:
+        raise explain_os_error(error, f"cannot change {store.objects}") from None
     number = _stored_format(run)
     if number == FORMAT or store.upgraded.exists():
         return
@@ -95,7 +102,7 @@ def _set_aside(run: RunConfig, store: RunStore) -> Iterator[str]:
         remove_folder(kept)  # left by a peer that was killed
         kept.mkdir(mode=0o700)
         for folder in filter(Path.is_dir, folders):
-            link_checkpoint(folder, kept / folder.name)
+            shutil.copytree(folder, kept / folder.name, copy_function=_link)
         if store.validation.exists():
             RunStore(kept).validation.write(store.validation.path.read_bytes())
             yield f"If validation scores other rows now, its curve begins anew. The present results stay in {kept}"
@@ -108,10 +115,17 @@ def _set_aside(run: RunConfig, store: RunStore) -> Iterator[str]:
         )
 
 
+def _link(old: str, new: str) -> None:
+    try:
+        os.link(old, new)
+    except OSError:  # a file system without hard links
+        shutil.copyfile(old, new)
+
+
 def _rounds_since_checkpoint(run: RunConfig, store: RunStore) -> int:
     """Only a peer with its state in files has such rounds."""
     with contextlib.suppress(*UNREADABLE):
-        if (position := store.position.read_dict()) and (newest := store.newest_checkpoint(run)):
+        if (position := store.position.read_dict()) and (newest := newest_model(store, Wanted(run.fragments))).states:
             versions = position["versions"]
             return max(0, *(int(versions.get(str(state.fragment), 0)) - state.version for state in newest.states))
     return 0

@@ -9,8 +9,10 @@ import asyncio
 import contextlib
 import logging
 import math
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from swarm.averaging.state.control import Amendment
@@ -18,18 +20,31 @@ from swarm.config import RunConfig, canonical_json
 from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
 from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
-from swarm.host.files import remove_folder
-from swarm.host.store.adoption import PARCEL_GROUPS, DamagedCheckpoint
-from swarm.host.store.run_store import RunStore, scratch_folder
+from swarm.host.blobs import Blob, LazyBytes
+from swarm.host.spool import DiskSpool
+from swarm.host.store.run_store import RunStore
 from swarm.network.mailbox.client import MailboxClient
 from swarm.network.network import Network
-from swarm.participant.mailbox import base_files, snapshot_files
-from swarm.participant.mailbox.run_box import RunBox, too_large_for_mailbox
+from swarm.participant.mailbox import base_files
+from swarm.participant.mailbox.run_box import DepositedObjects, RunBox, too_large_for_mailbox
 from swarm.participant.mailbox.run_key import can_use_mailbox, load_run_key
-from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunCipher, RunSnapshot, SnapshotFile, StateProgress
-from swarm.participant.mailbox.snapshot_files import progress_of
+from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, SNAPSHOT_FILE_NAME, RunSnapshot, StateProgress
+from swarm.participant.text.own_text import has_private_scores, shares_scores
+from swarm.store.mailbox import RunCipher, SealedFile
+from swarm.store.models import Wanted, newest_model, stored_progress
+from swarm.store.parcel import (
+    BEST,
+    NOTES,
+    PARCEL_GROUPS,
+    DamagedCheckpoint,
+    export_command,
+    note_name,
+    object_blobs,
+    pack,
+    wants_model,
+)
+from swarm.store.pull import pull_parcel
 from swarm.train.storage.amendment_file import load_amendment, save_if_newer
-from swarm.train.storage.left_histories import export_command
 from swarm.units import format_bytes, format_count, printable
 
 MAILBOX_POLL_S = 10.0
@@ -61,7 +76,7 @@ class RunMailbox:
         """of the snapshot that this peer has had the chance to collect"""
         self._has_missed_state = False
         """the download at the start has failed, so the warning stays"""
-        self._damaged: dict[str, SnapshotFile] | None = None
+        self._damaged: dict[str, SealedFile] | None = None
         """the files of a model in the box that was rejected"""
         self._base_retry_at = -math.inf
         self.is_reachable = False
@@ -205,10 +220,8 @@ class RunMailbox:
                 is_due = time.monotonic() - self._changed_at >= self._interval_s
                 if is_last or is_due or await asyncio.to_thread(self._has_withheld_text):
                     await self._deposit(run, is_last=is_last)
-                    own = await asyncio.to_thread(self._store.newest_checkpoint, run)
-                    has_own = (
-                        own is not None and self.snapshot is not None and progress_of(own) == self.snapshot.progress
-                    )
+                    own = await asyncio.to_thread(newest_model, self._store, Wanted(run.fragments))
+                    has_own = bool(own.states) and self.snapshot is not None and own.rank == self.snapshot.progress.rank
                     self._has_missed_state = self._has_missed_state and not has_own
                     if not self._has_missed_state:
                         self._report("")
@@ -216,7 +229,7 @@ class RunMailbox:
         return False
 
     def _has_withheld_text(self) -> bool:
-        has_text = self.snapshot is not None and any(map(snapshot_files.has_rows, self.snapshot.files))
+        has_text = self.snapshot is not None and any(map(_has_rows, self.snapshot.files))
         return has_text and _withholds_text(load_amendment(self._store))
 
     # -- collect ----------------------------------------------------------------------------------------------------
@@ -227,18 +240,16 @@ class RunMailbox:
         if files := {path: stored[name] for path in paths if (name := base_files.snapshot_name(path)) in stored}:
             self._emit(Check("model", f"getting {what} from the mailbox", 0.0))
             with self._reporting("cannot be read"):
-                await self._download(files, "model")
+                await self._download(files)
 
     def _take_amendment(self, snapshot: RunSnapshot) -> None:
         if snapshot.amendment is not None:
             save_if_newer(self._store, snapshot.amendment)
 
-    async def _collect_text(self, run: RunConfig, files: Mapping[str, SnapshotFile], max_bytes: float) -> None:
+    async def _collect_text(self, run: RunConfig, files: Mapping[str, SealedFile], max_bytes: float) -> None:
         folder = self._store.shared_text
         missing = {name: file for name, file in files.items() if not (folder / name).is_file()}
-        await self._download(
-            {folder / name: one for name, one in missing.items() if not name.endswith(CHUNK_ENDING)}, "lists"
-        )
+        await self._download({folder / name: one for name, one in missing.items() if not name.endswith(CHUNK_ENDING)})
         store = await asyncio.to_thread(ChunkStore.open, folder, run.text_digest) if missing else None
         if store is None:
             return
@@ -247,24 +258,23 @@ class RunMailbox:
         for name in dict.fromkeys([*needed, *missing]):
             if name in missing and name.endswith(CHUNK_ENDING) and (name in needed or missing[name].size <= room):
                 chosen[folder / name], room = missing[name], room - missing[name].size
-        await self._download(chosen, "text")
+        await self._download(chosen)
 
     async def _collect_state(self, run: RunConfig, snapshot: RunSnapshot) -> None:
-        if not await asyncio.to_thread(snapshot_files.wants_state, self._store, run, snapshot.progress):
+        if not await asyncio.to_thread(wants_model, self._store, run, snapshot.progress.rank):
             return
         files = _state_files(snapshot.files)
         size = format_bytes(sum(file.size for file in files.values()))
         tokens = format_count(snapshot.progress.tokens)
         self._emit(Check("mailbox", f"getting the model after {tokens} tokens ({size})", 0.0))
         assert self._box is not None
-        chunks = self._store.partial / "mailbox-state"
-        with scratch_folder(self._store.mailbox_transfer) as stage:
-            await self._box.download({stage / name: file for name, file in files.items()}, chunks)
-            try:
-                adopted = await asyncio.to_thread(snapshot_files.install_download, self._store, run, stage, chunks)
-            except DamagedCheckpoint:
-                self._damaged = files
-                raise
+        source = DepositedObjects(self._box, files)
+        with_scores = not has_private_scores(run, self._store)
+        try:
+            adopted = await pull_parcel(self._store, run, await source.read_parcel(), source, with_scores=with_scores)
+        except DamagedCheckpoint:
+            self._damaged = files
+            raise
         if adopted.kept is not None:
             self._emit(
                 Warning(
@@ -274,13 +284,9 @@ class RunMailbox:
                 )
             )
 
-    async def _download(self, files: Mapping[Path, SnapshotFile], kind: str) -> None:
-        """Each `kind` of files keeps the chunks of its own interrupted download."""
+    async def _download(self, files: Mapping[Path, SealedFile]) -> None:
         assert self._box is not None
-        chunks = self._store.partial / f"mailbox-{kind}"
-        if files:
-            await self._box.download(files, chunks)
-        remove_folder(chunks)
+        await self._box.download(files)
 
     # -- deposit ----------------------------------------------------------------------------------------------------
 
@@ -304,13 +310,13 @@ class RunMailbox:
             return False
         if not (uploads := base_files.missing_uploads(old, run, self._store)):
             return False
-        stored = await asyncio.to_thread(self._store.progress, run)
+        stored = await asyncio.to_thread(stored_progress, self._store, run)
         if stored.is_stopped or old.progress.tokens >= stored.total_tokens:  # a friend may have completed the run
             return False
         assert self._client is not None
         await self._client.begin(base_files.needed_bytes(old, uploads), may_evict=False)
         self._emit(Check("mailbox", f"leaving the base model there for friends; parts to go: {len(uploads)}", 0.0))
-        files = await box.upload(uploads[0])
+        files = await box.upload({name: _file_blob(path) for name, path in uploads[0].items()})
         for _ in range(COMMIT_TRIES):
             old = box.snapshot or old
             update = {"ticket": self._network.membership.ticket, "files": old.files | files}
@@ -326,8 +332,7 @@ class RunMailbox:
         assert self._box is not None
         began = time.monotonic()
         for _ in range(COMMIT_TRIES):
-            with scratch_folder(self._store.mailbox_transfer) as stage:
-                snapshot = await self._upload(run, stage, is_last=is_last)
+            snapshot = await self._upload(run, is_last=is_last)
             if snapshot is None:
                 return
             is_stored = await self._box.commit(snapshot)
@@ -337,36 +342,38 @@ class RunMailbox:
                 return
         raise SwarmError("other peers keep replacing its content")
 
-    async def _upload(self, run: RunConfig, stage: Path, *, is_last: bool) -> RunSnapshot | None:
+    async def _upload(self, run: RunConfig, *, is_last: bool) -> RunSnapshot | None:
         """Upload what is newer here, and return the snapshot with it. None: nothing is."""
         assert self._box is not None
         old = self.snapshot
-        own = await asyncio.to_thread(self._store.newest_checkpoint, run, whole=True)
+        own = await asyncio.to_thread(newest_model, self._store, Wanted(run.fragments, is_whole=True))
+        own_progress = StateProgress.of(own) if own.states else None
         progress = old.progress if old is not None else None
         files = dict(old.files) if old is not None else {}
-        if own is not None and _state_files(files) == self._damaged:
+        if own.states and _state_files(files) == self._damaged:
             progress = None  # once it is replaced, a friend who is further deposits a good copy
-        text = await asyncio.to_thread(snapshot_files.text_files, self._store)
-        paths = {name: path for name, path in text.items() if name not in files}
-        is_ahead = own is not None and progress_of(own).is_ahead_of(progress)
+        blobs = await asyncio.to_thread(self._new_text, files)
+        is_ahead = own_progress is not None and own_progress.is_ahead_of(progress)
         # the last validation comes after the last checkpoint, which may have been deposited already
         is_own = is_last and old is not None and old.signer == self._network.peer_id
-        if own is not None and (is_ahead or (is_own and progress_of(own) == progress)):
-            paths |= await asyncio.to_thread(snapshot_files.stage_state, self._store, run, own, stage)
-            progress = progress_of(own)
+        if own.checkpoint is not None and (is_ahead or (is_own and own_progress == progress)):
+            with_scores = shares_scores(run, self._store)
+            parcel = await asyncio.to_thread(pack, self._store, run, own.checkpoint, with_scores=with_scores)
+            blobs |= parcel | await asyncio.to_thread(object_blobs, self._store, parcel)
+            progress = own_progress
             files = {name: file for name, file in files.items() if name.partition("/")[0] not in PARCEL_GROUPS}
-        stored = await asyncio.to_thread(self._store.progress, run)
+        stored = await asyncio.to_thread(stored_progress, self._store, run)
         if stored.is_stopped or stored.is_complete:  # the next run may need the room
             files = {name: file for name, file in files.items() if not name.startswith(base_files.BASE_GROUP)}
         known = old.amendment if old is not None else None
         amendment = await asyncio.to_thread(load_amendment, self._store)
         amendment = amendment if amendment is not None and _is_newer(amendment, known) else known
         if _withholds_text(amendment):
-            files = {name: file for name, file in files.items() if not snapshot_files.has_rows(name)}
-            paths = {name: path for name, path in paths.items() if not snapshot_files.has_rows(name)}
-        if progress is None or not (paths or amendment != known or self._has_withheld_text()):
+            files = {name: file for name, file in files.items() if not _has_rows(name)}
+            blobs = {name: blob for name, blob in blobs.items() if not _has_rows(name)}
+        if progress is None or not (blobs or amendment != known or self._has_withheld_text()):
             return None
-        if len(files) + len(paths) > MAX_SNAPSHOT_FILES:
+        if len(files) + len(blobs) > MAX_SNAPSHOT_FILES:
             raise too_large_for_mailbox()
         if is_last and is_ahead:
             self._emit(Check("mailbox", f"leaving the model after {format_count(progress.tokens)} tokens there", 0.0))
@@ -375,8 +382,13 @@ class RunMailbox:
             config=canonical_json(run).decode(),
             amendment=amendment,
             progress=progress,
-            files=files | await self._box.upload(paths),
+            files=files | await self._box.upload(blobs),
         )
+
+    def _new_text(self, files: Mapping[str, SealedFile]) -> dict[str, Blob]:
+        found = {f"text/{path.name}": path for path in self._store.shared_text.glob("*")}
+        names = [name for name in found if name not in files and re.fullmatch(SNAPSHOT_FILE_NAME, name)]
+        return {name: _file_blob(found[name]) for name in names}
 
     @contextlib.contextmanager
     def _reporting(self, what: str, risk: str = "training apart can lose work") -> Iterator[None]:
@@ -395,7 +407,18 @@ class RunMailbox:
             self._emit(Warning(problem or "the mailbox works again", MAILBOX_TOPIC, is_over=not problem))
 
 
-def _state_files(files: Mapping[str, SnapshotFile]) -> dict[str, SnapshotFile]:
+def _file_blob(path: Path) -> Blob:
+    """It is opened for each read, since a text has thousands of files."""
+    return LazyBytes(path.stat().st_size, partial(DiskSpool(path.parent).read, path.name))
+
+
+def _has_rows(name: str) -> bool:
+    """Whether a file of a snapshot goes when the text is withheld. Scores quote held-out rows, and the best checkpoint
+    is of no use without its score."""
+    return name.partition("/")[0] in ("text", BEST, NOTES) and name != note_name(RunStore.names)
+
+
+def _state_files(files: Mapping[str, SealedFile]) -> dict[str, SealedFile]:
     return {name: file for name, file in files.items() if name.partition("/")[0] in PARCEL_GROUPS}
 
 

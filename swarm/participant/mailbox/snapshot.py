@@ -1,17 +1,14 @@
 """The index of a mailbox: which files it holds, signed by the member who wrote it, and encrypted like the files.
 
-    sealed = nonce (12 bytes) | AES-GCM(content, with the run id as associated data)
-    index  = sealed(signature | JSON)
+    checkpoint/*, best/*, notes/*   a parcel (store/parcel.py) and the objects that it lists
+    model/*                         a model from a folder (base_files.py)
+    text/*                          the shared text
 
-The nonce is a keyed hash of the content, so an interrupted upload makes the same pieces again.
-The index names each piece by the hash of its sealed bytes, so the signature covers all files.
+The index names each piece by its hash (store/mailbox.py), so the signature covers all files.
 """
 
-import hmac
 from typing import Annotated
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from pydantic import AfterValidator, Field
 
 from swarm.averaging.state.control import Amendment
@@ -20,14 +17,12 @@ from swarm.errors import BadMessage, ConfigError
 from swarm.host.remote_paths import is_file_name
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, PEERS, decode
-from swarm.network.mailbox.server import PieceId
-from swarm.network.mailbox.store import MAX_PIECES, PIECE_BYTES
 from swarm.network.wire.keys import Keypair, verify
-from swarm.network.wire.records import Digest, Strict, TokenCount
+from swarm.network.wire.records import Strict, TokenCount
+from swarm.store.mailbox import RunCipher, SealedFile
+from swarm.store.models import StoredModel
 
-_NONCE_BYTES, _TAG_BYTES, _SIGNATURE_BYTES = 12, 16, 64
-SEAL_BYTES = _NONCE_BYTES + _TAG_BYTES
-PLAIN_PIECE_BYTES = PIECE_BYTES - SEAL_BYTES
+_SIGNATURE_BYTES = 64
 MAX_SNAPSHOT_FILES = 10_000
 SNAPSHOT_FILE_NAME = r"^[a-z]{1,20}/[a-z0-9][a-z0-9.-]{0,99}$"
 
@@ -42,10 +37,6 @@ SnapshotFileName = Annotated[str, Field(pattern=SNAPSHOT_FILE_NAME), AfterValida
 """a group and a file name, which cannot lead out of a folder"""
 
 
-class WrongRunKey(BadMessage):
-    pass
-
-
 class StateProgress(Strict):
     """How far a state is."""
 
@@ -54,15 +45,18 @@ class StateProgress(Strict):
     tokens: TokenCount = 0
     """mean of its fragments"""
 
+    @classmethod
+    def of(cls, model: StoredModel) -> StateProgress:
+        rollback, tokens = model.rank
+        return cls(rollback=rollback, tokens=tokens)
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        return self.rollback, self.tokens
+
     def is_ahead_of(self, other: StateProgress | None) -> bool:
         """A history without the owner's last rollback has training that was discarded, however long it is."""
-        return other is None or (self.rollback, self.tokens) > (other.rollback, other.tokens)
-
-
-class SnapshotFile(Strict):
-    size: Annotated[int, Field(ge=0, le=MAX_PIECES * PLAIN_PIECE_BYTES)]
-    sha256: Digest
-    pieces: Annotated[list[PieceId], Field(max_length=MAX_PIECES)]
+        return other is None or self.rank > other.rank
 
 
 class RunSnapshot(Strict):
@@ -73,7 +67,7 @@ class RunSnapshot(Strict):
     is_withdrawn: bool = False
     """the owner has deleted the run, so members deposit nothing more"""
     progress: StateProgress
-    files: Annotated[dict[SnapshotFileName, SnapshotFile], Field(max_length=MAX_SNAPSHOT_FILES)]
+    files: Annotated[dict[SnapshotFileName, SealedFile], Field(max_length=MAX_SNAPSHOT_FILES)]
 
     @property
     def signer(self) -> str:
@@ -83,38 +77,22 @@ class RunSnapshot(Strict):
         """Raises ConfigError if the config is not that of this run."""
         return run_from_json(self.config.encode(), run_id=run_id)
 
-    def group(self, name: str) -> dict[str, SnapshotFile]:
+    def group(self, name: str) -> dict[str, SealedFile]:
         """The files of one group, by their names in it."""
         return {key.partition("/")[2]: file for key, file in self.files.items() if key.startswith(f"{name}/")}
 
+    def seal(self, cipher: RunCipher, keypair: Keypair) -> bytes:
+        document = self.model_dump_json().encode()
+        return cipher.seal(keypair.sign(_signed(document)) + document)
 
-class RunCipher:
-    def __init__(self, key: bytes, run_id: str) -> None:
-        self._aes, self._run_id = AESGCM(key), run_id
-        self._nonce_key = hmac.digest(key, b"swarm mailbox nonce\0" + run_id.encode(), "sha256")
-
-    def seal(self, content: bytes) -> bytes:
-        nonce = hmac.digest(self._nonce_key, content, "sha256")[:_NONCE_BYTES]
-        return nonce + self._aes.encrypt(nonce, content, self._run_id.encode())
-
-    def unseal(self, sealed: bytes) -> bytes:
-        """Raises WrongRunKey."""
-        try:
-            return self._aes.decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], self._run_id.encode())
-        except InvalidTag, ValueError:
-            raise WrongRunKey("its content is damaged, or encrypted with another key") from None
-
-    def seal_index(self, snapshot: RunSnapshot, keypair: Keypair) -> bytes:
-        document = snapshot.model_dump_json().encode()
-        return self.seal(keypair.sign(_signed(document)) + document)
-
-    def unseal_index(self, sealed: bytes, members: Membership) -> RunSnapshot:
+    @classmethod
+    def unseal(cls, sealed: bytes, cipher: RunCipher, members: Membership) -> RunSnapshot:
         """Raises BadMessage unless a current member has signed it, and it belongs to this run."""
-        content = self.unseal(sealed)
+        content = cipher.unseal(sealed)
         signature, document = content[:_SIGNATURE_BYTES], content[_SIGNATURE_BYTES:]
         try:
-            snapshot = RunSnapshot.model_validate_json(document)
-            run = snapshot.run(self._run_id)
+            snapshot = cls.model_validate_json(document)
+            run = snapshot.run(cipher.run_id)
         except ValueError, ConfigError:
             raise BadMessage("its content is malformed, or belongs to another run") from None
         if decode(snapshot.ticket)[0].chain not in PEERS or not verify(snapshot.signer, _signed(document), signature):

@@ -11,10 +11,10 @@ from collections.abc import Collection, Mapping
 
 from swarm.averaging.state.credit import Credit
 from swarm.errors import HomeError
-from swarm.host.store.adoption import MAX_KEPT_NAMES
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
+from swarm.store.parcel import MAX_KEPT_NAMES
 lazy from swarm.averaging.averager import Averager
 lazy from swarm.averaging.catch_up.ask_credit import SwarmCredit
 lazy from swarm.network.network import Network

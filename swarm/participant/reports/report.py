@@ -26,7 +26,7 @@ MAX_NAMES, MAX_PROGRESS_NAMES = 1000, 8
 GRADIENT_VALUE_BYTES = 2
 NO_WORK_TOPIC = "no work"
 STUCK_TOPIC = "stuck peers"
-DOWNLOAD_METHODS = ("state", "chunk", "base", "extras", "tokenizer", "text_manifest", "text_held", "text_chunk")
+DOWNLOAD_METHODS = ("refs", "manifest", "chunk")
 """RPC methods that other peers call to join or catch up"""
 
 

@@ -1,24 +1,19 @@
 """Delivers a member's newest checkpoint of a private run to that run's owner, whichever run the two are in now.
 
-    stored_state   {ticket}                  ->  the member's own ticket, its progress, and the sizes of its files
-    stored_piece   {ticket, name, offset}    ->  up to 1 MiB of one file
-
-The ticket, which is the owner's or its guest's, selects the run. The files are those of a deposit in a mailbox.
-The member keeps them until the next `stored_state`, and the owner keeps their chunks, so either may be restarted.
+Each request has a ticket of the owner or of its guest, which selects the run. `refs` makes the member pack a parcel
+(store/parcel.py), and only that parcel and its objects can be pulled. Both peers hold leases on the objects, so either
+may be restarted.
 """
 
 import asyncio
 import contextlib
-import json
+import hashlib
 import logging
-import re
-import secrets
-import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from typing import Annotated, Any
+from functools import partial
+from typing import Annotated
 
 from pydantic import Field
 
@@ -26,19 +21,13 @@ from swarm.config import RunConfig
 from swarm.errors import BadMessage, HomeError, NetworkError, PeerRefused, SwarmError, one_line
 from swarm.events import Check, Event, Warning
 from swarm.host import operations
-from swarm.host.files import atomic_write, remove_folder
+from swarm.host.blobs import Blob, open_blob
 from swarm.host.home import Home
-from swarm.host.partial_file import PartialFile, even_chunks, remove_other_files
 from swarm.host.saved_run import saved_run, saved_runs
-from swarm.host.store.adoption import Adopted, DamagedCheckpoint
-from swarm.host.store.checkpoints import MANIFEST
-from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import RunStore, scratch_folder
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, Ticket, decode, encode
-from swarm.network.chunk_transfer import LARGE_BYTES, FileDownload, Patience, require_room
-from swarm.network.mailbox.server import PIECE_CALLS
-from swarm.network.mailbox.store import MAX_INDEX_BYTES, PIECE_BYTES
+from swarm.network.mailbox.store import MAX_INDEX_BYTES
 from swarm.network.network import Network
 from swarm.network.progress_exchange import RemoteStallTimer
 from swarm.network.transport.endpoint import Endpoint
@@ -46,74 +35,91 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.frames import parse_json
-from swarm.network.wire.records import Strict, parse
+from swarm.network.wire.records import Digest, Strict, parse
 from swarm.participant.contacts.access_file import load_access
-from swarm.participant.mailbox import snapshot_files
 from swarm.participant.mailbox.snapshot import SnapshotFileName, StateProgress
-from swarm.train.storage.left_histories import export_command
+from swarm.participant.text.own_text import has_private_scores, shares_scores
+from swarm.store.garbage import RunObjects, open_objects
+from swarm.store.models import Wanted, newest_model, stored_progress
+from swarm.store.parcel import MAX_PARCEL_BYTES, DamagedCheckpoint, export_command, listed_objects, pack, wants_model
+from swarm.store.pull import InFile, join_files, pull_bytes, pull_file, pull_parcel, split_files
+from swarm.store.references import Files
+from swarm.store.server import Header, Shelf
+from swarm.store.transfer import Patience
 from swarm.units import printable
 
-DELIVERY_CALL_S = 120.0
-STAGING_S = 86_400.0
+DELIVERY = "delivery"
+"""The kind of its requests, and the holder of the member's lease"""
+PACKING_S = 86_400.0
 """The wait for a member's checkpoint ends much sooner if that stands still"""
 DELIVERY_POLL_S = 1.0
 ASK_AGAIN_S = 600.0
-
-_Size = Annotated[int, Field(ge=0, lt=2**53)]
 
 log = logging.getLogger(__name__)
 
 
 class _Request(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
-    name: SnapshotFileName = "checkpoint/manifest.json"
-    offset: _Size = 0
+    digest: str = ""
 
 
-class _StoredState(Strict):
+class _Offer(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
+    """The member's own"""
     progress: StateProgress
-    sizes: dict[SnapshotFileName, _Size]
+    parcel: Digest
+    sizes: dict[SnapshotFileName, Annotated[int, Field(ge=0, lt=2**53)]]
 
 
-class DeliveryServer:
+class DeliveryShelf(Shelf):
     """The member's side. `write_checkpoint` saves the run that the peer is training."""
 
     def __init__(self, home: Home, write_checkpoint: Callable[[], object]) -> None:
+        super().__init__()
         self._home = home
         self._write_checkpoint = write_checkpoint
-        self._staging = threading.Lock()
+        self._packing = threading.Lock()
+        self._parcels: dict[str, tuple[str, bytes]] = {}
+        """The digest and the content of each run's last one"""
 
-    def serve(self, endpoint: Endpoint) -> None:
-        endpoint.register_handler("stored_state", self._on_state, rate=PIECE_CALLS)
-        endpoint.register_handler("stored_piece", self._on_piece, rate=PIECE_CALLS, steady=True)
+    async def refs(self, link: Link, header: Header) -> Answer:
+        return {}, await asyncio.to_thread(self._offer, link.peer_id, parse(_Request, header))
 
-    async def _on_state(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        return {}, await asyncio.to_thread(self._stage, link.peer_id, parse(_Request, header))
+    async def find(self, link: Link, header: Header) -> Blob:
+        return await asyncio.to_thread(self._offered, link.peer_id, parse(_Request, header))
 
-    async def _on_piece(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        return {}, await asyncio.to_thread(self._read, link.peer_id, parse(_Request, header))
-
-    def _stage(self, caller: str, request: _Request) -> bytes:
+    def _offer(self, caller: str, request: _Request) -> bytes:
         preparing = operations.track("preparing the model for its owner", topic=operations.CHECKPOINT)
-        with self._run_of(caller, request) as (run, store), self._staging, preparing:
+        with self._run_of(caller, request) as (run, store), self._packing, preparing:
             if run.run_id == self._home.last_run_id:
                 self._write_checkpoint()
-            newest = store.newest_checkpoint(run)
-            if newest is None or not newest.is_whole:
+            objects = open_objects(store)
+            newest = newest_model(store, Wanted(run.fragments))
+            if newest.checkpoint is None or len(newest.states) < run.fragments:
                 return b""
-            shutil.rmtree(store.delivery, ignore_errors=True)
-            store.delivery.mkdir(mode=0o700)
-            paths = snapshot_files.stage_state(store, run, newest, store.delivery)
-            sizes = {name: path.stat().st_size for name, path in paths.items()}
-            ticket = load_access(store).ticket
-            state = _StoredState(ticket=ticket, progress=snapshot_files.progress_of(newest), sizes=sizes)
-            return state.model_dump_json().encode()
+            parcel = pack(store, run, newest.checkpoint, with_scores=shares_scores(run, store))
+            listed = listed_objects(store, parcel)
+            objects.lease(DELIVERY, listed.values())
+            content = join_files(parcel)
+            self._parcels[run.run_id] = hashlib.sha256(content).hexdigest(), content
+            self.forget_hashes()
+            offer = _Offer(
+                ticket=load_access(store).ticket,
+                progress=StateProgress.of(newest),
+                parcel=self._parcels[run.run_id][0],
+                sizes={name: objects.path(digest).stat().st_size for name, digest in listed.items()},
+            )
+            return offer.model_dump_json().encode()
 
-    def _read(self, caller: str, request: _Request) -> bytes:
-        with self._run_of(caller, request) as (_, store), open(store.delivery / request.name, "rb") as file:
-            file.seek(request.offset)
-            return file.read(PIECE_BYTES)
+    def _offered(self, caller: str, request: _Request) -> Blob:
+        with self._run_of(caller, request) as (run, store):
+            digest, content = self._parcels.get(run.run_id, (None, b""))
+            if request.digest == digest:
+                return content
+            objects = RunObjects(store)
+            if (DELIVERY, request.digest) not in objects.leases(DELIVERY):
+                raise FileNotFoundError
+            return open_blob(objects.path(request.digest))
 
     @contextlib.contextmanager
     def _run_of(self, caller: str, request: _Request) -> Iterator[tuple[RunConfig, RunStore]]:
@@ -131,136 +137,88 @@ class DeliveryServer:
 async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, store: RunStore, *, ticket: str) -> str:
     """Install the member's checkpoint in the run's `store` if it is further. Returns a description of it for the user,
     which is empty otherwise. Raises SwarmError."""
-    if (await asyncio.to_thread(store.progress, run)).is_final:
+    if (await asyncio.to_thread(stored_progress, store, run)).is_final:
         return ""
-    delivery = _Delivery(_Member(endpoint, member, ticket), run, store)
+    delivery = _Delivery(endpoint, member, ticket, run, store)
     try:
         earlier = await delivery.finish_earlier()
-        with contextlib.suppress(DamagedCheckpoint):
+        with contextlib.suppress(DamagedCheckpoint, BadMessage):
             return await delivery.fetch_newest() or earlier
-        return await delivery.fetch_newest() or earlier  # the member prepares its files anew
+        return await delivery.fetch_newest() or earlier  # the member verifies and hashes its files anew
     except OSError as error:
         raise HomeError(f"cannot write to {store.folder}", why=one_line(error)) from None
 
 
-@dataclass(frozen=True)
-class _Member:
-    endpoint: Endpoint
-    peer_id: str
-    ticket: str
+class _Delivery:
+    """The owner's side, and a `ParcelSource`. Its methods return the description of a model that was installed, or an
+    empty string."""
 
-    async def call(self, method: str, deadline_s: float, **header: Any) -> bytes:
-        header["ticket"] = self.ticket
-        answer = await self.endpoint.call(
-            self.peer_id, method, header, deadline_s=deadline_s, max_answer=MAX_INDEX_BYTES
+    holder = "from-member"
+    activity = "receiving a friend's model"
+
+    def __init__(self, endpoint: Endpoint, member: str, ticket: str, run: RunConfig, store: RunStore) -> None:
+        self._endpoint = endpoint
+        self._member = member
+        self._which = {"kind": DELIVERY, "ticket": ticket}
+        self._run = run
+        self._store = store
+        self.sizes: Mapping[str, int] = {}
+
+    async def finish_earlier(self) -> str:
+        """A member that trains has another model at each request, so an interrupted delivery is completed first."""
+        with contextlib.suppress(KeyError, PeerRefused, BadMessage, DamagedCheckpoint):
+            parcel = self._store.offer.read(split_files) or {}
+            offer = parse(_Offer, parse_json(parcel.pop(self._member)))
+            if await self._is_wanted(offer):
+                return await self._receive(offer, parcel)
+            await asyncio.to_thread(RunObjects(self._store).release, self.holder)
+            self._store.offer.delete()
+        return ""
+
+    async def fetch_newest(self) -> str:
+        answer = await self._ask_for_offer()
+        if not answer or not await self._is_wanted(offer := parse(_Offer, parse_json(answer))):
+            return ""
+        content = await pull_bytes(
+            self._endpoint, self._member, self._which | {"digest": offer.parcel}, MAX_PARCEL_BYTES
         )
-        return answer[1]
+        parcel = {name: file for name, file in split_files(content).items() if "/" in name}
+        await asyncio.to_thread(self._store.offer.write, join_files(parcel | {self._member: answer}))
+        return await self._receive(offer, parcel)
 
-    async def prepare_files(self) -> bytes:
-        """The answer to `stored_state`, for which the member first writes a checkpoint."""
-        timer = RemoteStallTimer(self.endpoint, self.peer_id, operations.CHECKPOINT)
-        answer = asyncio.ensure_future(self.call("stored_state", STAGING_S))
+    async def pull(self, name: str, digest: str, target: InFile, patience: Patience) -> None:
+        which = self._which | {"digest": digest}
+        await patience.repeat(
+            partial(pull_file, self._endpoint, self._member, which, target, self.sizes[name], patience)
+        )
+
+    async def _ask_for_offer(self) -> bytes:
+        """The member first writes a checkpoint."""
+        timer = RemoteStallTimer(self._endpoint, self._member, operations.CHECKPOINT)
+        call = self._endpoint.call(self._member, "refs", self._which, deadline_s=PACKING_S, max_answer=MAX_INDEX_BYTES)
+        answer = asyncio.ensure_future(call)
         try:
             with operations.track("waiting for the friend's checkpoint"):
                 while not (await asyncio.wait([answer], timeout=DELIVERY_POLL_S))[0]:
                     if await timer.has_stalled():
                         raise NetworkError(f"its checkpoint has not advanced for {operations.STALL_S:.0f} s")
-            return answer.result()
+            return answer.result()[1]
         finally:
             await cancel_and_wait([answer])
 
-
-class _Pieces(FileDownload):
-    window = 2
-
-    def __init__(self, member: _Member, files: Mapping[str, PartialFile]) -> None:
-        """`files`: by their names in the parcel. Equal ones are fetched once."""
-        self._member = member
-        self._names = {file.key: name for name, file in files.items()}
-        super().__init__([files[name] for name in self._names.values()])
-
-    async def request_part(self, source: str, file: PartialFile, part: int) -> bytes:
-        await asyncio.sleep(self.window / PIECE_CALLS.per_s)
-        name = self._names[file.key]
-        return await self._member.call("stored_piece", DELIVERY_CALL_S, name=name, offset=file.spans[part].start)
-
-    async def fetch(self, patience: Patience) -> None:
-        with operations.track("receiving a friend's model", self.num_bytes, operations.TRANSFERRED):
-            await self.resume()
-            await patience.repeat(lambda: self.attempt([self._member.peer_id], patience.on_progress))
-
-
-class _Delivery:
-    """The owner's side. Its methods return the description of a model that was installed, or an empty string."""
-
-    def __init__(self, member: _Member, run: RunConfig, store: RunStore) -> None:
-        self._member = member
-        self._run = run
-        self._store = store
-        self._folder = store.partial / "from-member"
-        self._offer_file = self._folder / f"offer-{member.peer_id}"
-
-    async def finish_earlier(self) -> str:
-        """A member that trains has other files at each request, so an interrupted delivery is completed first."""
-        with contextlib.suppress(FileNotFoundError, PeerRefused, BadMessage, DamagedCheckpoint):
-            return await self._receive(self._offer_file.read_bytes(), is_resumed=True)
-        return ""
-
-    async def fetch_newest(self) -> str:
-        answer = await self._member.prepare_files()
-        return await self._receive(answer, is_resumed=False) if answer else ""
-
-    async def _receive(self, answer: bytes, *, is_resumed: bool) -> str:
-        store = self._store
-        offer = parse(_StoredState, parse_json(answer))
+    async def _is_wanted(self, offer: _Offer) -> bool:
         members = Membership()
-        members.enter(self._run, load_access(store))
-        refusal = members.admit(self._member.peer_id, offer.ticket)
-        if refusal or not await asyncio.to_thread(snapshot_files.wants_state, store, self._run, offer.progress):
-            if is_resumed:
-                remove_folder(self._folder)
-            return ""
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        total = sum(offer.sizes.values())
-        require_room(self._folder, total - sum(path.stat().st_size for path in self._folder.iterdir()))
-        patience = Patience(is_large=total >= LARGE_BYTES)
-        manifests = self._files({name: size for name, size in offer.sizes.items() if name.endswith(f"/{MANIFEST}")}, {})
-        await _Pieces(self._member, manifests).fetch(patience)
-        hashes = _listed_hashes(manifests)
-        files = self._files({name: size for name, size in offer.sizes.items() if name not in manifests}, hashes)
-        if is_resumed and not any(file.path.exists() for file in files.values()):
-            return ""  # the member has prepared other files since
-        atomic_write(self._offer_file, answer)
-        parcel = manifests | files
-        remove_other_files(self._folder, [self._offer_file.name, *(file.key for file in parcel.values())])
-        await _Pieces(self._member, files).fetch(patience)
-        adopted = await asyncio.to_thread(self._install, parcel)
+        members.enter(self._run, load_access(self._store))
+        refusal = members.admit(self._member, offer.ticket)
+        return not refusal and await asyncio.to_thread(wants_model, self._store, self._run, offer.progress.rank)
+
+    async def _receive(self, offer: _Offer, parcel: Files) -> str:
+        run, store = self._run, self._store
+        self.sizes = offer.sizes
+        adopted = await pull_parcel(store, run, parcel, self, with_scores=not has_private_scores(run, store))
+        store.offer.delete()
         kept = f". Your previous one is kept: {export_command(adopted.kept)}" if adopted.kept else ""
-        return f"the model of {self._run.run_id} after {offer.progress.tokens:,} tokens{kept}"
-
-    def _files(self, sizes: Mapping[str, int], hashes: Mapping[str, str]) -> dict[str, PartialFile]:
-        """A file without a known hash gets a random key, and so is never continued."""
-        return {
-            name: PartialFile(self._folder, hashes.get(name) or secrets.token_hex(8), even_chunks(size, PIECE_BYTES))
-            for name, size in sizes.items()
-        }
-
-    def _install(self, files: Mapping[str, PartialFile]) -> Adopted:
-        with scratch_folder(self._store.delivery) as stage:
-            for name, file in files.items():
-                file.link_to(stage / name)
-            return snapshot_files.install_download(self._store, self._run, stage, self._folder)
-
-
-def _listed_hashes(manifests: Mapping[str, PartialFile]) -> dict[str, str]:
-    """The SHA-256 of the checkpoints' files, by their names in the parcel."""
-    hashes = {}
-    for name, file in manifests.items():
-        with contextlib.suppress(*UNREADABLE):  # the adoption refuses it
-            for listed, sha256 in dict(json.loads(file.path.read_bytes())["files"]).items():
-                if re.fullmatch("[0-9a-f]{64}", sha256):
-                    hashes[name.removesuffix(MANIFEST) + listed] = sha256
-    return hashes
+        return f"the model of {run.run_id} after {offer.progress.tokens:,} tokens{kept}"
 
 
 async def collect_earlier_runs(

@@ -6,23 +6,24 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from swarm.averaging.catch_up.download import DownloadTarget, download
+from swarm.averaging.catch_up.download import StateShape, download
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Check, Warning
-from swarm.host.spool import Spool
 from swarm.host.store.run_store import RunStore
-from swarm.network.chunk_transfer import Patience
+from swarm.host.store.transaction import numbered_folders
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.result_exchange import ResultExchange
 from swarm.participant.result.result_server import ResultServer
 from swarm.participant.result.stored_weights import StoredWeights
-from swarm.train.storage.checkpoint import Checkpoint, all_checkpoints
-from swarm.train.storage.left_histories import export_command
+from swarm.store.parcel import export_command
+from swarm.store.pull import InFile
+from swarm.store.transfer import Patience
+from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.result_file import RunResult, load_result, save_result
 
@@ -116,8 +117,7 @@ class Handover:
     def exchange(self) -> None:
         """Exchange amendments, statuses and results with the live peers."""
         self._network.run(self._exchange_all())
-        answered = self._network.endpoint.answered_bytes
-        served_bytes = answered["chunk"] + answered["base"]
+        served_bytes = self._network.endpoint.answered_bytes["chunk"]
         if served_bytes != self._served_bytes:
             self._served_bytes = served_bytes
             self._progress_at = time.monotonic()
@@ -182,7 +182,7 @@ class Handover:
         """Store a result with its weights. False if they cannot be downloaded now. Raises HomeError."""
         agreement = self.agreement()
         wanted = agreement.wanted_fragments(result)
-        previous = [] if agreement.missing_fragments else all_checkpoints(self._store.checkpoints)
+        previous = [] if agreement.missing_fragments else numbered_folders(self._store.checkpoints)
         self._patience = Patience(is_large=self._weights.is_large)
         try:
             self._weights.store(result, wanted, self._download, is_new=result != self.result)
@@ -209,12 +209,19 @@ class Handover:
     def _stored(self, result: RunResult) -> tuple[Checkpoint, list[GlobalState]]:
         return self._weights.find(result.final), self._weights.find(result.best).states
 
-    def _download(self, wanted: DownloadTarget, spool: Spool | None) -> GlobalState:
+    def _download(self, shape: StateShape, digest: str, file: InFile) -> GlobalState:
         """Raises StateError and OSError."""
+        is_large = self._weights.is_large
 
         async def attempt() -> GlobalState:
-            donors = self.agreement().donors(wanted.fragment, wanted.digest)
-            on_progress = self._patience.on_progress
-            return await download(self._network.endpoint, wanted, donors, on_progress=on_progress, spool=spool)
+            return await download(
+                self._network.endpoint,
+                shape,
+                digest,
+                self.agreement().donors(shape.fragment, digest),
+                on_progress=self._patience.on_progress,
+                file=file,
+                waits_for_space=is_large,
+            )
 
-        return self._network.run(attempt() if spool is None else self._patience.repeat(attempt))
+        return self._network.run(self._patience.repeat(attempt) if is_large else attempt())

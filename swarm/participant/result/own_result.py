@@ -1,14 +1,13 @@
 """The result that a peer proposes when its run is complete, from its own states and measurements."""
 
-import contextlib
 from collections.abc import Sequence
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
-from swarm.errors import StateError
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Tip
-from swarm.train.storage import checkpoint, state_file
+from swarm.store.models import Wanted, best_model
+from swarm.store.references import listed_states
 from swarm.train.storage.member_scores import is_best_for_all, read_member_scores
 from swarm.train.storage.result_file import RunResult, load_result
 from swarm.train.storage.validation_record import ValidationRecord, read_validations
@@ -31,7 +30,8 @@ def propose_result(run: RunConfig, store: RunStore, states: Sequence[GlobalState
         return result
     # other peers get only the totals, since they need not have this text
     scores = {"final_score": record.newest.totals()} if record.newest.swarm_tokens == result.tokens else {}
-    best = _best_tips(store) if is_best_the_result(store, record, states) else []
+    is_best = is_best_the_result(store, record, states)
+    best = [state.tip for state in best_model(store, Wanted(run.fragments)).states] if is_best else []
     if len(best) != run.fragments or min(tip.tokens for tip in best) != record.best.swarm_tokens:
         return result.model_copy(update=scores)
     return result.model_copy(update={**scores, "best": best, "best_score": record.best.totals()})
@@ -47,19 +47,8 @@ def is_best_the_result(store: RunStore, record: ValidationRecord, newest: Sequen
 
 def is_best_rolled_back(store: RunStore, current: GlobalState) -> bool:
     """Whether the best checkpoint in a run's folder has training that a rollback before `current` has discarded."""
-    for path in checkpoint.all_checkpoints(store.best)[-1:]:
-        with contextlib.suppress(StateError, OSError):
-            file = path / "fragment-000.safetensors"
-            version, applied = state_file.read_tip(file)[1].version, state_file.read_control(file).changes
-            return any(
-                one.changes.rollback_number > applied.rollback_number and one.changes.rollback_version < version
-                for one in current.control.amendments
-            )
-    return False
-
-
-def _best_tips(store: RunStore) -> list[Tip]:
-    for path in checkpoint.all_checkpoints(store.best)[-1:]:
-        with contextlib.suppress(StateError, OSError):
-            return [state_file.read_tip(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
-    return []
+    return any(
+        one.changes.rollback_number > best.schedule.rollback_number and one.changes.rollback_version < best.version
+        for best in next((states for _, states in listed_states(store, store.best)), [])[:1]
+        for one in current.control.amendments
+    )

@@ -15,8 +15,8 @@ from swarm.participant.result.handover import Handover, resumable_result
 from swarm.participant.result.own_result import propose_result
 from swarm.participant.result.result_exchange import ResultExchange
 from swarm.participant.result.stored_weights import StoredWeights
+from swarm.store.garbage import spare_budget_bytes
 from swarm.train.storage.result_file import RunResult
-from swarm.train.storage.spare_disk import spare_budget_bytes
 
 
 class Retirement:

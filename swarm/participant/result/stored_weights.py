@@ -2,38 +2,38 @@
 
 import contextlib
 import dataclasses
-import shutil
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable, Iterable, Sequence
 
-from swarm.averaging.catch_up.download import DownloadTarget
-from swarm.averaging.catch_up.partial_state import StateOnDisk
-from swarm.averaging.commits.messages import Commit
+from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
-from swarm.averaging.state.state_store import StateStore
 from swarm.config import RunConfig
-from swarm.errors import HomeError, StateError
+from swarm.errors import HomeError
 from swarm.host import operations
-from swarm.host.files import replace_path
-from swarm.host.spool import DiskSpool, Spool
-from swarm.host.store.adoption import Parcel, adopt
-from swarm.host.store.checkpoints import intact_checkpoints
-from swarm.host.store.run_store import RunStore, scratch_folder
-from swarm.host.store.states import state_name
+from swarm.host.store.entries import UNREADABLE
+from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
-from swarm.network.chunk_transfer import LARGE_BYTES, require_room
 from swarm.network.wire.records import Tip
-from swarm.train.storage import checkpoint, state_file
-from swarm.train.storage.checkpoint import Checkpoint
+from swarm.store.garbage import RunObjects, open_objects, require_room
+from swarm.store.models import StoredModel, Wanted, best_model, newest_model
+from swarm.store.parcel import BEST, CHECKPOINT, adopt, in_group, note_name
+from swarm.store.pull import InFile
+from swarm.store.references import Entry, Files, Reference, describe, references, spare_states
+from swarm.store.state_file import file_bytes
+from swarm.store.transfer import LARGE_BYTES
+from swarm.train.storage.checkpoint import Checkpoint, read_commits
 from swarm.train.storage.result_file import RunResult
-from swarm.train.storage.spare_disk import with_spares
+from swarm.train.storage.state_file import SavedFiles, StateReader
 from swarm.train.storage.validation_record import read_validations
 lazy from swarm.model.fragments import fragments_of
 lazy from swarm.model.skeleton import build_skeleton
 
-Download = Callable[[DownloadTarget, Spool | None], GlobalState]
+RESULT = "result"
+"""Holds the lease on what has arrived of any result, until one is adopted"""
+
+Download = Callable[[StateShape, str, InFile], GlobalState]
+"""Fetches the state with a digest into a file. Raises StateError and OSError"""
 
 
 class StoredWeights:
@@ -44,138 +44,98 @@ class StoredWeights:
         self._run = run
         self._store = store
         self._num_buffers = outer_step.num_buffers(run)
-        self._numels = {one.index: fragment_layout(one).numel for one in fragments or _model_fragments(run)}
-        self.states = StateStore.for_reading(self._numels)
+        fragments = fragments or fragments_of(run, build_skeleton(run))
+        self._numels = {one.index: fragment_layout(one).numel for one in fragments}
 
     @property
     def model_bytes(self) -> int:
         """Size of a checkpoint with all fragments."""
-        return sum(state_file.file_bytes(numel, self._num_buffers) for numel in self._numels.values())
+        return sum(file_bytes(numel, self._num_buffers) for numel in self._numels.values())
 
     @property
     def is_large(self) -> bool:
         return self.model_bytes >= LARGE_BYTES
 
     def find(self, tips: Sequence[Tip | None]) -> Checkpoint:
-        """Those states with these tips that are in any checkpoint."""
-        states: dict[int, GlobalState] = {}
-        commits: dict[int, list[Commit]] = {}
-        for folder in (self._store.checkpoints, self._store.best):
-            for path in reversed(checkpoint.all_checkpoints(folder)):
-                found = self._load(path, [index for index in _matching(path, tips) if index not in states])
-                states |= {state.fragment: state for state in found.states}
-                commits |= found.commits
-        return Checkpoint([states[index] for index in sorted(states)], commits=commits)
+        """Those states with these tips that are in any checkpoint, and undamaged."""
+        reader = StateReader(self._numels, self._num_buffers)
+        states = []
+        commits = {}
+        for entry in _entries(tips, range(len(tips))):
+            if (checkpoint := self._listing(entry)) is not None:
+                with contextlib.suppress(*UNREADABLE):
+                    states.append(reader.read(checkpoint.state(entry)))
+                    commits[entry.fragment] = read_commits(checkpoint, entry.fragment)
+        return Checkpoint(states, commits=commits)
 
     def spares(self) -> list[GlobalState]:
-        return with_spares([], self._store, numels=self._numels, num_buffers=self._num_buffers)
+        reader = StateReader(self._numels, self._num_buffers)
+        states = []
+        for spare in spare_states(self._store):
+            with contextlib.suppress(*UNREADABLE):
+                states.append(reader.read(spare))
+        return states
 
     def store(self, result: RunResult, fragments: Sequence[int], download: Download, *, is_new: bool) -> None:
         """Adopt a result together with these fragments of its weights. Unless it `is_new`, nothing is written if they
         are there. Raises HomeError and StateError; what has arrived is kept for the next call."""
         store = self._store
+        wanted = Wanted(self._run.fragments)
         try:
-            final = self._gather(store.checkpoints, result.final, fragments, download)
-            best = None
+            saved = SavedFiles(objects := open_objects(store))
+            groups = {CHECKPOINT: self._to_store(newest_model(store, wanted), result.final, fragments)}
             if result.best and len(fragments) == self._run.fragments:
-                best = self._gather(store.best, result.best, fragments, download)
-            if final or best or is_new:
-                self._adopt(result, final, best)
+                groups[BEST] = self._to_store(best_model(store, wanted), result.best, fragments)
+            entries = [entry for group in groups.values() for entry in group]
+            if not (entries or is_new):
+                return
+            objects.lease(RESULT, [lease.digest for lease in objects.leases(RESULT)] + [one.digest for one in entries])
+            self._fetch(saved, [entry for entry in entries if not objects.has_intact(entry.digest)], download)
+            parcel = self._scores(result)
+            for name, group in groups.items():
+                parcel |= in_group(name, self._describe(group)) if group else {}
+            adopt(store, parcel, self._run, result=result.model_dump_json().encode())
+            objects.release(RESULT)
         except OSError as error:
             raise HomeError(f"cannot write to {store.folder}", why=str(error), do="free some disk space") from None
 
-    def _gather(
-        self, folder: Path, tips: Sequence[Tip | None], fragments: Sequence[int], download: Download
-    ) -> Checkpoint | None:
-        """These fragments at their `tips`, or None if the newest undamaged checkpoint in `folder` has them."""
-        newest = next(intact_checkpoints(folder, self._run.fragments), None)
-        if not fragments or (newest and set(fragments) <= set(_matching(newest.path, tips))):
-            return None
-        found = self.find(tips)
-        states = {state.fragment: state for state in found.states}
-        missing = {index: tip for index in fragments if index not in states and (tip := tips[index]) is not None}
-        if missing:
-            states |= self._fetch_all(missing, download, self._store.downloads / folder.name)
-        return Checkpoint([states[index] for index in sorted(states)], commits=found.commits)
+    def _to_store(self, own: StoredModel, tips: Sequence[Tip | None], fragments: Sequence[int]) -> list[Entry]:
+        """The entries of a new checkpoint: these fragments, and those that are here. Empty if `own` will do."""
+        needed = _entries(tips, fragments)
+        if set(needed) <= set(map(Entry.of, own.states)):
+            return []
+        objects = RunObjects(self._store)
+        listed = [entry for entry in _entries(tips, range(len(tips))) if self._listing(entry)]
+        return sorted({*needed, *(entry for entry in listed if objects.has_intact(entry.digest))})
 
-    def _fetch_all(self, tips: Mapping[int, Tip], download: Download, folder: Path) -> dict[int, GlobalState]:
-        """States wait in `folder` until all have arrived, so that only one of them is in memory at a time."""
-        total = sum(state_file.file_bytes(self._numels[index], self._num_buffers) for index in tips)
-        folder.mkdir(parents=True, exist_ok=True)
-        spares = [self._store.spares / state_name(index) for index in tips]
-        stored = sum(path.stat().st_size for path in [*folder.iterdir(), *spares] if path.exists())
-        require_room(folder, total - stored)
-        with operations.track("downloading the result", total, operations.TRANSFERRED):
-            operations.skip(sum(path.stat().st_size for path in folder.iterdir()), operations.TRANSFERRED)
-            return {index: self._fetch(index, tip, download, folder) for index, tip in tips.items()}
+    def _fetch(self, saved: SavedFiles, missing: Sequence[Entry], download: Download) -> None:
+        total = sum(file_bytes(self._numels[entry.fragment], self._num_buffers) for entry in missing)
+        files = [saved.file_for(entry.digest) for entry in missing]
+        sizes = saved.objects.spool.sizes("")
+        require_room(self._store.folder, total - sum(sizes.get(file.name, 0) for file in files))
+        with operations.track("downloading the result" if missing else "", total, operations.TRANSFERRED):
+            for entry, file in zip(missing, files, strict=True):
+                if not saved.objects.has_intact(entry.digest):  # the best model may share it with the final one
+                    shape = StateShape(entry.fragment, self._numels[entry.fragment], self._num_buffers)
+                    saved.complete(file, download(shape, entry.digest, file))
 
-    def _fetch(self, index: int, tip: Tip, download: Download, folder: Path) -> GlobalState:
-        file = folder / state_name(index)
-        shape = self._shape(index)
-        for path in (file, self._store.spares / file.name):
-            with contextlib.suppress(StateError, OSError):
-                return state_file.read_state(path, fragment=index, tip=tip, store=self.states, **shape)
-        wanted = DownloadTarget(index, tip.digest, **shape)
-        if self.is_large:
-            spool = DiskSpool(folder)
-            partial = folder / StateOnDisk(spool, wanted.shape, tip).name
-            state_file.complete_state(partial, download(wanted, spool))
-            replace_path(partial, file)
-        else:
-            state_file.write_state(file, download(wanted, None))
-        state = state_file.read_state(file, fragment=index, tip=tip, store=self.states, **shape)
-        state_file.note_file(state, file, state_file.sha256(file))  # the checkpoint links to it
-        return state
+    def _describe(self, entries: Sequence[Entry]) -> Files:
+        commits = {one.fragment: found.commits(one.fragment) for one in entries if (found := self._listing(one))}
+        return describe(entries, self._run.fragments, commits=commits)
 
-    def _adopt(self, result: RunResult, final: Checkpoint | None, best: Checkpoint | None) -> None:
-        store = self._store
-        store.downloads.mkdir(exist_ok=True)
-        with scratch_folder(store.downloads / "parcel") as folder:
-            parcel = Parcel(folder)
-            for weights, place in ((final, parcel.checkpoint), (best, parcel.best)):
-                if weights is not None:
-                    written = checkpoint.write_checkpoint(
-                        store.checkpoints, weights, num_fragments=self._run.fragments, keep=None, into=folder
-                    )
-                    replace_path(written, place)
-            self._add_scores(parcel, result)
-            adopt(store, folder, self._run, result=result.model_dump_json().encode())
-        shutil.rmtree(store.downloads, ignore_errors=True)
+    def _listing(self, entry: Entry) -> Reference | None:
+        """The newest checkpoint that lists this state."""
+        checkpoints = references(self._store, self._store.checkpoints, self._store.best)
+        return next((checkpoint for checkpoint in checkpoints if entry in checkpoint.entries), None)
 
-    def _add_scores(self, parcel: Parcel, result: RunResult) -> None:
-        """Keep the validation record in step with the best checkpoint, which may be replaced."""
+    def _scores(self, result: RunResult) -> Files:
+        """Keeps the validation record in step with the best checkpoint, which may be replaced."""
         record = read_validations(self._store)
         best = result.best_score
-        if record is not None and best is not None and best.held_out == record.held_out and best != record.best:
-            parcel.notes.mkdir()
-            parcel.note(self._store.validation).write(dataclasses.replace(record, best=best).to_json())
-
-    def _shape(self, index: int) -> Mapping[str, int]:
-        return {"numel": self._numels[index], "num_buffers": self._num_buffers}
-
-    def _load(self, path: Path, fragments: Sequence[int]) -> Checkpoint:
-        """Empty if the checkpoint is damaged."""
-        numels = {index: self._numels[index] for index in fragments}
-        with contextlib.suppress(StateError):
-            return checkpoint.load(
-                path,
-                numels=numels,
-                num_fragments=len(self._numels),
-                num_buffers=self._num_buffers,
-                store=self.states,
-            )
-        return Checkpoint([])
+        if record is None or best is None or best.held_out != record.held_out or best == record.best:
+            return {}
+        return {note_name(self._store.validation): dataclasses.replace(record, best=best).to_json().encode()}
 
 
-def _model_fragments(run: RunConfig) -> Sequence[FragmentSpec]:
-    return fragments_of(run, build_skeleton(run))
-
-
-def _matching(path: Path, tips: Sequence[Tip | None]) -> list[int]:
-    """The fragments of which the checkpoint at `path` claims to have these tips."""
-    found = []
-    for index, tip in enumerate(tips):
-        with contextlib.suppress(StateError, OSError):
-            if state_file.read_tip(path / state_name(index)) == (index, tip):
-                found.append(index)
-    return found
+def _entries(tips: Sequence[Tip | None], fragments: Iterable[int]) -> list[Entry]:
+    return [Entry(index, tip.version, tip.tokens, tip.digest) for index in fragments if (tip := tips[index])]

@@ -9,8 +9,8 @@ from swarm.host.saved_run import base_file
 from swarm.model.base.received_base import base_layouts, is_received, wire_bytes
 from swarm.network.network import Network
 from swarm.participant.entry.arrive import SwarmEntry
+from swarm.store.garbage import spare_budget_bytes
 from swarm.train.holding.model_sharing import ModelReceiver
-from swarm.train.storage.spare_disk import spare_budget_bytes
 
 
 def missing_base_fragments(entry: SwarmEntry) -> list[int]:

@@ -40,6 +40,11 @@ def has_private_scores(run: RunConfig, store: RunStore) -> bool:
     return bool(_added_digest(store, with_held_out=True) if run.share_text else file_sources(run))
 
 
+def shares_scores(run: RunConfig, store: RunStore) -> bool:
+    """Whether other members may get them, since all validate on one shared text."""
+    return bool(run.text_digest) and not has_private_scores(run, store)
+
+
 def _added_digest(run_store: RunStore, *, with_held_out: bool = False) -> str:
     """The digest of what this peer has added to a shared text; empty if nothing."""
     try:

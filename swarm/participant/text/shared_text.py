@@ -30,11 +30,12 @@ from swarm.network.wire.records import MAX_TOKENS, DeclaredText
 from swarm.participant.text.deleted_rows import DeletedRows, is_text_withheld
 from swarm.participant.text.own_text import OWN_TEXT_NOTE
 from swarm.participant.text.reading_status import reports_of_others
-from swarm.participant.text.text_exchange import FETCH_POLL_S, TextFetcher, TextSender
+from swarm.participant.text.text_exchange import FETCH_POLL_S, TEXT, TextFetcher, TextShelf
 from swarm.participant.text.text_found import own_shards
 from swarm.participant.text.text_origin import is_text_origin
 from swarm.participant.text.training_text import open_shared_stream
-from swarm.train.storage.spare_disk import text_budget_bytes
+from swarm.store.garbage import text_budget_bytes
+from swarm.store.server import Server
 from swarm.units import format_bytes
 
 EARLY_TEXT_BYTES = 4_000_000
@@ -56,6 +57,7 @@ class SharedText:
         store: RunStore,
         files: SharedFiles,
         network: Network,
+        server: Server,
         config: PeerConfig,
         emit: Callable[[Event], None],
     ) -> None:
@@ -63,6 +65,7 @@ class SharedText:
         self._run_store = store
         self._files = files
         self._network = network
+        self._server = server
         self._emit = emit
         self._config, self._is_origin = config, is_text_origin(store)
         self._store = ChunkStore.open(files.folder, run.text_digest)
@@ -87,7 +90,7 @@ class SharedText:
         local = None if self._is_origin else self._files.local
         shards = own_shards(self._run, local, warn=self._warn) if local is not None else {}
         store = self._store = self._network.run(self._get_manifest())
-        TextSender(store, self._network.endpoint, self._check_withheld).serve()
+        self._server.share(TEXT, TextShelf(store, self._check_withheld))
         if self._deleted is not None:
             self._watching = self._network.submit(self._watch_files())
         self._fetcher.limit_bytes = min(EARLY_TEXT_BYTES, self._max_bytes)

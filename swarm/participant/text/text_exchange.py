@@ -1,10 +1,11 @@
 """Peers give each other the chunks of a run's shared text.
 
-    text_manifest   {start, added}  ->  some bytes of the first list of chunks, or of the additions with that digest
-    text_held       {added}         ->  one bit for each chunk: whether it is here. Added chunks are included only if
-                                        both peers use the same list of additions
-    text_chunk      {digest}        ->  one chunk, compressed
+    refs      {added}    ->  one bit for each chunk: whether it is here. Added chunks are included only if both peers
+                             use the same list of additions
+    manifest  {digest}   ->  begins the pull of a list: the first one of the chunks, or that of the additions
+    chunk     {digest}   ->  a chunk of such a list, or one chunk of the text, compressed
 
+These are the requests of store/server.py, of the kind `text`. Training decides which chunk comes next.
 A peer's status says how many chunks it has. Everything is checked against a digest in the run config or in an
 amendment, so any peer can serve it, and one that sends something else is not asked again. Like all requests, these are
 refused for peers that the run does not admit, and their answers count towards the upload limit. They are refused for
@@ -28,18 +29,19 @@ from pydantic import Field
 from swarm.data.shared.chunk_store import MANIFEST_FILE, ChunkStore, max_compressed_bytes, write_private
 from swarm.data.shared.manifest import MAX_MANIFEST_BYTES, TextChunk, TextManifest, parse_list
 from swarm.errors import BadMessage, NetworkError, PeerRefused
+from swarm.host.blobs import Blob
 from swarm.network.network import Network
-from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
-from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, parse
+from swarm.store.pull import pull_bytes
+from swarm.store.server import Shelf, refuse_if_unread
 
-TEXT_CALLS, HELD_CALLS = CallRate(400.0, burst=400), CallRate(2.0, burst=10)
+TEXT = "text"
+MOST_CHUNKS_PER_S = 400
 FEWEST_AT_ONCE, MOST_AT_ONCE, QUICK_FETCH_S = 2, 8, 0.5
 """Requests under way. The larger number fills a line of 100 Mbit/s and 80 ms. It is used only while answers are quick,
 so that on a slow line a round's messages do not wait long behind chunks"""
-MANIFEST_PART_BYTES, MAX_UNREAD_BYTES = 2**18, 2**24
 MAX_HELD_BYTES = 2**16
 """more bits than two lists of `MAX_MANIFEST_BYTES` have chunks"""
 TEXT_CALL_S, SLOWEST_BYTES_PER_S = 30.0, 10_000
@@ -52,51 +54,42 @@ WITHHELD = "the owner has deleted rows of the text, and has yet to choose betwee
 class TextRequest(Strict):
     digest: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
     added: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
-    start: Annotated[int, Field(ge=0, le=MAX_MANIFEST_BYTES)] = 0
 
 
-class TextSender:
-    """Answers other peers, on the network's event loop."""
+class TextShelf(Shelf):
+    """Shares only the chunks that the run's lists name, so a peer's own text cannot be asked for."""
 
-    def __init__(self, store: ChunkStore, endpoint: Endpoint, is_withheld: Callable[[], Awaitable[bool]]) -> None:
+    def __init__(self, store: ChunkStore, is_withheld: Callable[[], Awaitable[bool]]) -> None:
+        super().__init__()
         self._store = store
         self._is_withheld = is_withheld
-        self._endpoint = endpoint
-        self._manifest = (store.folder / MANIFEST_FILE).read_bytes()
-        self._additions = "", b""
+        manifest = (store.folder / MANIFEST_FILE).read_bytes()
+        self._lists = {hashlib.sha256(manifest).hexdigest(): manifest}
 
-    def serve(self) -> None:
-        endpoint = self._endpoint
-        endpoint.register_handler("text_manifest", self._on_manifest, rate=TEXT_CALLS)
-        endpoint.register_handler("text_held", self._on_held, rate=HELD_CALLS)
-        endpoint.register_handler("text_chunk", self._on_chunk, rate=TEXT_CALLS)
+    async def find(self, link: Link, header: dict[str, Any]) -> Blob:
+        digest = (await self._admit(header)).digest
+        is_new = digest == self._store.additions_digest and digest not in self._lists
+        if is_new and (content := await asyncio.to_thread(self._store.read_additions, digest)):
+            self._lists = dict([next(iter(self._lists.items())), (digest, content)])
+        if digest not in self._lists:
+            raise PeerRefused("that part of the text is not here")
+        return self._lists[digest]
 
-    async def _on_manifest(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        request = await self._admit(link, header)
-        is_new = request.added == self._store.additions_digest != self._additions[0]
-        if is_new and (content := await asyncio.to_thread(self._store.read_additions, request.added)):
-            self._additions = request.added, content
-        if request.added not in ("", self._additions[0]):
-            raise PeerRefused("that list of added text is not here")
-        listed = self._additions[1] if request.added else self._manifest
-        return {}, listed[request.start : request.start + MANIFEST_PART_BYTES]
-
-    async def _on_held(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+    async def refs(self, link: Link, header: dict[str, Any]) -> Answer:
         store = self._store
-        is_same_list = (await self._admit(link, header)).added == store.additions_digest
+        is_same_list = (await self._admit(header)).added == store.additions_digest
         chunks = store.chunks.values() if is_same_list else store.manifest.chunks
         return {}, np.packbits([store.has(chunk) for chunk in chunks]).tobytes()
 
-    async def _on_chunk(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        chunk = self._store.chunks.get((await self._admit(link, header)).digest)
-        content = None if chunk is None else await asyncio.to_thread(self._store.compressed, chunk)
-        if content is None:
+    async def chunk(self, link: Link, header: dict[str, Any]) -> Answer:
+        refuse_if_unread(link)
+        if (chunk := self._store.chunks.get((await self._admit(header)).digest)) is None:
+            return await super().chunk(link, header)
+        if (content := await asyncio.to_thread(self._store.compressed, chunk)) is None:
             raise PeerRefused("that chunk is not here")
         return {}, content
 
-    async def _admit(self, link: Link, header: dict[str, Any]) -> TextRequest:
-        if self._endpoint.waiting_bytes(link.peer_id) > MAX_UNREAD_BYTES:
-            raise PeerRefused("earlier responses have not been read")
+    async def _admit(self, header: dict[str, Any]) -> TextRequest:
         if await self._is_withheld():
             raise PeerRefused(WITHHELD)
         return parse(TextRequest, header)
@@ -135,7 +128,7 @@ class TextFetcher:
 
     async def fetch_manifest(self, folder: Path, digest: str) -> ChunkStore | None:
         """An empty store with the run's manifest; None if no peer gives it now. Raises DiskFull and ConfigError."""
-        content = await self._fetch_list(digest, {})
+        content = await self._fetch_list(digest)
         if content is None:
             return None
         await asyncio.to_thread(write_private, folder / MANIFEST_FILE, content)
@@ -143,14 +136,14 @@ class TextFetcher:
 
     async def fetch_additions(self, store: ChunkStore, digest: str) -> None:
         """Give the store this list of additions, if a peer sends it now. Raises DiskFull and ConfigError."""
-        if (content := await self._fetch_list(digest, {"added": digest})) is not None:
+        if (content := await self._fetch_list(digest)) is not None:
             await asyncio.to_thread(store.add_additions, content)
 
-    async def _fetch_list(self, digest: str, header: dict[str, Any]) -> bytes | None:
+    async def _fetch_list(self, digest: str) -> bytes | None:
         holders = [peer_id for peer_id in self._holders() if self._may_ask(peer_id)]
         for peer_id in random.sample(holders, len(holders)):
             try:
-                return await self._list_from(peer_id, digest, header)
+                return await self._list_from(peer_id, digest)
             except NetworkError as error:
                 self._failed(peer_id, error)
         return None
@@ -170,7 +163,7 @@ class TextFetcher:
                     if found[1] in needed:
                         await asyncio.to_thread(store.shrink, max_bytes())
                 # the short pause keeps within the sender's rate on a fast line
-                await asyncio.sleep(FETCH_POLL_S if found is None else MOST_AT_ONCE / TEXT_CALLS.per_s)
+                await asyncio.sleep(FETCH_POLL_S if found is None else MOST_AT_ONCE / MOST_CHUNKS_PER_S)
 
         workers = [asyncio.ensure_future(work(number)) for number in range(MOST_AT_ONCE)]
         try:
@@ -213,7 +206,7 @@ class TextFetcher:
         self._ask_again_at[peer_id] = time.monotonic() + TEXT_CALL_S
         chunks = list(store.chunks.values())
         try:
-            bits = await self._ask(peer_id, "text_held", {"added": added}, max_answer=MAX_HELD_BYTES)
+            bits = await self._ask(peer_id, "refs", {"added": added}, max_answer=MAX_HELD_BYTES)
         except NetworkError as error:
             return self._failed(peer_id, error)
         if self._ask_again_at[peer_id] < math.inf:
@@ -227,7 +220,7 @@ class TextFetcher:
         header, began = {"digest": chunk.digest}, time.monotonic()
         self._under_way.add(chunk)
         try:
-            body = await self._ask(peer_id, "text_chunk", header, max_answer=max_compressed_bytes(chunk))
+            body = await self._ask(peer_id, "chunk", header, max_answer=max_compressed_bytes(chunk))
             await asyncio.to_thread(store.add, chunk, body)
             self.fetched_at = time.monotonic()
             self._is_quick = self.fetched_at - began < QUICK_FETCH_S
@@ -236,15 +229,10 @@ class TextFetcher:
         finally:
             self._under_way.discard(chunk)
 
-    async def _list_from(self, peer_id: str, digest: str, header: dict[str, Any]) -> bytes:
-        parts: list[bytes] = []
-        while not parts or len(parts[-1]) == MANIFEST_PART_BYTES:
-            start = len(parts) * MANIFEST_PART_BYTES
-            if start > MAX_MANIFEST_BYTES:
-                raise BadMessage("the list of the shared text's chunks is too long")
-            asked = {**header, "start": start}
-            parts.append(await self._ask(peer_id, "text_manifest", asked, max_answer=MANIFEST_PART_BYTES))
-        content = b"".join(parts)
+    async def _list_from(self, peer_id: str, digest: str) -> bytes:
+        content = await pull_bytes(
+            self._network.endpoint, peer_id, {"kind": TEXT, "digest": digest}, MAX_MANIFEST_BYTES
+        )
         if hashlib.sha256(content).hexdigest() != digest:
             raise BadMessage("the list of the shared text's chunks does not match its digest")
         return content
@@ -252,7 +240,7 @@ class TextFetcher:
     async def _ask(self, peer_id: str, method: str, header: dict[str, Any], *, max_answer: int) -> bytes:
         deadline_s = TEXT_CALL_S + max_answer / SLOWEST_BYTES_PER_S
         _, body = await self._network.endpoint.call(
-            peer_id, method, header, deadline_s=deadline_s, max_answer=max_answer
+            peer_id, method, {"kind": TEXT, **header}, deadline_s=deadline_s, max_answer=max_answer
         )
         return body
 

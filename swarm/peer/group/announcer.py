@@ -24,7 +24,7 @@ from swarm.network.wire.records import PeerIdText, Strict
 from swarm.participant.contacts.access_file import save_changes
 from swarm.participant.contacts.invitation import invite_line
 from swarm.participant.contacts.inviting import needs_own_text
-from swarm.participant.result.delivery import DeliveryServer, collect_earlier_runs
+from swarm.participant.result.delivery import DELIVERY, DeliveryShelf, collect_earlier_runs
 from swarm.peer.group.letter_poller import POLL_S
 from swarm.peer.group.owned_group import OwnedGroup, refusal_of
 from swarm.peer.participant_views import StateHolder
@@ -51,7 +51,7 @@ def announcing(peer: StateHolder, home: Home, config: PeerConfig, emit: Callable
     network = peer.network
     marker = peer.entry.store.no_group
     if run.access is None or run.access.owner != network.peer_id:
-        DeliveryServer(home, peer.try_checkpoint).serve(network.endpoint)
+        peer.entry.server.share(DELIVERY, DeliveryShelf(home, peer.try_checkpoint))
         yield
         return
     if config.no_group:

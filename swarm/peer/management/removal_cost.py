@@ -13,8 +13,8 @@ from swarm.host.program import print_wrapped
 from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_limits import WIDTH
 from swarm.peer.management.run_survey import RunSurvey
+from swarm.store.parcel import export_command, keep_checkpoint
 from swarm.train.storage.amendment_file import kept_versions, load_amendment
-from swarm.train.storage.left_histories import export_command
 from swarm.units import printable
 
 
@@ -56,5 +56,5 @@ def _keep_model(home: Home, store: RunStore, run: RunConfig) -> None:
     if status_in_run(home.path, run.run_id):
         ask_peer(home.path, "checkpoint")
     for newest in kept_versions(store, run)[-1:]:
-        path = store.keep_checkpoint(newest.path)
+        path = keep_checkpoint(store, newest.path)
         print(f"The model after {newest.tokens:,} tokens is kept: {export_command(path)}")

@@ -21,10 +21,10 @@ from swarm.network.wire.records import Status
 from swarm.observer import Observer
 from swarm.participant.contacts.access_file import load_access
 from swarm.participant.mailbox.owner_mailbox import OwnerMailbox, deputy_of
-from swarm.participant.mailbox.snapshot_files import progress_of
 from swarm.participant.reports.contributor_book import read_names
 from swarm.peer.group.announcer import invited_members
 from swarm.peer.group.owned_group import OwnedGroup
+from swarm.store.models import Wanted, newest_model, stored_progress
 from swarm.ui.journal import last_progress
 from swarm.units import printable
 
@@ -49,7 +49,7 @@ class RunSurvey:
 
     def furthest_tokens(self, store: RunStore, run: RunConfig) -> int:
         """The tokens of the furthest known copy, including the one in the run's `store`."""
-        known = [self.live_tokens, self.mailbox_tokens, store.progress(run, is_quick=True).tokens]
+        known = [self.live_tokens, self.mailbox_tokens, stored_progress(store, run, is_quick=True).tokens]
         if (progress := last_progress(store)) is not None:  # the swarm may have been ahead of the last checkpoint
             known.append(progress.swarm_tokens)
         return max(known)
@@ -57,7 +57,7 @@ class RunSurvey:
     def certain_tokens(self, store: RunStore, run: RunConfig) -> int:
         """Tokens that the run's result must have. Unlike `furthest_tokens`, without rounds that a killed peer has lost
         since its checkpoint, or that a rollback discards."""
-        stored = store.progress(run, is_quick=True)
+        stored = stored_progress(store, run, is_quick=True)
         if stored.awaits_rollback:
             return 0
         if not (stored.has_weights or self.is_running or store.schedule().rollback_number):
@@ -132,10 +132,10 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
                 present.update(alive := observer.network.directory.alive())
                 live_tokens = min(attested_tokens(alive.values()).values(), default=0)
                 trained_tokens = _trained_tokens(run, alive.values())
-        own = store.progress(run)
+        own = stored_progress(store, run)
         if not is_current and not own.is_final:
-            newest = store.newest_checkpoint(run)
-            own_rank = progress_of(newest).tokens if newest else 0  # as the mailbox would count this copy
+            newest = newest_model(store, Wanted(run.fragments))
+            own_rank = newest.rank[1] if newest.states else 0  # as the mailbox would count this copy
             for place, tokens in (("the mailbox", mailbox_tokens), ("the live swarm", live_tokens)):
                 if tokens > own_rank:
                     print_stderr(f"note: {place} has {tokens:,} tokens, and your copy has {own.tokens:,}")

@@ -20,7 +20,8 @@ from huggingface_hub import hf_hub_download
 from swarm.config import RunConfig
 from swarm.errors import HomeError
 from swarm.model.architecture import is_folder
-from swarm.train.storage.state_file import free_bytes, write_tensors
+from swarm.store.garbage import free_bytes
+from swarm.train.storage.tensor_file import write_tensors
 from swarm.units import format_bytes
 
 OTHER_BASES_BYTES = 10_000_000_000

@@ -20,9 +20,10 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.base.nf4_kernel import in_stored_layout
 from swarm.model.base.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.lora import base_digest, frozen_tensors
+from swarm.store.garbage import free_bytes
 from swarm.train.holding.base_cache import DISK_RESERVE_BYTES, BaseCache
 from swarm.train.holding.held_model import HeldModel, build_held_model
-from swarm.train.storage.state_file import free_bytes, write_tensors
+from swarm.train.storage.tensor_file import write_tensors
 from swarm.units import format_bytes
 
 

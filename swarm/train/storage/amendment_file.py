@@ -13,11 +13,11 @@ from filelock import FileLock
 
 from swarm.averaging.state.control import NO_CHANGES, AddedText, Amendment, Changes, RunText, sign_amendment
 from swarm.config import RunConfig
-from swarm.errors import StateError
+from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
-from swarm.train.storage import checkpoint, state_file
+from swarm.store.references import NOT_HELD, listed_states, written_at
 
 
 @dataclass(frozen=True)
@@ -47,21 +47,21 @@ class KeptState:
     tip: Tip
     rollback_number: int
     written_at: float
+    is_held: bool = True
 
 
 def kept_states(store: RunStore) -> list[KeptState]:
     """The fragments in all checkpoints of a run's `store`, the best one included."""
     found = []
-    for path in checkpoint.all_checkpoints(store.best) + checkpoint.all_checkpoints(store.checkpoints):
-        with contextlib.suppress(StateError, OSError):
-            found += [_kept_state(file) for file in sorted(path.glob("fragment-*.safetensors"))]
+    for checkpoint, states in reversed([*listed_states(store, store.checkpoints, store.best)]):
+        with contextlib.suppress(*UNREADABLE):
+            at = written_at(checkpoint.path)
+            is_held = checkpoint.notes != NOT_HELD
+            found += [
+                KeptState(checkpoint.path, one.fragment, one.tip, one.schedule.rollback_number, at, is_held)
+                for one in states
+            ]
     return found
-
-
-def _kept_state(file: Path) -> KeptState:
-    fragment, tip = state_file.read_tip(file)
-    number = state_file.read_control(file).changes.rollback_number
-    return KeptState(file.parent, fragment, tip, number, file.parent.stat().st_mtime)
 
 
 def kept_versions(store: RunStore, run: RunConfig) -> list[KeptVersion]:
@@ -69,7 +69,7 @@ def kept_versions(store: RunStore, run: RunConfig) -> list[KeptVersion]:
     found = []
     for path, group in itertools.groupby(kept_states(store), lambda one: one.path):
         states = list(group)
-        if len(states) == run.fragments and checkpoint.read_notes(path) != checkpoint.NOT_HELD:
+        if len(states) == run.fragments and states[0].is_held:
             found.append(KeptVersion(path, [one.tip for one in states], states[0].written_at))
     return sorted(found, key=lambda kept: kept.tokens)
 

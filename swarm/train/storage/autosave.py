@@ -1,16 +1,10 @@
-"""Writes checkpoints while a peer trains, and keeps the newest ones and older ones at growing distances.
-
-Three checkpoints a minute apart are no way back from a mistake that is noticed the next morning. So the first
-checkpoint of each of the last ten-minute periods, hours and days is kept as well, within a disk budget. Periods without
-a checkpoint do not count, so a long pause deletes nothing.
+"""Decides when a peer that trains writes a checkpoint. store/garbage.py decides which ones are kept.
 
 A state in files reads from the newest checkpoint, which is thus its only copy (averaging/state/state_source.py).
 """
 
 import contextlib
-import itertools
 import json
-import shutil
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -24,13 +18,13 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
 from swarm.errors import DiskFull, HomeError, StateError
 from swarm.events import Event, Warning
-from swarm.host.files import remove_folder
 from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
-from swarm.host.store.states import state_name
+from swarm.store import garbage
+from swarm.store.garbage import RunObjects
 from swarm.train.storage import checkpoint, state_file
-from swarm.train.storage.checkpoint import KEPT_CHECKPOINTS, Checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
 from swarm.units import format_bytes
 
 AUTOSAVE_S = 60.0
@@ -40,12 +34,6 @@ MAX_UNSAVED_S = 600.0
 FAILURE_TOPIC = "failing checkpoints"
 STAGE_CHECKPOINTS = 20
 """A pipeline stage may have the only copy of its fragments, so it also writes at least this many per run"""
-PERIODS = ((3600, 12), (86_400, 14), (600, 6))
-"""(seconds, number of periods kept). With little room, one of each is kept in this order, then a second, and so on"""
-DISK_SHARE = 0.1
-"""Share of the disk space that is free or taken by checkpoints"""
-NEWEST_KEPT = 2
-"""The second one stands in if the newest is damaged"""
 NOT_WRITTEN = "a checkpoint was not written"
 
 
@@ -67,8 +55,8 @@ class Autosave:
         """digests of the states in the newest checkpoint"""
         self._tokens = 0
         """progress at the last attempt"""
-        self._store = store or StateStore()
-        self._budget = self._store.checkpoint_budget(clock())
+        self._states = store or StateStore()
+        self._budget = self._states.checkpoint_budget(clock())
         self._next_at = self._budget.started_at + AUTOSAVE_S
         self._latest_at = self._next_at
         """until then, a peer waits for versions that other holders save too"""
@@ -87,13 +75,13 @@ class Autosave:
     def keeps_failing(self) -> bool:
         return self._failing_since is not None and self._clock() - self._failing_since >= MAX_UNSAVED_S
 
-    def lacks_room(self, folder: Path, states: Sequence[GlobalState]) -> bool:
+    def lacks_room(self, store: RunStore, states: Sequence[GlobalState]) -> bool:
         """Whether a checkpoint would fail now, since the next one may be hours away. It looks once a minute."""
         if self._failing_since is not None or self._clock() < self._room_check_at:
             return False
         self._room_check_at = self._clock() + AUTOSAVE_S
         with contextlib.suppress(OSError):  # a checkpoint is being deleted
-            return not _has_room(folder, states)
+            return not garbage.has_room(store, _new_bytes(store, states))
         return False
 
     def unsaved_tokens(self, states: Sequence[GlobalState]) -> int:
@@ -114,7 +102,7 @@ class Autosave:
 
     def write(
         self,
-        folder: Path,
+        store: RunStore,
         averager: Averager,
         position: Callable[[], dict[str, Any]],
         *,
@@ -144,21 +132,21 @@ class Autosave:
                 self._latest_at = self._next_at
                 raise StateError(NOT_WRITTEN, why="the weights have changed on disk", do=DAMAGE_ADVICE)
             num_bytes = sum(state.num_bytes for state in states)
-            reserved_bytes = self._store.reserved_disk_bytes(states)
+            reserved_bytes = self._states.reserved_disk_bytes(states)
             has_written = False
             try:
-                _require_room(folder, states)
+                _require_room(store, states)
                 has_written = True
                 saved = Checkpoint(states, position(), averager.commits(states))
-                path = checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments, keep=None)
+                path = checkpoint.write_checkpoint(store, saved, num_fragments=num_fragments)
                 for state in states:
-                    state_file.rebase(state, path / state_name(state.fragment))
-                self._replace_initial(path, states)
-                _make_room(folder, reserved_bytes)
-                self._written, num_bytes = newest, checkpoint_bytes(path)
+                    state_file.rebase(state, RunObjects(store).path(state.digest))
+                self._replace_initial(store, path, states)
+                garbage.make_room(store, reserved_bytes)
+                self._written, num_bytes = newest, garbage.checkpoint_bytes(store, path)
                 self.versions = {state.fragment: state.version for state in states}
                 self._saved_tokens = self._tokens
-                thin_out(folder)
+                garbage.thin_out(store)
             except HomeError as error:  # without its advice, which is for a peer that starts
                 problem = error.summary
             except OSError as error:  # an older checkpoint cannot be read
@@ -182,11 +170,11 @@ class Autosave:
             self._latest_at = began + MOST_INTERVALS * interval_s
             common.on_saved(interval_s)
 
-    def _replace_initial(self, path: Path, states: Sequence[GlobalState]) -> None:
+    def _replace_initial(self, store: RunStore, path: Path, states: Sequence[GlobalState]) -> None:
         """A stage loads its fragments one by one. The first checkpoint is kept longest, so it should have them all."""
         is_initial = not any(state.tokens for state in states)
         if self._initial is not None and is_initial and self.versions.keys() <= {one.fragment for one in states}:
-            remove_folder(self._initial)
+            garbage.drop(store, [self._initial])
         self._initial = path if is_initial else None
 
 
@@ -208,71 +196,13 @@ def position_after(store: RunStore, saved: Mapping[int, int], reached: Mapping[i
     return None
 
 
-def _make_room(folder: Path, num_bytes: float) -> None:
-    """Delete checkpoints, but never the newest, until that many bytes are free.
-
-    btrfs and ZFS report freed space only seconds later, so the deleted bytes are counted too."""
-    free_bytes = state_file.free_bytes(folder.parent)
-    for path in checkpoint.all_checkpoints(folder)[:-1]:
-        if free_bytes >= num_bytes:
-            break
-        free_bytes += _own_bytes(path)
-        remove_folder(path)
+def _new_bytes(store: RunStore, states: Sequence[GlobalState]) -> int:
+    return sum(state.num_bytes for state in states if not RunObjects(store).path(state.digest).exists())
 
 
-def _own_bytes(path: Path) -> int:
-    """The bytes that deleting this checkpoint frees."""
-    return sum(file.st_size for file in map(Path.stat, path.iterdir()) if file.st_nlink == 1)
-
-
-def _new_bytes(states: Sequence[GlobalState]) -> int:
-    return sum(state.num_bytes for state in states if state_file.saved_file(state) is None)
-
-
-def _has_room(folder: Path, states: Sequence[GlobalState]) -> bool:
-    """Whether a checkpoint fits once all but the newest one are deleted."""
-    older_bytes = sum(map(_own_bytes, checkpoint.all_checkpoints(folder)[:-1]))
-    return state_file.free_bytes(folder.parent) + older_bytes >= _new_bytes(states)
-
-
-def _require_room(folder: Path, states: Sequence[GlobalState]) -> None:
+def _require_room(store: RunStore, states: Sequence[GlobalState]) -> None:
     """Raises DiskFull before anything is written, because rounds would fail while the disk is full."""
-    needed = _new_bytes(states)
-    if not _has_room(folder, states):
-        raise DiskFull(f"the disk of {folder} has no room for {format_bytes(needed)}", do="free some disk space")
-    _make_room(folder, needed)
-
-
-def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_bytes: int) -> set[int]:
-    """Indices of the checkpoints to keep, given when each was written and its bytes, oldest first. Up to
-    `KEPT_CHECKPOINTS` are kept even if they exceed the budget."""
-    indices = range(len(times))
-    kept = set(indices[-NEWEST_KEPT:])
-    tiers = [_period_starts(times, period_s)[:count] for period_s, count in PERIODS]
-    for index in itertools.chain(*itertools.zip_longest(*tiers), indices[-KEPT_CHECKPOINTS:]):
-        if index is None:
-            continue
-        if len(kept) < KEPT_CHECKPOINTS or sum(sizes[i] for i in kept | {index}) <= budget_bytes:
-            kept.add(index)
-    return kept
-
-
-def _period_starts(times: Sequence[float], period_s: int) -> list[int]:
-    """The index of the first checkpoint in each period, newest first."""
-    periods = itertools.groupby(range(len(times)), lambda index: times[index] // period_s)
-    return [next(indices) for _, indices in periods][::-1]
-
-
-def thin_out(folder: Path) -> None:
-    """Delete the checkpoints in `folder` that are not to be kept. Raises OSError."""
-    paths = checkpoint.all_checkpoints(folder)
-    sizes = [checkpoint_bytes(path) for path in paths]
-    budget_bytes = int(DISK_SHARE * (state_file.free_bytes(folder) + sum(sizes)))
-    kept = checkpoints_to_keep([path.stat().st_mtime for path in paths], sizes, budget_bytes)
-    for index, path in enumerate(paths):
-        if index not in kept:
-            shutil.rmtree(path, ignore_errors=True)
-
-
-def checkpoint_bytes(path: Path) -> int:
-    return sum(file.stat().st_size for file in path.iterdir())
+    needed = _new_bytes(store, states)
+    if not garbage.has_room(store, needed):
+        raise DiskFull(f"the disk of {store.folder} has no room for {format_bytes(needed)}", do="free some disk space")
+    garbage.make_room(store, needed)

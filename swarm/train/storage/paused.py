@@ -33,10 +33,10 @@ from swarm.codec.quantise import QuantisedVector
 from swarm.errors import HomeError
 from swarm.host import operations
 from swarm.host.files import atomic_write, remove_file, remove_folder, sync_folder, when_not_in_use
-from swarm.host.store.checkpoints import MANIFEST
 from swarm.host.store.run_store import RunStore
+from swarm.store.references import MANIFEST
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
-from swarm.train.storage import state_file
+from swarm.train.storage import tensor_file
 
 
 class Snapshot(NamedTuple):
@@ -209,7 +209,7 @@ class PausedState:
             return
         dtype = torch.bfloat16 if work.drift.numel() > vectors.SMALL_VALUES else torch.float32
         path = self._drift_path(index, work.tokens)
-        sha256 = state_file.write_tensors(path, {"drift": work.drift}, {}, lazy_dtype=dtype)
+        sha256 = tensor_file.write_hashed(path, {"drift": work.drift}, lazy_dtype=dtype)
         with self._lock:
             entry = _Fragment(base=work.base, drift_sha256=sha256, **dict(self._pending(index, work)))
             if earlier is not None:
@@ -222,7 +222,7 @@ class PausedState:
 
     def _save_optimizer(self, index: int, optimizer: FragmentOptimizer) -> None:
         tensors = {f"optimizer-{number}": tensor for number, tensor in enumerate(optimizer.state())}
-        sha256 = state_file.write_tensors(self._optimizer_path(index), tensors, {})
+        sha256 = tensor_file.write_hashed(self._optimizer_path(index), tensors)
         with self._lock:
             entry = self._manifest.fragments[index]
             entry.sha256, entry.steps = sha256, optimizer.steps
@@ -264,13 +264,13 @@ class PausedState:
         return self._folder / f"fragment-{index:03d}.safetensors"
 
 
-def _verified_tensors(path: Path, sha256: str) -> dict[str, state_file.StoredTensor]:
-    if state_file.sha256(path) != sha256:
+def _verified_tensors(path: Path, sha256: str) -> dict[str, tensor_file.StoredTensor]:
+    if tensor_file.sha256(path) != sha256:
         raise SafetensorError("it does not match its hash")
-    return state_file.stored_tensors(path)
+    return tensor_file.stored_tensors(path)
 
 
-def _copy_state(file: Mapping[str, state_file.StoredTensor], state: list[torch.Tensor]) -> bool:
+def _copy_state(file: Mapping[str, tensor_file.StoredTensor], state: list[torch.Tensor]) -> bool:
     """Copy an optimizer's tensors from an open file. False: they have other shapes or types, and nothing was copied."""
     names, found = [f"optimizer-{number}" for number in range(len(state))], file.keys()
     if set(names) != {name for name in found if name.startswith("optimizer-")}:

@@ -31,7 +31,7 @@ class Saver:
         self.paused = paused
         self.is_saved = False
         """Whether training has stopped, and the end of this process would lose nothing"""
-        self._folder = store.checkpoints
+        self._store = store
         self._position = position
         self._lock = threading.Lock()
         self._has_warned = False
@@ -76,7 +76,7 @@ class Saver:
     def _write(self, averager: Averager, states: list[GlobalState] | None = None, *, is_regular: bool = False) -> None:
         fragments = averager.context.run.fragments
         self.autosave.write(
-            self._folder, averager, self._position, num_fragments=fragments, is_regular=is_regular, states=states
+            self._store, averager, self._position, num_fragments=fragments, is_regular=is_regular, states=states
         )
 
     def _warn(self, averager: Averager, error: HomeError) -> None:

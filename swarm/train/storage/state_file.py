@@ -1,21 +1,15 @@
-"""The global state of one fragment in one safetensors file, wherever a peer stores it. All tensors are fp32.
+"""Converts between a global state and its object (store/state_file.py).
 
-    {"__metadata__": {"fragment": "3", "version": "42", "tokens": "1200000", "digest": "9f86d0...", "roll": "[...]",
-                   "credit": "{...}", "course": "{...}"},
-     "weights": ..., "buffer-0": ...}
-
-Writing goes window by window, so that it needs no memory. Reading maps the file, or leaves the vectors in it to be read
-by range. The digest is computed from what was read, and compared.
+Reading maps the file, or leaves the vectors in it to be read by range. The digest is computed from what was read, and
+compared, so that a flipped bit never gets into the swarm.
 """
 
 import contextlib
-import hashlib
+import errno
 import json
 import os
-import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -23,53 +17,153 @@ from safetensors import SafetensorError, safe_open
 from swarm.averaging.state import contributor_history, credit, vectors
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import GlobalState, stored_state
+from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_store import StateStore
-from swarm.averaging.state.vectors import LazyVector, Vector, bytes_of
-from swarm.errors import BadMessage, StateError
-from swarm.host import operations
-from swarm.host.blobs import LazyBytes, open_blob
-from swarm.host.files import TENSOR_BACKEND, atomic_write, replace_path
-from swarm.host.hardware.write_budget import ALL_WRITES
-from swarm.host.safetensors_header import dtype_code, encode_header, read_header
-from swarm.host.store.states import MAX_HEADER_BYTES, StoredState
-from swarm.host.store.states import sha256 as sha256
-from swarm.model.weights.stored_tensor import torch_dtype
+from swarm.averaging.state.vectors import Vector, bytes_of
+from swarm.errors import HomeError
+from swarm.host.blobs import open_blob
+from swarm.host.files import TENSOR_BACKEND, replace_path, sync_folder
+from swarm.host.hardware.retention import FILE_RETENTION
+from swarm.host.store.entries import UNREADABLE
 from swarm.network.wire import records
 from swarm.network.wire.records import Tip
+from swarm.store.garbage import RunObjects
+from swarm.store.models import StoredModel
+from swarm.store.objects import partial_name, state_name
+from swarm.store.pull import InFile
+from swarm.store.state_file import (
+    MAX_HEADER_BYTES,
+    MORE_CREDIT,
+    StoredState,
+    credit_check,
+    is_intact,
+    vector_names,
+)
+from swarm.train.storage.tensor_file import file_pieces, write_tensors
 
 LONG_CONTROL_BYTES = 12 * 1024
 """Beside a longer control state, as in a large swarm, the header has room for less of the credit table"""
-MORE_CREDIT = "more-credit"
-"""a tensor of bytes: the part of the credit table for which the header has no room"""
 
 
-def file_bytes(numel: int, num_buffers: int) -> int:
-    """The most that a file takes whose vectors have `numel` values."""
-    return 4 * numel * (1 + num_buffers) + MAX_HEADER_BYTES
-
-
-def write_state(path: Path, state: GlobalState) -> str:
-    """Write a state, the whole file or nothing, and return the SHA-256 of the file. If the state is in a file already,
-    that gets a hard link instead. Raises HomeError."""
-    temporary = path.with_name(f".{path.name}.tmp")
-    with contextlib.suppress(OSError, StateError):  # the file is gone, or the file system has no hard links
-        if (saved := saved_file(state)) and read_tip(saved[0])[1].digest == state.digest:
-            os.link(saved[0], temporary)
-            replace_path(temporary, path)
-            return saved[1]
-    return write_tensors(path, *_content(state))
-
-
-def saved_file(state: GlobalState) -> tuple[Path, str] | None:
-    """The path and the SHA-256 of a file to which another one can link, if the state is in files."""
+def write_state(path: Path, state: GlobalState) -> None:
+    """Write a state, the whole file or nothing, unless the file has it already. Raises HomeError."""
     source = state.source
-    return None if source is None or source.has_changed else source.saved.get(state.digest)
+    is_its_source = (
+        source is not None and not (source.num_steps or source.has_changed) and source.file_name == str(path)
+    )
+    if not (path.exists() if is_its_source else is_intact(path, state.digest, again=True)):
+        write_tensors(path, *_content(state))
 
 
-def complete_state(path: Path, state: GlobalState) -> None:
-    """Finish a file that has the state's vectors after `MAX_HEADER_BYTES`. Raises OSError."""
+def rebase(state: GlobalState, path: Path) -> None:
+    """Let a state that reads from files read from this one, which has all of it. Raises one of `UNREADABLE`."""
+    if state.source is not None:
+        state.source.rebase(_open_vectors(StoredState.read(path)), str(path))
+
+
+def read_state(stored: StoredState, *, numel: int, num_buffers: int, store: StateStore | None = None) -> GlobalState:
+    """Read a state in the form that `store` holds; by default it is mapped. Raises one of `UNREADABLE`."""
+    if stored.sizes != [4 * numel] * (1 + num_buffers):
+        raise ValueError(f"{stored.path.name} belongs to another model")
+    if store is not None and store.reads_by_range:
+        weights, *buffers = stored_state(stored.fragment, _open_vectors(stored), str(stored.path)).vectors
+    else:
+        weights, *buffers = _map_vectors(stored)
+    history = contributor_history.from_json(json.loads(stored.metadata.get("roll", "[]")))
+    credited = credit.agreed_credit(_credit_tables(stored), history, stored.tokens)
+    state = GlobalState(
+        stored.fragment, stored.version, stored.tokens, weights, tuple(buffers), history, credited, read_control(stored)
+    )
+    if state.digest != stored.digest:
+        raise ValueError(f"{stored.path.name} does not contain the expected state")
+    return state
+
+
+def read_control(stored: StoredState) -> ControlState:
+    """Raises one of `UNREADABLE`."""
+    return records.parse(ControlState, json.loads(stored.metadata.get("course", "{}")))
+
+
+class StateReader:
+    """Loads the states of a stored model while store/models.py verifies them."""
+
+    def __init__(self, numels: Mapping[int, int], num_buffers: int, store: StateStore | None = None) -> None:
+        """`numels`: fragment -> length of its flat vector. `store` is that of a peer that trains them; without one, the
+        size of the model decides."""
+        self.numels = numels
+        self._num_buffers = num_buffers
+        self._store = store or StateStore.for_reading(numels)
+        self._states: dict[str, GlobalState] = {}
+
+    def read(self, stored: StoredState) -> GlobalState:
+        """Raises one of `UNREADABLE`."""
+        if stored.digest not in self._states:
+            numel = self.numels[stored.fragment]
+            state = read_state(stored, numel=numel, num_buffers=self._num_buffers, store=self._store)
+            self._states[stored.digest] = state
+        return self._states[stored.digest]
+
+    def states(self, model: StoredModel) -> list[GlobalState]:
+        return list(map(self.read, model.states))
+
+
+class SavedFiles(SavedStates):
+    objects: RunObjects
+
+    def tips(self, fragment: int) -> list[Tip]:
+        states = [self._header(self.objects.path(digest)) for digest in sorted(self.objects.in_use())]
+        return [state.tip for state in states if state is not None and state.fragment == fragment]
+
+    def open(self, like: GlobalState, digest: str) -> GlobalState | None:
+        stored = self._header(self.objects.path(digest)) if digest in self.objects.in_use() else None
+        if stored is not None and (stored.fragment, stored.digest) == (like.fragment, digest):
+            with contextlib.suppress(*UNREADABLE):
+                shape = {"numel": like.weights.numel(), "num_buffers": len(like.buffers)}
+                return read_state(stored, store=StateStore(FILE_RETENTION), **shape)
+        return None
+
+    def save(self, state: GlobalState) -> GlobalState:
+        if saved := self.open(state, state.digest):
+            return saved
+        if not self.objects.spool.has_room(state.num_bytes):
+            raise OSError(errno.ENOSPC, "the disk is nearly full")
+        self._write(state)
+        if saved := self.open(state, state.digest):
+            return saved
+        raise OSError(errno.EIO, "the file is damaged")
+
+    def file_for(self, digest: str) -> InFile:
+        if (stored := self._header(self.objects.path(digest))) is not None:
+            return InFile(self.objects.spool, state_name(digest), stored.spans[0].start)
+        return InFile(self.objects.spool, partial_name(digest), MAX_HEADER_BYTES)
+
+    def complete(self, file: InFile, state: GlobalState) -> None:
+        path = self.objects.path(state.digest)
+        if file.name == path.name:
+            sync_folder(path)
+            self._write(state)  # if the damage was in its header
+        else:
+            _add_header(path.with_name(file.name), state)
+            replace_path(path.with_name(file.name), path)
+            sync_folder(path.parent)
+        rebase(state, path)
+
+    def _write(self, state: GlobalState) -> None:
+        try:
+            write_state(self.objects.path(state.digest), state)
+        except HomeError as error:
+            raise OSError(errno.EIO, error.summary) from None
+
+    def _header(self, path: Path) -> StoredState | None:
+        with contextlib.suppress(*UNREADABLE):
+            return StoredState.read(path)
+        return None
+
+
+def _add_header(path: Path, state: GlobalState) -> None:
+    """Finish a file that has the state's vectors after `MAX_HEADER_BYTES`."""
     tensors, metadata = _content(state)
-    header = bytes(next(_pieces(tensors, metadata, torch.float32)))[8:].ljust(MAX_HEADER_BYTES - 8)
+    header = bytes(next(file_pieces(tensors, metadata)))[8:].ljust(MAX_HEADER_BYTES - 8)
     with path.open("r+b") as file:
         file.truncate(MAX_HEADER_BYTES + state.num_bytes)
         file.write(len(header).to_bytes(8, "little") + header)
@@ -78,24 +172,10 @@ def complete_state(path: Path, state: GlobalState) -> None:
             file.write(bytes_of(tensors[MORE_CREDIT][:]))
         file.flush()
         os.fsync(file.fileno())
-    if state.source is not None:
-        note_file(state, path, sha256(path))
-
-
-def note_file(state: GlobalState, path: Path, file_hash: str) -> None:
-    """Record that this file has the state, for `saved_file`."""
-    if state.source is not None:
-        state.source.saved[state.digest] = path, file_hash
-
-
-def rebase(state: GlobalState, path: Path) -> None:
-    """Let a state that reads from files read from this one, which has all of it. Raises one of `UNREADABLE`."""
-    if state.source is not None:
-        state.source.rebase(open_vectors(path), str(path))
 
 
 def _content(state: GlobalState) -> tuple[dict[str, Vector], dict[str, str]]:
-    tensors = {"weights": state.weights, **{f"buffer-{i}": buffer for i, buffer in enumerate(state.buffers)}}
+    tensors = dict(zip(vector_names(len(state.buffers)), state.vectors, strict=True))
     said = {
         "fragment": f"{state.fragment}",
         "version": f"{state.version}",
@@ -109,6 +189,7 @@ def _content(state: GlobalState) -> tuple[dict[str, Vector], dict[str, str]]:
         is_crowded = len(control) > LONG_CONTROL_BYTES
         page, rest = credit.split_credit(state.credit, credit.MAX_LISTED // (4 if is_crowded else 1))
         said["credit"] = json.dumps(page, separators=(",", ":"))
+        said["credit_check"] = credit_check(said["credit"], rest)
         if rest:
             tensors[MORE_CREDIT] = torch.frombuffer(bytearray(rest), dtype=torch.uint8)
     if control:
@@ -116,134 +197,23 @@ def _content(state: GlobalState) -> tuple[dict[str, Vector], dict[str, str]]:
     return tensors, said
 
 
-def write_tensors(
-    path: Path, tensors: Mapping[str, Vector], metadata: Mapping[str, str], *, lazy_dtype: torch.dtype = torch.float32
-) -> str:
-    """Write tensors of any device as in `write_state`, and lazy vectors in `lazy_dtype`. Unlike safetensors' own
-    writer, this copies only a window to main memory at a time."""
-    digest = hashlib.sha256()
-
-    def hashed() -> Iterator[bytes | memoryview]:
-        for piece in _pieces(tensors, metadata, lazy_dtype):
-            digest.update(piece)
-            ALL_WRITES.record(memoryview(piece).nbytes)
-            yield piece
-            operations.advance(memoryview(piece).nbytes, operations.WRITTEN)
-
-    atomic_write(path, hashed())
-    return digest.hexdigest()
+def _open_vectors(stored: StoredState) -> list[Vector]:
+    """The file may be deleted while they live."""
+    blob = open_blob(stored.path)
+    return [vectors.stored(blob, span.start, len(span) // 4) for span in stored.spans]
 
 
-class StoredTensor(NamedTuple):
-    data: LazyBytes
-    dtype: torch.dtype
-    shape: tuple[int, ...]
-
-    def copy_to(self, target: torch.Tensor) -> None:
-        """Copy it window by window to a tensor of the same shape and type."""
-        flat = target.reshape(-1)
-        size = self.dtype.itemsize
-        for start, end in vectors.windows(len(flat)):
-            flat[start:end].copy_(torch.frombuffer(bytearray(self.data[start * size : end * size]), dtype=self.dtype))
-        if not target.is_contiguous():
-            target.copy_(flat.view_as(target))
-
-
-def stored_tensors(path: Path) -> dict[str, StoredTensor]:
-    """The tensors of a verified file from `write_tensors`, without reading them. Raises OSError."""
-    blob = open_blob(path)
-
-    def bytes_at(span: range) -> LazyBytes:
-        return LazyBytes(len(span), lambda size, offset: blob.read(size, span.start + offset))
-
-    return {
-        name: StoredTensor(bytes_at(entry.span), torch_dtype(entry), entry.shape)
-        for name, entry in read_header(path).tensors.items()
-    }
-
-
-def open_vectors(path: Path) -> list[LazyVector]:
-    """The weights and buffers in a state's file, which may be deleted while they live. Raises one of `UNREADABLE`."""
-    blob = open_blob(path)
-    return [vectors.stored(blob, span.start, len(span) // 4) for span in StoredState.read(path).spans]
-
-
-def read_state(
-    path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: int, store: StateStore | None = None
-) -> GlobalState:
-    """Read a state in the form that `store` holds; by default it is mapped. Raises StateError where it is not the one
-    with this tip or has another shape, and OSError."""
-    by_range = store is not None and store.reads_by_range
-    if not path.is_file():
-        raise FileNotFoundError(f"there is no {path.name}")
-    malformed = SafetensorError, OverflowError, MemoryError, ValueError, KeyError, TypeError, RecursionError, BadMessage
-    with (
-        contextlib.suppress(*malformed),
-        safe_open(path, "pt", backend="pread" if by_range else TENSOR_BACKEND) as file,
-    ):
-        names = ["weights", *(f"buffer-{i}" for i in range(num_buffers))]
-        if all(one.get_dtype() == "F32" and one.get_shape() == [numel] for one in map(file.get_slice, names)):
-            if by_range:
-                weights, *buffers = stored_state(fragment, open_vectors(path)[: len(names)], str(path)).vectors
-            else:
-                weights, *buffers = map(file.get_tensor, names)
-            said = file.metadata() or {}
-            found = file.keys()
-            rest = file.get_tensor(MORE_CREDIT).flatten().view(torch.uint8) if MORE_CREDIT in found else None
-            listed = contributor_history.from_json(json.loads(said.get("roll", "[]")))
-            credited = credit.agreed_credit(_credit_tables(said.get("credit"), rest), listed, tip.tokens)
-            control = records.parse(ControlState, json.loads(said.get("course", "{}")))
-            state = GlobalState(fragment, tip.version, tip.tokens, weights, tuple(buffers), listed, credited, control)
-            if state.digest == tip.digest:
-                return state
-    raise StateError(f"{path.name} does not contain the expected state")
-
-
-def _credit_tables(said: str | None, rest: torch.Tensor | None) -> list[credit.Credit]:
-    """The table in a file, if it has a valid one. The state is as good without it."""
-    with contextlib.suppress(ValueError, RecursionError, BadMessage):
-        more = b"" if rest is None else rest.numpy().tobytes()
-        return [credit.parse_credit(json.loads(said), more)] if said is not None else []
-    return []
-
-
-def read_tip(path: Path) -> tuple[int, Tip]:
-    """The fragment and tip that a file says it has. Reads only its first bytes. Raises StateError, OSError."""
-    with _metadata(path) as said:
-        tip = {"version": int(said["version"]), "tokens": int(said["tokens"]), "digest": said["digest"]}
-        return int(said["fragment"]), records.parse(Tip, tip)
-
-
-def read_control(path: Path) -> ControlState:
-    """The control state that a file says its state has. Raises like `read_tip`."""
-    with _metadata(path) as said:
-        return records.parse(ControlState, json.loads(said.get("course", "{}")))
-
-
-@contextlib.contextmanager
-def _metadata(path: Path) -> Iterator[dict[str, str]]:
+def _map_vectors(stored: StoredState) -> list[Vector]:
     try:
-        yield read_header(path, MAX_HEADER_BYTES).metadata
-    except ValueError, KeyError, TypeError, RecursionError, BadMessage:
-        raise StateError(f"{path.name} has no valid state metadata") from None
+        with safe_open(stored.path, "pt", backend=TENSOR_BACKEND) as file:
+            return [file.get_tensor(name) for name in vector_names(len(stored.spans) - 1)]
+    except SafetensorError as error:
+        raise ValueError(f"{stored.path.name} is malformed: {error}") from None
 
 
-def _pieces(
-    tensors: Mapping[str, Vector], metadata: Mapping[str, str], lazy_dtype: torch.dtype
-) -> Iterator[bytes | memoryview]:
-    dtypes = {name: one.dtype if isinstance(one, torch.Tensor) else lazy_dtype for name, one in tensors.items()}
-    aligned = sorted(tensors.items(), key=lambda item: -dtypes[item[0]].itemsize)
-    entries = []
-    for name, tensor in aligned:
-        shape = tuple(tensor.shape) if isinstance(tensor, torch.Tensor) else (tensor.numel(),)
-        entries.append((name, dtype_code(dtypes[name]), shape, tensor.numel() * dtypes[name].itemsize))
-    yield encode_header(entries, metadata)
-    for name, tensor in aligned:
-        flat = tensor.detach().reshape(-1) if isinstance(tensor, torch.Tensor) else tensor
-        for start, end in vectors.windows(flat.numel()):
-            yield bytes_of(flat[start:end].to("cpu", dtypes[name]))
-
-
-def free_bytes(folder: Path) -> int:
-    """Free bytes of the disk that a folder is on, for this user."""
-    return shutil.disk_usage(folder).free
+def _credit_tables(stored: StoredState) -> list[credit.Credit]:
+    """The table in a file, if it has a valid one. The state is as good without it."""
+    with contextlib.suppress(*UNREADABLE):
+        page, rest = stored.read_credit()
+        return [credit.parse_credit(json.loads(page), rest)]
+    return []

@@ -1,6 +1,5 @@
 """Newcomers get a base that is in Apple's GPU from its file, since only the training thread may use that device."""
 
-import asyncio
 import dataclasses
 
 import pytest
@@ -22,9 +21,9 @@ def test_a_base_is_read_without_the_device(meter, tmp_path, monkeypatch):
     file, _ = cache.find(digest=held.base_digests[0])
     for name, tensor in frozen_tensors(held.model):
         with meter.measure() as used:
-            chunk = asyncio.run(BaseReader(lambda fragment: file).read(0, name, tensor, slice(2, 9), torch.bfloat16))
+            chunk = BaseReader(lambda fragment: file).read(0, name, tensor, slice(2, 9), torch.bfloat16)
         assert chunk == tensor.cpu().view(-1)[2:9].bfloat16().view(torch.uint8).numpy().tobytes()
         assert not used.launches
     file.unlink()
     with pytest.raises(PeerRefused):
-        asyncio.run(BaseReader(lambda fragment: file).read(0, name, tensor, slice(2, 9), torch.bfloat16))
+        BaseReader(lambda fragment: file).read(0, name, tensor, slice(2, 9), torch.bfloat16)

@@ -11,6 +11,7 @@ import torch
 from simulators.faults.scenario import KEYS
 from swarm.errors import BadMessage
 from swarm.network.wire.records import Tip
+from swarm.store.state_file import StoredState
 from swarm.train.storage import state_file
 from swarm.train.storage.amendment_file import KeptVersion, next_amendment
 from tests.unit.averaging.live_swarm import OWNER, STEP_TOKENS, applier_of, play_live, state_of
@@ -50,10 +51,7 @@ def test_a_change_holds_from_one_version_and_reaches_a_peer_that_was_away(tmp_pa
         assert back.averager.context.amendments.newest == other.averager.context.amendments.newest
 
         state_file.write_state(tmp_path / "state", state)
-        _, tip = state_file.read_tip(tmp_path / "state")
-        read = state_file.read_state(
-            tmp_path / "state", fragment=0, tip=tip, numel=state.weights.numel(), num_buffers=0
-        )
+        read = state_file.read_state(StoredState.read(tmp_path / "state"), numel=state.weights.numel(), num_buffers=0)
         assert read.control == state.control
 
     play_live(scenario)

@@ -127,7 +127,7 @@ def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: li
         async def watched(*arguments: object) -> object:
             seen.append((newcomer.averager.held(), newcomer.averager.tips()[2], newcomer.averager.pending()[2]))
             with pytest.raises(Exception, match="still downloading fragment 2"):
-                await newcomer.methods["state"](None, {"fragment": 2}, b"")  # type: ignore[arg-type]
+                await newcomer.methods["manifest"](None, {"fragment": 2}, b"")  # type: ignore[arg-type]
             newcomer.averager.trained_fragment(2, 100)
             return await chunk(*arguments)  # type: ignore[arg-type]
 

@@ -23,7 +23,7 @@ from tests.unit.averaging.partial import LAYOUTS, fragment_of, make_world, tip_i
 MakeRun = Callable[..., RunConfig]
 Scenario = Callable[[list[Peer]], Coroutine[Any, Any, None]]
 
-BY_FRAGMENT = ("push", "resend", "reduce", "reduced", "abort", "commits", "state", "chunk", "knows")
+BY_FRAGMENT = ("push", "resend", "reduce", "reduced", "abort", "commits", "manifest", "chunk", "knows")
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_the_final_states_of_a_result_are_served(run_scenario: Callable[[Scenari
     async def scenario(peers: list[Peer]) -> None:
         [state] = peers[0].averager.states()
         await ResultServer.create(peers[0].averager.context, Checkpoint([state]), [])
-        _, hashes = await ask(peers[0], "state", {"fragment": 0, "digest": state.digest})
+        _, hashes = await ask(peers[0], "manifest", {"fragment": 0, "digest": state.digest})
         assert hashes == state.chunk_hashes
 
     run_scenario(scenario)
@@ -87,7 +87,7 @@ def test_joining_peer_refuses_with_that_reason(run_scenario: Callable[[Scenario]
         peers[0].averager.is_serving = False
         for index in range(3):
             with pytest.raises(PeerRefused, match="still joining"):
-                await ask(peers[0], "state", {"fragment": index})
+                await ask(peers[0], "manifest", {"fragment": index})
 
     run_scenario(scenario)
 
@@ -96,8 +96,8 @@ def test_a_fragment_in_the_middle_of_its_download_is_not_given(run_scenario: Cal
     async def scenario(peers: list[Peer]) -> None:
         fragment_of(peers[1], 1)._lifecycle = Lifecycle.JOINING
         with pytest.raises(PeerRefused, match="still downloading fragment 1"):
-            await ask(peers[1], "state", {"fragment": 1})
-        header, _ = await ask(peers[1], "state", {"fragment": 0})
+            await ask(peers[1], "manifest", {"fragment": 1})
+        header, _ = await ask(peers[1], "manifest", {"fragment": 0})
         assert header == {"version": 0, "tokens": 0, "roll": []}, "the others are given meanwhile"
 
     run_scenario(scenario)
@@ -106,7 +106,7 @@ def test_a_fragment_in_the_middle_of_its_download_is_not_given(run_scenario: Cal
 def test_each_holder_gives_the_fragment_that_was_asked_for(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         for peer, index in ((peers[0], 0), (peers[1], 0), (peers[1], 1), (peers[2], 1), (peers[2], 2), (peers[3], 2)):
-            _, hashes = await ask(peer, "state", {"fragment": index})
+            _, hashes = await ask(peer, "manifest", {"fragment": index})
             state = fragment_of(peer, index).ledger.state
             assert hashes == state.chunk_hashes and state.weights.numel() == LAYOUTS[index].numel
             tip = tip_in(peer, index)
@@ -176,7 +176,7 @@ def test_the_largest_fragment_held_bounds_what_others_may_send(run_scenario: Cal
             peer.register_handler = note  # type: ignore[assignment]
             peer.averager._handlers.register()
             assert bounds["push"] == bounds["reduced"] == 4 * LAYOUTS[largest].numel + 1024
-            assert bounds["open"] == bounds["state"] == 0
+            assert bounds["open"] == bounds["commits"] == 0
 
     run_scenario(scenario)
 

@@ -13,15 +13,18 @@ from simulators.simulated_swarm import Peer
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
+from swarm.train.storage.state_file import StateReader
+from swarm.train.storage.tensor_file import sha256
 from tests.unit.averaging.four_peers import RunScenario, open_round
 
 
 def saved_and_read(folder: Path, commits: dict[int, list[Commit]]) -> tuple[Path, Callable[[], Checkpoint | None]]:
     states = [GlobalState(index, 4, 100, torch.zeros(256), (torch.ones(256),)) for index in (0, 1)]
-    path = checkpoint.write_checkpoint(folder, Checkpoint(states, commits=commits), num_fragments=2)
-    return path, lambda: checkpoint.load_newest(folder, numels={0: 256, 1: 256}, num_fragments=2, num_buffers=1)
+    path = checkpoint.write_checkpoint(RunStore(folder), Checkpoint(states, commits=commits), num_fragments=2)
+    return path, lambda: checkpoint.load_newest(RunStore(folder), StateReader({0: 256, 1: 256}, 1), num_fragments=2)
 
 
 def test_commits_come_back_with_the_checkpoint(tmp_path: Path, signed_commit: Callable[..., Commit]) -> None:
@@ -46,7 +49,7 @@ def test_state_restores_without_its_commits(tmp_path: Path, signed_commit: Calla
     else:
         file.write_bytes(b'[{"opening": 3}]')
         manifest = json.loads((path / "manifest.json").read_text())
-        manifest["files"][file.name] = checkpoint.state_file.sha256(file)
+        manifest["files"][file.name] = sha256(file)
         (path / "manifest.json").write_text(json.dumps(manifest))
     found = read()
     assert found is not None and found.commits == {0: [], 1: []} and [s.version for s in found.states] == [4, 4]

@@ -18,11 +18,16 @@ from swarm.averaging.state.global_state import initial_state, initial_state_from
 from swarm.averaging.state.state_store import StateStore
 from swarm.errors import HomeError, StateError
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION, MINIMAL_RETENTION
-from swarm.host.store.states import StoredState
-from swarm.train.storage import autosave, checkpoint, state_file
+from swarm.host.store.run_store import RunStore
+from swarm.host.store.transaction import numbered_folders
+from swarm.store import garbage
+from swarm.store.state_file import StoredState
+from swarm.train.storage import autosave, checkpoint
 from swarm.train.storage.autosave import Autosave
+from swarm.train.storage.state_file import StateReader
 from tests.seeds import some
 from tests.unit.averaging.live_swarm import applier_of, play_live, state_of, warnings_of
+from tests.unit.store.support import file_of
 
 FINE_TUNE = {"adaptive": True, "tokens_per_round": 400, "join": "invite"}
 LOOKAHEAD = {**FINE_TUNE, "long_run": True, "lookahead": True, "bits": 1, "warm_steps": 0}
@@ -53,12 +58,14 @@ async def reach(peer, version):
 
 
 def save(peer, folder):
-    Autosave(peer.events.append, store=StateStore(FILE_RETENTION)).write(folder, peer.averager, dict, num_fragments=1)
+    Autosave(peer.events.append, store=StateStore(FILE_RETENTION)).write(
+        RunStore(folder), peer.averager, dict, num_fragments=1
+    )
 
 
 def load(folder):
     store = StateStore(FILE_RETENTION)
-    found = checkpoint.load_newest(folder, numels={0: LAYOUTS[0].numel}, num_fragments=1, num_buffers=0, store=store)
+    found = checkpoint.load_newest(RunStore(folder), StateReader({0: LAYOUTS[0].numel}, 0, store), num_fragments=1)
     return found.states[0]
 
 
@@ -143,12 +150,11 @@ def test_a_checkpoint_replaces_the_results_and_is_written_once(tmp_path, no_auto
         save(peer, tmp_path)
         save(peer, tmp_path)
         assert state.source.num_steps == 0 and not saving.is_due(peer.averager)
-        first, second = tmp_path.glob("*/*.safetensors")
-        assert first.samefile(second) and load(tmp_path).digest == state.digest
+        first, second = map(file_of, tmp_path.glob("checkpoints/*"))
+        assert first == second and load(tmp_path).digest == state.digest
         await reach(peer, 4)
         assert results and results.keys().isdisjoint(peer.disk.spool.sizes("result-"))
         first.unlink()
-        second.unlink()
         assert state.weights[:].equal(weights)
 
     play_live(scenario, **PLAIN)
@@ -171,7 +177,7 @@ def test_a_full_disk_loses_neither_a_version_nor_the_drift(tmp_path, no_autosave
                     peer.disk.spool, "write", lambda name, data, at=prefix: (fail if at in name else write)(name, data)
                 )
                 await asyncio.sleep(15)
-        for target, replacement in ((f"{state_file.__name__}.free_bytes", lambda folder: 0), ("os.fsync", fail)):
+        for target, replacement in ((f"{garbage.__name__}.free_bytes", lambda folder: 0), ("os.fsync", fail)):
             with monkeypatch.context() as patch:
                 patch.setattr(target, replacement)
                 with pytest.raises(HomeError, match="was not written"):
@@ -205,7 +211,7 @@ def test_a_damaged_file_is_noticed_and_the_state_downloaded(tmp_path, no_autosav
         with pytest.raises(StateError):
             save(peer, tmp_path)
         assert any("was not written" in text and "damaged" in text for text in warnings_of(peer))
-        assert len(checkpoint.all_checkpoints(tmp_path)) == 1
+        assert len(numbered_folders(tmp_path / "checkpoints")) == 1
         await asyncio.sleep(30)
         await swarm.settle()
         assert any("changed on disk" in text for text in warnings_of(peer))
@@ -246,7 +252,7 @@ def test_damage_at_a_lone_peer_gets_no_valid_hash(tmp_path, no_autosave, rounds_
         await reach(peer, 2)
         save(peer, tmp_path)
         await reach(peer, 2 + rounds_before)
-        path = max(tmp_path.glob("*/*.safetensors"))
+        path = file_of(max(tmp_path.glob("checkpoints/*")))
         with path.open("r+b") as file:
             file.seek(StoredState.read(path).spans[0].start + 4 * 600)
             file.write(damage)
@@ -255,18 +261,18 @@ def test_damage_at_a_lone_peer_gets_no_valid_hash(tmp_path, no_autosave, rounds_
         assert [text for text in warnings_of(peer) if f"{path} is damaged" in text and "intact checkpoint" in text]
         with pytest.raises(StateError):
             save(peer, tmp_path)
-        assert len(checkpoint.all_checkpoints(tmp_path)) == 2 and load(tmp_path).digest == intact
+        assert len(numbered_folders(tmp_path / "checkpoints")) == 2 and load(tmp_path).digest == intact
 
     play_live(scenario, **PLAIN)
 
 
 def test_space_that_is_freed_late_costs_no_second_checkpoint(tmp_path, monkeypatch):
-    state = initial_state(0, torch.ones(2**12), 1)
-    for _ in range(3):
-        checkpoint.write_checkpoint(tmp_path, checkpoint.Checkpoint([state]), num_fragments=1, keep=None)
-    monkeypatch.setattr(state_file, "free_bytes", lambda folder: state.num_bytes // 2)
-    autosave._require_room(tmp_path, [state])
-    assert len(checkpoint.all_checkpoints(tmp_path)) == 2
+    *saved, state = (initial_state(0, torch.full([2**12], float(number)), 1) for number in range(4))
+    for one in saved:
+        checkpoint.write_checkpoint(RunStore(tmp_path), checkpoint.Checkpoint([one]), num_fragments=1)
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: state.num_bytes // 2)
+    autosave._require_room(RunStore(tmp_path), [state])
+    assert len(numbered_folders(tmp_path / "checkpoints")) == 2
 
 
 def test_older_checkpoints_give_way_to_the_results_of_the_next_rounds(tmp_path, no_autosave, monkeypatch):
@@ -278,7 +284,7 @@ def test_older_checkpoints_give_way_to_the_results_of_the_next_rounds(tmp_path, 
             files = {path.stat().st_ino for path in tmp_path.glob("*/*.safetensors")}
             return disk_bytes - len(files) * state_of(peer).num_bytes
 
-        monkeypatch.setattr(state_file, "free_bytes", free_bytes)
+        monkeypatch.setattr(garbage, "free_bytes", free_bytes)
         for version in (1, 2, 3):
             await reach(peer, version)
             save(peer, tmp_path)

@@ -175,7 +175,7 @@ def test_a_version_that_a_stranger_alone_claims_moves_nobody(begin: Begin, keys:
             return donor.manifest(header.get("digest"))
 
         async def chunk(link: Any, header: dict[str, Any], body: bytes) -> tuple[dict[str, Any], bytes]:
-            return {}, donor.chunk(header["digest"], header["index"])
+            return {}, await donor.chunk(header["digest"], header["index"])
 
         async def knows(link: Any, header: dict[str, Any], body: bytes) -> tuple[dict[str, Any], bytes]:
             return {"known": header["digest"] == made_up.digest}, b""
@@ -183,7 +183,7 @@ def test_a_version_that_a_stranger_alone_claims_moves_nobody(begin: Begin, keys:
         async def commits(link: Any, header: dict[str, Any], body: bytes) -> tuple[dict[str, Any], bytes]:
             return {}, b'{"commits":[]}'
 
-        stranger.methods |= {"state": state, "chunk": chunk, "knows": knows, "commits": commits}
+        stranger.methods |= {"manifest": state, "chunk": chunk, "knows": knows, "commits": commits}
         stranger.claim = Tip(version=7, digest=made_up.digest, tokens=made_up.tokens)
         stranger.start_beating()
         assert await longest_standstill(peers, during_s=30) < STANDSTILL_S

@@ -31,10 +31,11 @@ from swarm.network.wire.keys import Keypair
 from swarm.participant.text.text_origin import prepare_shared_text, sharing_checks
 from swarm.participant.text.text_watch import TextWatch
 from swarm.train.storage.amendment_file import load_amendment, next_amendment
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
 from tests.unit.data.shared.support import LENGTH, numbered, numbers_in, rows_of
 from tests.unit.data.task_sets import write_jsonl
+from tests.unit.store.support import write_into
 
 ROWS = 300
 TOTAL_TOKENS = 3 * ROWS * LENGTH
@@ -66,7 +67,7 @@ class Owner:
 
     def reach(self, tokens):
         state = GlobalState(0, 1, tokens, torch.ones(256), ())
-        write_checkpoint(self.folder / "checkpoints", Checkpoint([state]), num_fragments=1)
+        write_into(self.folder / "checkpoints", Checkpoint([state]), num_fragments=1)
 
     def add(self, path, *words):
         return main(["add-text", *words, str(path), "--home", str(self.path / "home")])

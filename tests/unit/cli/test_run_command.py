@@ -34,8 +34,9 @@ from swarm.network.wire.keys import Keypair
 from swarm.participant.contacts.access_file import load_access
 from swarm.peer.group.owned_group import OwnedGroup
 from swarm.train.storage.amendment_file import load_amendment, next_amendment, save_amendment
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
 from swarm.ui.journal import json_line
+from tests.unit.store.support import write_into
 
 ADA = Keypair(bytes(32)).peer_id
 RUN = RunConfig(
@@ -79,7 +80,7 @@ def test_rollback_lists_the_kept_versions_and_names_one_by_its_digest(tmp_path, 
     assert main(command) != 0 and "no version to return to" in capsys.readouterr().err
     states = [GlobalState(0, version, 1000 * version, torch.ones(256), ()) for version in (3, 7)]
     for state in states:
-        write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
+        write_into(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
     assert main(command) == 0 and "7,000" in capsys.readouterr().out and load_amendment(RunStore(folder)) is None
     assert main([*command, "--to", "5"]) != 0 and "has 3, 7" in capsys.readouterr().err
     assert main([*command, "--to", "3"]) == 0 and load_amendment(RunStore(folder)).rollback_digests == [
@@ -104,7 +105,7 @@ def make_home_with_texts(path):
     texts = [RunText(holder=one, name=name, tokens=99, num_bytes=len(name), share=0.5) for name, one in holders.items()]
     save_amendment(RunStore(folder), next_amendment(keypair, run, None, total_tokens=10_000, texts=texts))
     state = GlobalState(0, 2, 2000, torch.ones(256), ())
-    write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
+    write_into(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
     return run, folder
 
 
@@ -176,7 +177,7 @@ def make_trained_home(path, tokens=1_000_000, **train):
     settings = {"total_tokens": 20_000_000, "warmup_tokens": 1000, "final_learning_rate": 0.0, **train}
     run, folder = make_home(path, train=TrainConfig(**settings), averaging=AveragingConfig(tokens_per_round=8192))
     state = GlobalState(0, 2, tokens, torch.ones(256), ())
-    write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
+    write_into(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
     return run, folder
 
 
@@ -271,7 +272,7 @@ def make_recipe_home(path, first=TEXT, **changes):
     train = TrainConfig(total_tokens=10_000_000, plateau=0.75, final_learning_rate=0.0)
     run, folder = make_home(path, data=None, sources=sources, phases=phases, train=train, **changes)
     state = GlobalState(0, 3, 1_500_000, torch.ones(256), ())
-    write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
+    write_into(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
     return run, RunStore(folder)
 
 

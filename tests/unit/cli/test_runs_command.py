@@ -20,7 +20,7 @@ from swarm.network.wire.keys import Keypair
 from swarm.train.storage.amendment_file import next_amendment, save_amendment
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.journal import Journal
-from tests.unit.host.store_support import write_weights
+from tests.unit.store.support import write_weights
 
 FIRST = RunConfig(
     "notes",

@@ -9,6 +9,7 @@ from swarm.errors import SwarmError
 from swarm.host import control_socket, operations
 from swarm.host.control_socket import ControlSocket, ask_peer
 from swarm.host.store.run_store import RunStore
+from swarm.store.garbage import open_objects
 
 POLLS = 20
 
@@ -57,8 +58,10 @@ def test_a_checkpoint_that_stands_still_is_named(tmp_path):
 def test_the_files_of_an_unfinished_checkpoint_are_measured(tmp_path, monkeypatch):
     monkeypatch.undo()
     store = RunStore.of(tmp_path, "run-0123456789ab")
-    folder = store.checkpoints / ".1.tmp"
-    folder.mkdir(parents=True)
+    objects = open_objects(store)
     store.config.path.touch()
-    (folder / "fragment").write_bytes(bytes(5))
-    assert control_socket._unfinished_bytes(tmp_path) == 5
+    objects.path("0" * 64).write_bytes(bytes(100))
+    with objects.writing(["1" * 64, "2" * 64]):
+        objects.path("1" * 64).write_bytes(bytes(3))
+        (store.objects / f".{objects.path('2' * 64).name}.abc.tmp").write_bytes(bytes(2))
+        assert control_socket._unfinished_bytes(tmp_path) == 5

@@ -22,14 +22,16 @@ from swarm.host import control_socket, files, processes, program, system
 from swarm.host.control_socket import SOCKET_FILE, ControlSocket, NotRunning, ask_peer
 from swarm.host.files import atomic_write
 from swarm.host.home import LONGEST_INNER_PATH, WINDOWS_PATH_CHARS, Home, HomeInUse
-from swarm.host.store.adoption import Parcel, adopt, pack
 from swarm.host.store.run_store import RunStore
 from swarm.model.export.hf_folder import new_folder
 from swarm.peer.supervision import every_gpu
-from swarm.train.storage import checkpoint
+from swarm.store import garbage
+from swarm.store.models import stored_progress
+from swarm.store.parcel import adopt
 from swarm.ui import journal
 from tests.systems import is_private
-from tests.unit.host.test_adoption import RUN, content_of, make_store
+from tests.unit.store.support import object_names, write_weights
+from tests.unit.store.test_parcel import RUN, content_of, hand_over, make_store
 
 
 @pytest.fixture(autouse=True)
@@ -102,19 +104,21 @@ def test_a_file_that_is_being_replaced_does_not_count_as_damaged(tmp_path, monke
 def test_a_model_is_adopted_while_its_folders_are_in_use(tmp_path, scanner):
     friend = make_store(tmp_path / "friend", 1000, "B")
     stores = [make_store(tmp_path / name, 400, "A") for name in ("undisturbed", "scanned")]
-    for store in stores:
-        pack(friend, RUN, friend.newest_checkpoint(RUN), Parcel(store.delivery), with_scores=True)
-    adopt(stores[0], stores[0].delivery, RUN)
+    parcels = [hand_over(friend, store) for store in stores]
+    adopt(stores[0], parcels[0], RUN)
     refused = scanner()
-    adopt(stores[1], stores[1].delivery, RUN)
-    assert refused and stores[1].progress(RUN).is_final and content_of(stores[1]) == content_of(stores[0])
+    adopt(stores[1], parcels[1], RUN)
+    assert refused and stored_progress(stores[1], RUN).is_final and content_of(stores[1]) == content_of(stores[0])
 
 
 def test_checkpoints_are_written_and_pruned_while_their_folders_are_in_use(tmp_path, scanner):
     refused = scanner()
-    for _ in range(3):
-        checkpoint.write_checkpoint(tmp_path, checkpoint.Checkpoint([]), num_fragments=1, keep=2)
-    assert refused and sorted(os.listdir(tmp_path)) == ["000002", "000003"]
+    store = RunStore(tmp_path)
+    for tokens in range(3):
+        write_weights(store.checkpoints, RUN, tokens)
+    assert garbage.drop_oldest(store)
+    assert refused and sorted(os.listdir(store.checkpoints)) == ["000002", "000003"]
+    assert len(object_names(tmp_path)) == 2 * RUN.fragments
 
 
 def test_an_export_replaces_one_that_is_in_use(tmp_path, scanner):

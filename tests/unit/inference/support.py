@@ -18,6 +18,7 @@ from swarm.inference.global_weights import GlobalWeights
 from swarm.participant.entry.run_choice import complete_run, draft_run
 from swarm.train.holding import held_model
 from swarm.train.storage import checkpoint
+from tests.unit.store.support import write_into
 
 TEXT = "The quick brown fox jumps over the lazy dog, and the dog does not mind at all. "
 GPTJ: dict[str, Any] = {
@@ -105,7 +106,7 @@ def make_home(folder: Path, found: GlobalWeights, *, fragments: int | None = Non
     with Home.open(folder) as home:
         run_folder = save_run(found.run, home)
     kept = checkpoint.Checkpoint(found.states[:fragments])
-    checkpoint.write_checkpoint(run_folder / "checkpoints", kept, num_fragments=found.run.fragments)
+    write_into(run_folder / "checkpoints", kept, num_fragments=found.run.fragments)
     return run_folder
 
 

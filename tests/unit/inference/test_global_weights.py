@@ -14,13 +14,13 @@ from swarm.events import Contributors, Warning
 from swarm.host.control_socket import ControlSocket
 from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
-from swarm.inference import global_weights, run_export
+from swarm.inference import global_weights, run_export, swarm_download
 from swarm.inference.global_weights import GlobalWeights, from_folder, from_home
 from swarm.model.export.model_card import FILE
 from swarm.network.wire.keys import Keypair, friendly_name
-from swarm.train.storage.state_file import write_state
 from swarm.ui.journal import Journal
 from tests.unit.inference.support import make_home, make_weights, moved
+from tests.unit.store.support import add_spare, file_of
 
 
 @pytest.fixture(scope="module")
@@ -89,6 +89,30 @@ def test_an_older_checkpoint_is_not_passed_off_as_the_newest(found, tmp_path, wh
         assert digests(from_folder(older, say=print, which=which)) == digests(found)
 
 
+def test_weights_that_the_peer_cannot_save_are_fetched_from_it(found, tmp_path, monkeypatch):
+    make_home(tmp_path, found)
+    newer = dataclasses.replace(found, states=[moved(state, tokens=2345) for state in found.states])
+
+    def answer(request):
+        if request["command"] == "checkpoint":
+            raise HomeError("a checkpoint was not written", why="no space left")
+        return {"run_id": found.run.run_id}
+
+    monkeypatch.setattr(Home, "join_maddrs", ["its address"])
+    monkeypatch.setattr(global_weights, "from_swarm", lambda peers, **_: newer if "its address" in peers else None)
+    with contextlib.closing(ControlSocket(tmp_path, answer)):
+        assert from_folder(tmp_path, say=print).tokens == 2345
+
+
+@pytest.mark.parametrize(("free", "place"), [(10**12, "home/cache/from-swarm"), (0, "drive/.swarm-download")])
+def test_a_download_goes_beside_the_export_if_the_home_disk_is_full(tmp_path, monkeypatch, free, place):
+    for name in "home", "drive":
+        (tmp_path / name).mkdir()
+    monkeypatch.setattr(swarm_download, "free_bytes", lambda folder: free)
+    with swarm_download.keeping_downloads(tmp_path / "drive" / "model"):
+        assert swarm_download._lasting_folder("run", 10**9, tmp_path / "home") == tmp_path / place / "run"
+
+
 def test_loading_sets_the_model_to_the_states(found: GlobalWeights, home: Path) -> None:
     again = from_folder(home, say=print)
     parameters = dict(again.load().model.named_parameters())
@@ -102,15 +126,15 @@ def test_loading_sets_the_model_to_the_states(found: GlobalWeights, home: Path) 
 
 def test_damaged_checkpoint_is_skipped_with_a_warning(found: GlobalWeights, tmp_path: Path) -> None:
     run_folder = make_home(tmp_path, found)
-    make_home(tmp_path, found)
+    make_home(tmp_path, dataclasses.replace(found, states=[moved(state, tokens=9999) for state in found.states]))
     newest = run_folder / "checkpoints" / "000002"
-    (newest / "fragment-001.safetensors").write_bytes(b"rubbish")
+    file_of(newest, 1).write_bytes(b"rubbish")
     notes: list[str] = []
     assert digests(from_folder(tmp_path, say=notes.append)) == digests(found)
     assert "000002 is damaged" in notes[0]
     with pytest.raises(StateError, match="cannot be used") as caught:
         from_folder(newest, say=print)
-    assert "hash" in caught.value.why
+    assert "safetensors" in caught.value.why
 
 
 def test_a_part_of_a_model_is_not_enough(found: GlobalWeights, tmp_path: Path) -> None:
@@ -121,9 +145,7 @@ def test_a_part_of_a_model_is_not_enough(found: GlobalWeights, tmp_path: Path) -
 
 
 def test_an_undamaged_spare_copy_completes_a_checkpoint(found: GlobalWeights, tmp_path: Path) -> None:
-    spare = make_home(tmp_path, found, fragments=1) / "spares" / "fragment-001.safetensors"
-    spare.parent.mkdir()
-    write_state(spare, found.states[1])
+    spare = add_spare(RunStore(make_home(tmp_path, found, fragments=1)), found.states[1])
     assert digests(from_folder(tmp_path, say=print)) == digests(found)
     spare.write_bytes(spare.read_bytes()[:-4] + b"flip")
     with pytest.raises(StateError, match="not the whole model"):
@@ -146,9 +168,7 @@ def test_an_outdated_spare_copy_is_replaced_or_reported(
         GlobalState(state.fragment, version, 10 * version, state.weights, state.buffers)
         for state, version in zip(found.states, (24, spare_version), strict=True)
     ]
-    spares = make_home(tmp_path, dataclasses.replace(found, states=states), fragments=1) / "spares"
-    spares.mkdir()
-    write_state(spares / "fragment-001.safetensors", states[1])
+    add_spare(RunStore(make_home(tmp_path, dataclasses.replace(found, states=states), fragments=1)), states[1])
     monkeypatch.setattr(Home, "join_maddrs", ["an address"])
     monkeypatch.setattr(global_weights, "from_swarm", from_swarm)
     notes = []

@@ -8,11 +8,13 @@ import torch
 from swarm.evaluation.online.rate_watch import MAX_CUTS, RateWatch, describe_harm
 from swarm.events import Validation
 from swarm.host.store.run_store import RunStore
+from swarm.store.references import NOT_HELD
 from swarm.train.storage.amendment_file import next_amendment
-from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, write_checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from tests.unit.averaging.live_swarm import OWNER, STEP, play_live, state_of, warnings_of
 from tests.unit.participant.test_recovery import Watched
+from tests.unit.store.support import write_into
 
 NOISE = [0.02, -0.02] * 6
 
@@ -108,7 +110,7 @@ def test_every_stage_returns_to_its_own_checkpoint(tmp_path):
         owner, friend = await begin(swarm, tmp_path, holds=[(0,), (1,)])
         starts = [state_of(owner.peer), friend.save()]
         first = Checkpoint(starts, notes=NOT_HELD)  # as the starter of a model from a folder has it
-        write_checkpoint(RunStore(owner.folder).checkpoints, first, num_fragments=2)
+        write_into(RunStore(owner.folder).checkpoints, first, num_fragments=2)
         friend.peer.training = True
         await asyncio.sleep(100)
         friend.peer.training = False

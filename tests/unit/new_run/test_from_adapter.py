@@ -16,9 +16,10 @@ from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.participant.entry.run_choice import complete_run, draft_run
 from swarm.participant.entry.run_folder import resolve_base_folder
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
 from tests.unit.inference.export.chat_models import chat_model
 from tests.unit.inference.test_peft_folders import IDS, peft_adapter
+from tests.unit.store.support import write_into
 
 
 def test_a_run_starts_from_the_adapted_model_and_another_adapter_starts_another_run(asked, tmp_path, monkeypatch):
@@ -52,7 +53,7 @@ def test_a_merged_model_is_deleted_with_its_last_run(asked, tmp_path, needed_by)
         save_run(second, home)
     if needed_by == "an adapter":
         resolve_base_folder(first, RunStore(folder), str(model))
-        write_checkpoint(folder / "checkpoints", Checkpoint([*held.states.values()]), num_fragments=first.fragments)
+        write_into(folder / "checkpoints", Checkpoint([*held.states.values()]), num_fragments=first.fragments)
         assert export.main(["out", "--adapter", "--home", config.home, "--run-id", first.run_id]) == 0
     elif needed_by:
         file.write_text(file.read_text() + "# mine\n")

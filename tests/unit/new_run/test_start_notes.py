@@ -23,7 +23,7 @@ from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.new_run.start_notes import start_notes
 from swarm.peer.options.peer_options import parse_peer_config
-from tests.unit.host.store_support import write_weights
+from tests.unit.store.support import write_weights
 
 FIRST = RunConfig(name="notes", model=ModelConfig(source="ada/model"), data=DataConfig(files=["notes"]))
 CHANGED = replace(FIRST, train=TrainConfig(learning_rate=1e-4))

@@ -8,12 +8,13 @@ import pytest
 from swarm.averaging.state.control import Changes, sign_amendment
 from swarm.config import AccessConfig, canonical_json
 from swarm.errors import BadMessage
-from swarm.host.store.adoption import continued_position
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import Ticket, encode
 from swarm.participant.mailbox.run_key import invitation_secret, load_run_key, save_run_key
-from swarm.participant.mailbox.snapshot import RunCipher, RunSnapshot, SnapshotFile, StateProgress, WrongRunKey
+from swarm.participant.mailbox.snapshot import RunSnapshot, StateProgress
+from swarm.store.mailbox import RunCipher, SealedFile, WrongRunKey
+from swarm.store.parcel import continued_position
 from tests.swarm.network_support import RUN as OPEN_RUN
 from tests.swarm.network_support import key
 
@@ -38,15 +39,15 @@ def members():
 
 
 def test_a_snapshot_is_accepted_until_its_signer_is_removed(members):
-    sealed = CIPHER.seal_index(SNAPSHOT, ADA)
-    assert CIPHER.unseal_index(sealed, members) == SNAPSHOT and b"demo" not in sealed
+    sealed = SNAPSHOT.seal(CIPHER, ADA)
+    assert RunSnapshot.unseal(sealed, CIPHER, members) == SNAPSHOT and b"demo" not in sealed
     members.remove(OWNER, ADA.peer_id)
     with pytest.raises(BadMessage, match="not a member"):
-        CIPHER.unseal_index(sealed, members)
+        RunSnapshot.unseal(sealed, CIPHER, members)
 
 
 def test_a_changed_bit_another_key_and_another_run_are_noticed(members):
-    sealed = CIPHER.seal_index(SNAPSHOT, ADA)
+    sealed = SNAPSHOT.seal(CIPHER, ADA)
     for cipher, content in (
         (CIPHER, sealed[:-1] + bytes([sealed[-1] ^ 1])),
         (CIPHER, b""),
@@ -54,7 +55,7 @@ def test_a_changed_bit_another_key_and_another_run_are_noticed(members):
         (RunCipher(b"k" * 16, OPEN_RUN.run_id), sealed),
     ):
         with pytest.raises(WrongRunKey):
-            cipher.unseal_index(content, members)
+            RunSnapshot.unseal(content, cipher, members)
 
 
 @pytest.mark.parametrize(
@@ -65,12 +66,12 @@ def test_a_changed_bit_another_key_and_another_run_are_noticed(members):
         ({"ticket": encode(ADAS_TICKET.grant(ADA, "guest", EVE.peer_id, date=time.time() + 3600))}, EVE, "not signed"),
         ({"config": canonical_json(OPEN_RUN).decode()}, ADA, "another run"),
         ({"amendment": sign_amendment(ADA, RUN, Changes(number=1, is_stopped=True), [])}, ADA, "owner"),
-        ({"files": {"text/../../identity.key": SnapshotFile(size=0, sha256="0" * 64, pieces=[])}}, ADA, "malformed"),
+        ({"files": {"text/../../identity.key": SealedFile(size=0, pieces=[])}}, ADA, "malformed"),
     ],
 )
 def test_the_key_alone_is_not_enough_to_write_a_snapshot(members, changes, signer, reason):
     with pytest.raises(BadMessage, match=reason):
-        CIPHER.unseal_index(CIPHER.seal_index(SNAPSHOT.model_copy(update=changes), signer), members)
+        RunSnapshot.unseal(SNAPSHOT.model_copy(update=changes).seal(CIPHER, signer), CIPHER, members)
 
 
 def test_invitations_carry_the_owners_key_also_through_a_delegate(tmp_path):

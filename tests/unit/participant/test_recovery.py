@@ -14,8 +14,9 @@ from swarm.participant.control.amendment_keeper import LOAD_AGAIN_S, AmendmentKe
 from swarm.participant.control.loss_watch import LossWatch
 from swarm.participant.control.recovery import ALONE, COLLAPSED, FIRST_PAUSE_S, NO_CHECKPOINT, RECOVERED_STEPS, Recovery
 from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
 from tests.unit.averaging.live_swarm import OWNER, applier_of, play_live, state_of, warnings_of
+from tests.unit.store.support import write_into
 
 
 class Watched:
@@ -39,7 +40,7 @@ class Watched:
 
     def save(self):
         saved = Checkpoint(self.averager.states())
-        write_checkpoint(self.folder / "checkpoints", saved, num_fragments=self.averager.context.run.fragments)
+        write_into(self.folder / "checkpoints", saved, num_fragments=self.averager.context.run.fragments)
         return state_of(self.peer)
 
     def show(self, loss, steps, *, later_s=0.0):
@@ -220,7 +221,7 @@ def test_the_owner_loads_the_weights_of_a_rollback_again_if_a_history_still_lack
         [owner] = await swarm.begin(1, seconds=6)
         known, good = owner.averager.context.amendments, state_of(owner)
         owner.rest()
-        write_checkpoint(tmp_path / "checkpoints", Checkpoint([good]), num_fragments=1)
+        write_into(tmp_path / "checkpoints", Checkpoint([good]), num_fragments=1)
         save_amendment(
             RunStore(tmp_path),
             next_amendment(OWNER, swarm.run, None, rollback=kept_versions(RunStore(tmp_path), swarm.run)[0]),

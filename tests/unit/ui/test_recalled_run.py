@@ -93,7 +93,7 @@ def test_a_damaged_view_is_left_out(home, content):
 
 
 def test_the_public_page_of_a_stopped_run_has_its_contributors_and_layers(home, tmp_path, monkeypatch):
-    monkeypatch.setattr("swarm.host.store.states.StoredState.credit", {"id-0": 300, "id-1": 100})
+    monkeypatch.setattr("swarm.store.state_file.StoredState.credit", {"id-0": 300, "id-1": 100})
     files = home.run_store(FIRST.run_id)
     files.names.write('{"id-0": "ada", "id-1": "bob"}')
     LastView(blocks=[(index, index + 1) for index in range(FIRST.fragments)]).write(files)

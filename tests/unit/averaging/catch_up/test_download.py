@@ -17,8 +17,7 @@ import torch
 from swarm.averaging.catch_up import download as module
 from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.donor import IDLE_S, MAX_SNAPSHOTS, RESUME_S, Donor
-from swarm.averaging.catch_up.download import Download, DownloadTarget, ask_offer, download
-from swarm.averaging.catch_up.partial_state import StateOnDisk, StateShape
+from swarm.averaging.catch_up.download import Download, StateShape, ask_offer, download
 from swarm.averaging.catch_up.transfer import Transfer, repair_file
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.request_windows import RequestWindows
@@ -26,15 +25,20 @@ from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest, stored_state
+from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_store import StateStore
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
+from swarm.store.garbage import open_objects
+from swarm.store.objects import Objects
+from swarm.store.pull import InFile
 from swarm.train.loop.boundary import Boundary
-from swarm.train.storage.checkpoint import Checkpoint, load, write_checkpoint
-from swarm.train.storage.saved_files import SavedFiles
+from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.storage.state_file import SavedFiles
+from tests.unit.store.support import file_of, object_names, read_states
 
 NUMEL = 3 * STATE_CHUNK_BYTES // 4 + 100
 
@@ -45,8 +49,11 @@ def state_of(version: int = 7, seed: int = 0, numel: int = NUMEL) -> GlobalState
     return GlobalState(1, version, version * 100, weights, (momentum,))
 
 
-def wanted_of(state: GlobalState) -> DownloadTarget:
-    return DownloadTarget(state.fragment, state.digest, state.weights.numel(), len(state.buffers))
+Wanted = tuple[StateShape, str]
+
+
+def wanted_of(state: GlobalState, **shape: int) -> Wanted:
+    return dataclasses.replace(StateShape.of(state), **shape), state.digest
 
 
 Answer = tuple[dict[str, Any], bytes]
@@ -80,12 +87,12 @@ class Wire:
             if peer_id not in self.donors:
                 raise PeerGone("cannot reach it")
             donor = self.donors[peer_id]
-            if method == "state":
+            if method == "manifest":
                 answer = donor.manifest(header.get("digest"))
             elif method == "credit":
                 answer = {"credit": donor.credit(header["digest"])}, b""
             else:
-                answer = {}, donor.chunk(header["digest"], header["index"])
+                answer = {}, await donor.chunk(header["digest"], header["index"])
             if peer_id in self.faults:
                 answer = self.faults[peer_id](method, header, answer)
             if len(answer[1]) > max_answer:
@@ -97,9 +104,9 @@ class Wire:
             self.in_flight[peer_id] -= method == "chunk"
 
 
-def fetch(wire: Wire, wanted: DownloadTarget, donors: list[str], **more: Any) -> GlobalState:
+def fetch(wire: Wire, wanted: Wanted, donors: list[str], **more: Any) -> GlobalState:
     async def run() -> GlobalState:
-        return await asyncio.wait_for(download(wire, wanted, donors, **more), 20)  # type: ignore[arg-type]
+        return await asyncio.wait_for(download(wire, *wanted, donors, **more), 20)  # type: ignore[arg-type]
 
     return asyncio.run(run())
 
@@ -109,9 +116,7 @@ def donor_of(*states: GlobalState, clock: Callable[[], float] = lambda: 0.0) -> 
 
 
 def donor_on_disk(folder, states, now=(0.0,), **options) -> Donor:
-    store = RunStore(folder)
-    spool = DiskSpool(store.catch_up, **options)
-    donor = Donor(lambda: states, lambda: now[0], spool, SavedFiles(store, spool))
+    donor = Donor(lambda: states, lambda: now[0], SavedFiles(open_objects(RunStore(folder), **options)))
     donor.resume(1)
     return donor
 
@@ -232,7 +237,7 @@ def test_when_nobody_has_it_there_is_an_error(donors: list[str]) -> None:
 
 def manifest_fault(change: Callable[[dict[str, Any], bytes], Answer]) -> Fault:
     def fault(method: str, header: dict[str, Any], answer: Answer) -> Answer:
-        return change(*answer) if method == "state" else answer
+        return change(*answer) if method == "manifest" else answer
 
     return fault
 
@@ -275,11 +280,11 @@ def test_boolean_version_is_refused(version: int, field: str) -> None:
 
 def test_a_shape_other_than_the_run_configs_is_refused() -> None:
     state = state_of()
-    same_chunks = dataclasses.replace(wanted_of(state), numel=STATE_CHUNK_BYTES)
+    same_chunks = wanted_of(state, numel=STATE_CHUNK_BYTES)
     with pytest.raises(StateError, match="2 of 8 chunks are missing"):
         fetch(Wire({"a": donor_of(state)}), same_chunks, ["a"])
     with pytest.raises(StateError, match="no peer sent the manifest"):
-        fetch(Wire({"a": donor_of(state)}), dataclasses.replace(wanted_of(state), numel=STATE_CHUNK_BYTES // 4), ["a"])
+        fetch(Wire({"a": donor_of(state)}), wanted_of(state, numel=STATE_CHUNK_BYTES // 4), ["a"])
 
 
 ROLL = tuple(
@@ -313,7 +318,7 @@ def test_donor_with_a_wrong_contributor_history_is_skipped(lie: object) -> None:
     state = dataclasses.replace(state_of(), contributor_history=ROLL)
 
     def liar(method: str, header: dict[str, Any], answer: Answer) -> Answer:
-        return ({**answer[0], "roll": lie}, answer[1]) if method == "state" else answer
+        return ({**answer[0], "roll": lie}, answer[1]) if method == "manifest" else answer
 
     wire = Wire({"a": donor_of(state), "b": donor_of(state)}, {"a": liar})
     assert fetch(wire, wanted_of(state), ["a", "b"]).contributor_history == ROLL
@@ -334,13 +339,13 @@ def test_interrupted_download_resumes_with_the_undamaged_chunks(tmp_path, damage
         await transfer.fetch(partial, ["a"], RequestWindows(), lambda done, total: None)
         return await transfer.load(partial)
 
-    partial = StateOnDisk(DiskSpool(tmp_path), shape, Manifest.of(state).tip)
+    partial = InFile.at(tmp_path / "partial")
     with pytest.raises(StateError):
         asyncio.run(fetch_to(partial, Wire({"a": donor_of(state)}, {"a": dying_after(3)})))
     [file] = tmp_path.iterdir()
     file.write_bytes(damage(file.read_bytes()))
     wire = Wire({"a": donor_of(state)})
-    assert same_bits(asyncio.run(fetch_to(StateOnDisk.find(DiskSpool(tmp_path), shape), wire)), state)
+    assert same_bits(asyncio.run(fetch_to(InFile.at(file), wire)), state)
     assert wire.chunks["a"] == state.num_chunks - 3 + fetched_again
 
 
@@ -348,7 +353,9 @@ def test_interrupted_download_resumes_with_the_undamaged_chunks(tmp_path, damage
 def test_a_new_process_keeps_the_chunks_that_belong_to_its_state(tmp_path, make_run, keys, version, kept_chunks):
     async def transfer_of(state, wire):
         shape = StateShape.of(state)
-        context = Context(make_run(), keys[0], wire, wire, Boundary(), print, spool=DiskSpool(tmp_path))
+        context = Context(
+            make_run(), keys[0], wire, wire, Boundary(), print, saved=SavedStates(Objects(DiskSpool(tmp_path)))
+        )
         transfer = Transfer(context, Lag(shape, None, 0.0), ["a"], uses_disk=True)
         await transfer.begin(await ask_offer(wire, "a", shape, digest=state.digest), is_exact=True)
         await transfer.fetch(lambda done, total: None)
@@ -361,14 +368,14 @@ def test_a_new_process_keeps_the_chunks_that_belong_to_its_state(tmp_path, make_
     wire = Wire({"a": donor_of(state)})
     assert asyncio.run(transfer_of(state, wire)).digest == state.digest
     assert wire.chunks["a"] == state.num_chunks - kept_chunks
-    assert len(list(tmp_path.iterdir())) == 1
+    assert len(list(tmp_path.glob("partial-*"))) == 1
 
 
 def test_outdated_snapshot_is_served_from_disk_until_it_expires(tmp_path):
     now, states = [0.0], [state_of(7)]
     donor = donor_on_disk(tmp_path, states, now)
     wanted, weights = wanted_of(states[0]), weakref.ref(states[0].weights)
-    donor.chunk(wanted.digest, 0)
+    asyncio.run(donor.chunk(wanted[1], 0))
     assert not donor.is_untidy(), "the newest state is in memory anyway"
     states[:] = [state_of(8, seed=1)]
     now[0] += 0.9 * RESUME_S
@@ -377,9 +384,9 @@ def test_outdated_snapshot_is_served_from_disk_until_it_expires(tmp_path):
     assert same_bits(fetch(Wire({"a": donor}), wanted, ["a"]), state_of(7))
     now[0] += 1.1 * RESUME_S
     asyncio.run(donor.tidy())
-    assert not list(tmp_path.glob("catch-up/*"))
+    assert not object_names(tmp_path)
     with pytest.raises(PeerRefused, match="no longer has that version"):
-        donor.chunk(wanted.digest, 0)
+        asyncio.run(donor.chunk(wanted[1], 0))
 
 
 def test_donor_with_too_many_snapshots_offers_the_newest_of_them(tmp_path):
@@ -387,9 +394,9 @@ def test_donor_with_too_many_snapshots_offers_the_newest_of_them(tmp_path):
     donor = donor_on_disk(tmp_path, states, now)
     for version in range(1, MAX_SNAPSHOTS + 3):
         states[:] = [state_of(version, numel=256)]
-        donor.chunk(None, 0)
+        asyncio.run(donor.chunk(None, 0))
         asyncio.run(donor.tidy())
-    assert len(list(tmp_path.glob("catch-up/*"))) == MAX_SNAPSHOTS
+    assert len(list(tmp_path.glob("objects/fragment-*"))) == MAX_SNAPSHOTS
     assert donor.manifest(None)[0]["snapshot"]["version"] == MAX_SNAPSHOTS
     now[0] += 1.1 * IDLE_S
     assert "snapshot" not in donor.manifest(None)[0], "an idle one has made room"
@@ -403,8 +410,8 @@ def test_snapshot_leaves_the_reserved_disk_space_free(tmp_path):
     with pytest.raises(OSError, match="nearly full"):
         asyncio.run(donor.tidy())
     with pytest.raises(PeerRefused):
-        donor.chunk(digest, 0)
-    assert not list(tmp_path.glob("catch-up/*"))
+        asyncio.run(donor.chunk(digest, 0))
+    assert not object_names(tmp_path)
 
 
 def test_request_without_a_version_keeps_the_newest() -> None:
@@ -423,7 +430,7 @@ def test_a_donor_refuses_what_it_does_not_have(digest: object) -> None:
 def test_a_donor_refuses_chunks_that_do_not_exist(index: object) -> None:
     state = state_of(numel=256)
     with pytest.raises(BadMessage, match="no such chunk"):
-        donor_of(state).chunk(state.digest, index)
+        asyncio.run(donor_of(state).chunk(state.digest, index))
 
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])
@@ -431,13 +438,12 @@ def test_snapshot_survives_a_restart_and_shares_the_file_of_a_checkpoint(tmp_pat
     old = state_of(7)
     states = [old]
     if has_checkpoint:
-        write_checkpoint(RunStore(tmp_path).checkpoints, Checkpoint(states), num_fragments=2)
+        write_checkpoint(RunStore(tmp_path), Checkpoint(states), num_fragments=2)
     donor = donor_on_disk(tmp_path, states)
     donor.keep(old.digest)
     states[:] = [state_of(8, seed=1)]
     asyncio.run(donor.tidy())
-    [file] = tmp_path.glob("catch-up/*")
-    assert file.stat().st_nlink == 1 + has_checkpoint
+    [file] = tmp_path.glob("objects/fragment-*")
     donor = donor_on_disk(tmp_path, states)
     asyncio.run(donor.open(old.digest))
     assert same_bits(fetch(Wire({"a": donor}), wanted_of(old), ["a"]), old)
@@ -446,15 +452,14 @@ def test_snapshot_survives_a_restart_and_shares_the_file_of_a_checkpoint(tmp_pat
     for user, stays in [("a", True), ("stranger", True), ("b", False)]:
         donor.release(old.digest, user)
         asyncio.run(donor.tidy())
-        assert file.exists() == stays
+        assert file.exists() == (stays or has_checkpoint)
 
 
 def test_finished_download_becomes_a_checkpoint_without_a_copy(tmp_path):
     state = state_of()
     store = RunStore(tmp_path)
-    spool = DiskSpool(store.catch_up)
-    saved = SavedFiles(store, spool)
-    file = StateOnDisk(spool, StateShape.of(state), Manifest.of(state).tip, start=saved.header_bytes)
+    saved = SavedFiles(open_objects(store))
+    file = asyncio.run(saved.begin_download(1, Manifest.of(state).tip))
 
     async def fetch_to_file():
         transfer = await Download.begin(Wire({"a": donor_of(state)}), StateShape.of(state), state.digest, ["a"])
@@ -463,11 +468,13 @@ def test_finished_download_becomes_a_checkpoint_without_a_copy(tmp_path):
 
     loaded = asyncio.run(fetch_to_file())
     assert saved.tips(1) == []
-    saved.complete(file.name, loaded)
+    downloaded = (store.objects / file.name).stat().st_ino
+    saved.complete(file, loaded)
     assert same_bits(saved.open(state, state.digest), state)
-    path = write_checkpoint(store.checkpoints, Checkpoint([loaded]), num_fragments=2)
-    assert (path / "fragment-001.safetensors").samefile(store.catch_up / file.name)
-    assert same_bits(load(path, numels={1: NUMEL}, num_fragments=2, num_buffers=1).states[0], state)
+    path = write_checkpoint(store, Checkpoint([loaded]), num_fragments=2)
+    asyncio.run(saved.end_download(1))
+    assert file_of(path, 1).stat().st_ino == downloaded and len(object_names(tmp_path)) == 1
+    assert same_bits(read_states(path, {1: NUMEL}, num_fragments=2, num_buffers=1)[0], state)
 
 
 @pytest.mark.parametrize("in_files", [False, True])
@@ -479,7 +486,7 @@ def test_beyond_the_write_budget_only_a_snapshot_that_takes_memory_is_saved(tmp_
     donor.keep(old.digest, "a")
     states[0] = dataclasses.replace(old, version=old.version + 1)
     asyncio.run(donor.tidy())
-    assert any(tmp_path.rglob("snapshot-*")) != in_files
+    assert any(tmp_path.rglob("fragment-*")) != in_files
     assert same_bits(fetch(Wire({"a": donor}), wanted_of(old), ["a"]), old)
 
 
@@ -494,7 +501,7 @@ def test_an_export_fetches_no_momentum_and_keeps_the_digest():
 @pytest.mark.parametrize("with_buffers", [False, True])
 def test_a_download_to_a_spool_continues_elsewhere_and_then_needs_no_donor(tmp_path, with_buffers):
     state = state_of()
-    options = {"spool": DiskSpool(tmp_path), "with_buffers": with_buffers}
+    options = {"file": InFile.at(tmp_path / "partial"), "with_buffers": with_buffers}
     with pytest.raises(StateError):
         fetch(Wire({"a": donor_of(state)}, {"a": dying_after(2)}), wanted_of(state), ["a"], **options)
     wire = Wire({"b": donor_of(state)})
@@ -504,22 +511,21 @@ def test_a_download_to_a_spool_continues_elsewhere_and_then_needs_no_donor(tmp_p
     assert torch.equal(found.weights[:], state.weights) and found.digest == state.digest
     newer = state_of(version=8, seed=1)
     assert fetch(Wire({"a": donor_of(newer)}), wanted_of(newer), ["a"], **options).digest == newer.digest
-    assert len(list(tmp_path.glob("partial-*"))) == 1
 
 
 @pytest.mark.parametrize(("donated", "is_repaired"), [(7, True), (8, False)])
 def test_a_damaged_checkpoint_costs_one_chunk_if_a_friend_has_that_version(tmp_path, donated, is_repaired):
     store = RunStore(tmp_path)
-    path = write_checkpoint(store.checkpoints, Checkpoint([state_of()]), num_fragments=2)
-    [state] = load(path, numels={1: NUMEL}, num_fragments=2, num_buffers=1, store=StateStore(FILE_RETENTION)).states
-    with (path / "fragment-001.safetensors").open("r+b") as file:
+    path = write_checkpoint(store, Checkpoint([state_of()]), num_fragments=2)
+    [state] = read_states(path, {1: NUMEL}, num_fragments=2, num_buffers=1, store=StateStore(FILE_RETENTION))
+    with file_of(path, 1).open("r+b") as file:
         file.seek(-8, 2)
         file.write(b"junk")
     stored_state(0, [torch.ones(1)]).weights[:]  # displaces the window that this thread has last read
-    with pytest.raises(OSError, match=r"fragment-001\.safetensors is damaged"):
+    with pytest.raises(OSError, match="safetensors is damaged"):
         state.buffers[0][:]
     wire = Wire({"a": donor_of(state_of(donated))})
-    saved = SavedFiles(store, DiskSpool(store.catch_up))
+    saved = SavedFiles(open_objects(store))
     context = SimpleNamespace(saved=saved, endpoint=wire, windows=RequestWindows(), emit=print)
     assert asyncio.run(repair_file(context, state, ["a"])) == is_repaired != state.has_damaged_files
     assert wire.chunks["a"] == is_repaired

@@ -99,7 +99,7 @@ def test_finished_fragment_needs_no_snapshot_after_a_restart():
         await asyncio.sleep(20)
         finished = [index for index, version in enumerate(newcomer.versions()) if version]
         assert len(finished) == 1
-        assert not any(one.disk.spool.sizes(f"snapshot-{finished[0]}") for one in donors)
+        assert not any(one.disk.spool.sizes(f"lease-snapshot-{finished[0]}") for one in donors)
         newcomer.kill()
         assert await contributes(newcomer.start_again(), donors[0], LINE_S)
         assert downloads(*donors) < 1.1
@@ -242,7 +242,7 @@ def test_notice_reopens_the_snapshot_of_a_donor_that_has_restarted():
         _, donor = await found(swarm, 1, 1)
         newcomer = swarm.add(MBIT)
         newcomer.limit_downlink(0.5)
-        assert await swarm.until(lambda: donor.disk.spool.sizes("snapshot"), LINE_S)
+        assert await swarm.until(lambda: donor.disk.spool.sizes("fragment"), LINE_S)
         await donor.stop()
         again = donor.start_again()
         sent = downloads(again)

@@ -71,7 +71,7 @@ def test_newcomer_downloads_once_while_rounds_go_on():
         shown = [event for event in newcomer.events if isinstance(event, Activity)]
         assert "B to go, about" in shown[1].text and shown[-1] == Activity("starting")
         assert not newcomer.warnings()
-        assert slow.disk.spool.written["snapshot"]
+        assert slow.disk.spool.written["fragment"]
         newcomer.save()
         assert await swarm.until(lambda: not any(one.disk.spool.sizes("") for one in swarm.friends), HOUR)
 

@@ -118,11 +118,11 @@ class Peer:
         other = self.swarm[peer_id]
         if other.dead or other is self:
             raise PeerGone("cannot reach it")
-        answer = other.answer(method, header)
+        answer = await other.answer(method, header)
         assert len(answer[1]) <= max_answer
         return answer
 
-    def answer(self, method: str, header: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
+    async def answer(self, method: str, header: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
         if method == "result":
             data = self.context.results.get(header["hash"])
             if data is None:
@@ -132,11 +132,11 @@ class Peer:
             return {}, self.applier.history.answer(header)
         if method == "knows":
             return {"known": self.applier.history.attests(header["version"], header["digest"])}, b""
-        if method == "state":
+        if method == "manifest":
             return self.donor.manifest(header.get("digest"))
         if method == "credit":
             return {"credit": self.donor.credit(header.get("digest"))}, b""
-        return {}, self.donor.chunk(header["digest"], header["index"])
+        return {}, await self.donor.chunk(header["digest"], header["index"])
 
 
 def commit_of(members: list[Peer], contributors: list[Peer], *, nonce: int = 0, bits: int | None = None) -> Commit:
@@ -408,16 +408,16 @@ def test_download_tries_another_donor_if_a_version_is_dropped(peers: list[Peer])
         await consider(commit_of(others, others[:1]), *others)
         asked: list[Peer] = []
 
-        def forgetful(peer: Peer) -> Callable[[str, dict[str, Any]], tuple[dict[str, Any], bytes]]:
+        def forgetful(peer: Peer) -> Callable[..., Any]:
             """The first one asked has gone on by the next question, as have all but who keeps it for whoever asks."""
             answer = peer.answer
 
-            def answers(method: str, header: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
-                if method == "state" and header.get("digest") is None:
+            async def answers(method: str, header: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
+                if method == "manifest" and header.get("digest") is None:
                     asked.append(peer)
-                elif method in ("state", "chunk") and peer not in asked[1:]:
+                elif method in ("manifest", "chunk") and peer not in asked[1:]:
                     raise PeerRefused("this peer no longer has that version")
-                return answer(method, header)
+                return await answer(method, header)
 
             return answers
 

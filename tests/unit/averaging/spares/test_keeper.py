@@ -20,8 +20,10 @@ from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.events import Warning
 from swarm.host.hardware.write_budget import WriteBudget
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
+from swarm.store.references import spare_state
 from swarm.train.storage.spare_disk import SpareDisk
 from tests.unit.averaging.partial import LAYOUTS, alive, check_truth, fragment_of, make_world, tip_in, until
 from tests.unit.averaging.test_changing_fragments import add, remove
@@ -41,7 +43,10 @@ def small_pieces(no_threads: None, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def make_disk(folder: Path, room_bytes: int = AMPLE) -> SpareDisk:
     return SpareDisk(
-        folder, room_bytes=room_bytes, numels={i: layout.numel for i, layout in enumerate(LAYOUTS)}, num_buffers=1
+        RunStore(folder),
+        room_bytes=room_bytes,
+        numels={i: layout.numel for i, layout in enumerate(LAYOUTS)},
+        num_buffers=1,
     )
 
 
@@ -368,7 +373,7 @@ def test_a_damaged_copy_is_neither_served_nor_kept_and_is_made_anew(
         keeper = world.peers[next(iter(spared(world, 1)))]
         store = copies(keeper)._store
         assert isinstance(store, SpareDisk)
-        path = store._path(1)
+        path = spare_state(store._store, 1).path
         data = bytearray(path.read_bytes())
         data[-9] ^= 1
         path.write_bytes(bytes(data))

@@ -9,16 +9,17 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.state import global_state
 from swarm.averaging.state.contributor_history import Entry
+from swarm.averaging.state.control import NO_CONTROL
 from swarm.averaging.state.global_state import (
     STATE_CHUNK_BYTES,
     GlobalState,
-    chunk_length,
+    chunk_list,
     digest_of,
     initial_state,
     num_chunks,
 )
+from swarm.store.chunks import HASH_BYTES
 
 fixed = settings(max_examples=40, derandomize=True, deadline=None)
 PER_CHUNK = STATE_CHUNK_BYTES // 4
@@ -94,10 +95,12 @@ def test_chunks_tile_the_state(numel: int, num_buffers: int) -> None:
     state = state_of(numel, num_buffers)
     assert state.num_chunks == num_chunks(numel, num_buffers)
     chunks = [bytes(state.chunk(index)) for index in range(state.num_chunks)]
-    assert [len(chunk) for chunk in chunks] == [chunk_length(numel, index) for index in range(state.num_chunks)]
+    assert [len(chunk) for chunk in chunks] == [
+        len(span) for span in chunk_list(numel, num_buffers, b"", state.control).spans
+    ]
     assert all(0 < len(chunk) <= STATE_CHUNK_BYTES for chunk in chunks)
     assert b"".join(chunks) == b"".join(values.numpy().tobytes() for values in (state.weights, *state.buffers))
-    assert len(state.chunk_hashes) == state.num_chunks * global_state.HASH_BYTES
+    assert len(state.chunk_hashes) == state.num_chunks * HASH_BYTES
     with pytest.raises(IndexError):
         state.chunk(state.num_chunks)
 
@@ -106,7 +109,8 @@ def test_chunks_tile_the_state(numel: int, num_buffers: int) -> None:
 @given(st.integers(1, 4 * PER_CHUNK), st.integers(0, 2))
 def test_chunk_arithmetic_for_any_size(numel: int, num_buffers: int) -> None:
     total = num_chunks(numel, num_buffers)
-    lengths = [chunk_length(numel, index) for index in range(total)]
+    lengths = [len(span) for span in chunk_list(numel, num_buffers, b"", NO_CONTROL).spans]
+    assert len(lengths) == total
     assert sum(lengths) == numel * 4 * (1 + num_buffers)
     assert all(0 < length <= STATE_CHUNK_BYTES for length in lengths)
 

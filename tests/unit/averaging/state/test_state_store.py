@@ -52,10 +52,10 @@ def test_only_a_large_model_is_exported_by_range():
 def test_a_donor_copies_a_state_in_files_only_within_the_daily_writes(monkeypatch, daily_bytes, is_written):
     monkeypatch.setattr(state_store, "ALL_WRITES", DailyAllowance(daily_bytes))
     served = OneFile().state
-    states, saved = [served], mock.Mock(save=mock.Mock(return_value=served))
+    states, saved = [served], mock.Mock(objects=SavedStates().objects, save=mock.Mock(return_value=served))
     donor = Donor(lambda: states, lambda: 0.0, saved=saved)
     donor.keep(served.digest, "friend")
     states[0] = initial_state(0, torch.ones(1024), 0)
     asyncio.run(donor.tidy())
     assert saved.save.called == is_written
-    assert donor.chunk(served.digest, 0) == served.weights[:].numpy().tobytes()
+    assert asyncio.run(donor.chunk(served.digest, 0)) == served.weights[:].numpy().tobytes()

@@ -23,7 +23,7 @@ from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.host.store.run_store import RunStore
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec, TensorSpec
-from swarm.train.storage import state_file
+from swarm.train.storage import tensor_file
 from swarm.train.storage.paused import PausedState
 from tests.unit.averaging.methods import test_recorded_methods as recorded_methods
 
@@ -163,9 +163,9 @@ def test_paused_work_resumes_with_its_stored_error_feedback(has_feedback, tmp_pa
         feedback = torch.frombuffer(bytearray(QuantisedVector.of(draw(2)).data), dtype=torch.uint8)
         return write_tensors(path, tensors | {"feedback": feedback}, *arguments, **options)
 
-    write_tensors = state_file.write_tensors
+    write_tensors = tensor_file.write_tensors
     if has_feedback:
-        monkeypatch.setattr(state_file, "write_tensors", write_with_feedback)
+        monkeypatch.setattr(tensor_file, "write_tensors", write_with_feedback)
     ledger, parameters = ledger_of()
     LAYOUT.add(-draw(1), parameters, 0)
     paused = PausedState(RunStore(tmp_path), warn=pytest.fail)

@@ -17,11 +17,12 @@ from swarm.inference.global_weights import from_home
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
 from swarm.train.storage.amendment_file import next_amendment, save_amendment
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.scorecard import ComparedScore, Scorecard, write_scorecard
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.ending import ending_of
 from tests.unit.inference.support import adapted, make_home, make_weights
+from tests.unit.store.support import write_into
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +50,7 @@ def test_the_export_fails_and_leaves_an_earlier_one_alone(found, store, tmp_path
     assert export.main(words) == 0
     (tmp_path / "out/README.md").write_text("the earlier export")
     write_scorecard(store, scorecard(found, "worse"))
-    write_checkpoint(store.best, Checkpoint(found.states), num_fragments=2)
+    write_into(store.best, Checkpoint(found.states), num_fragments=2)
 
     assert export.main(words) == 1
     said = " ".join(capsys.readouterr().err.split())

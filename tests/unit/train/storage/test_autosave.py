@@ -18,9 +18,14 @@ from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.errors import DiskFull, HomeError
 from swarm.events import Event
 from swarm.host.hardware.write_budget import WriteBudget
-from swarm.train.storage import autosave, checkpoint
+from swarm.host.store.run_store import RunStore
+from swarm.host.store.transaction import numbered_folders
+from swarm.store import garbage, references
+from swarm.train.storage import checkpoint
 from swarm.train.storage.autosave import AUTOSAVE_S, Autosave
 from swarm.train.storage.checkpoint import Checkpoint
+from swarm.train.storage.state_file import StateReader
+from tests.unit.store.support import read_states
 
 DAY_S = 86_400
 
@@ -45,12 +50,13 @@ class Books:
 class Peer:
     def __init__(self, folder: Path, numel: int = 256) -> None:
         self.now, self.events = 0.0, list[Event]()
-        self.books, self.folder = Books(numel), folder
+        folder.mkdir(exist_ok=True)
+        self.books, self.store = Books(numel), RunStore(folder)
         self.saving = Autosave(self.events.append, clock=lambda: self.now)
 
     def write(self) -> None:
         books: Any = self.books
-        self.saving.write(self.folder, books, lambda: {"position": 7}, num_fragments=1)
+        self.saving.write(self.store, books, lambda: {"position": 7}, num_fragments=1)
 
     def goes_on(self) -> None:
         state = self.books.state
@@ -58,7 +64,7 @@ class Peer:
 
     def newest(self) -> Checkpoint | None:
         return checkpoint.load_newest(
-            self.folder, numels={0: self.books.state.weights.numel()}, num_fragments=1, num_buffers=1
+            self.store, StateReader({0: self.books.state.weights.numel()}, 1), num_fragments=1
         )
 
 
@@ -66,7 +72,7 @@ def test_only_what_is_new_is_written(tmp_path: Path) -> None:
     peer = Peer(tmp_path)
     peer.write()
     peer.write()
-    assert [path.name for path in tmp_path.iterdir()] == ["000001"]
+    assert [path.name for path in peer.store.checkpoints.iterdir()] == ["000001"]
     peer.goes_on()
     peer.write()
     newest = peer.newest()
@@ -80,18 +86,18 @@ def test_the_first_checkpoint_of_a_growing_stage_has_all_its_initial_fragments(t
     for states in (starts[:1], starts, *trained):
         books: Any = peer.books
         books.states = states.copy
-        peer.saving.write(tmp_path, books, dict, num_fragments=4)
-    first = checkpoint.all_checkpoints(tmp_path)[0]
-    kept = checkpoint.load(first, numels={0: 256, 1: 256}, num_fragments=4, num_buffers=1)
-    assert [state.digest for state in kept.states] == [state.digest for state in starts]
+        peer.saving.write(peer.store, books, dict, num_fragments=4)
+    first = numbered_folders(tmp_path / "checkpoints")[0]
+    kept = read_states(first, {0: 256, 1: 256}, num_fragments=4, num_buffers=1)
+    assert [state.digest for state in kept] == [state.digest for state in starts]
 
 
 def times_of_checkpoints(folder: Path, monkeypatch: pytest.MonkeyPatch, num_bytes: int, days: int) -> list[float]:
     """When a peer that commits all the time writes checkpoints of that size."""
     peer, times = Peer(folder), list[float]()
     monkeypatch.setattr(checkpoint, "write_checkpoint", lambda *_, **__: times.append(peer.now) or folder)
-    monkeypatch.setattr(autosave, "checkpoint_bytes", lambda path: num_bytes)
-    monkeypatch.setattr(autosave, "thin_out", lambda folder: None)
+    monkeypatch.setattr(garbage, "checkpoint_bytes", lambda store, path: num_bytes)
+    monkeypatch.setattr(garbage, "thin_out", lambda folder: None)
     for peer.now in range(0, days * DAY_S, 20):
         if peer.saving.is_due():
             peer.goes_on()
@@ -124,9 +130,9 @@ def test_a_round_of_one_fragment_is_new_although_another_has_fewer_tokens(tmp_pa
         states=lambda: [peer.books.state, behind], commits=peer.books.commits, common_versions=CommonVersions()
     )
     for _ in range(2):
-        saving.write(tmp_path, books, dict, num_fragments=2)
+        saving.write(peer.store, books, dict, num_fragments=2)
         peer.goes_on()
-    assert len(checkpoint.all_checkpoints(tmp_path)) == 2
+    assert len(numbered_folders(tmp_path / "checkpoints")) == 2
 
 
 def test_older_checkpoints_are_thinned_out_by_their_age(tmp_path: Path) -> None:
@@ -134,8 +140,8 @@ def test_older_checkpoints_are_thinned_out_by_their_age(tmp_path: Path) -> None:
     for minute in (0, 1, 2, 61, 62, 63, 64, 65):
         peer.goes_on()
         peer.write()
-        os.utime(checkpoint.all_checkpoints(tmp_path)[-1], (60 * minute, 60 * minute))
-    assert [int(path.name) for path in checkpoint.all_checkpoints(tmp_path)] == [1, 4, 6, 7, 8]
+        os.utime(numbered_folders(tmp_path / "checkpoints")[-1] / "manifest.json", (60 * minute, 60 * minute))
+    assert [int(path.name) for path in numbered_folders(tmp_path / "checkpoints")] == [1, 4, 6, 7, 8]
 
 
 def ages_after(minutes: int, *, room: int) -> list[int]:
@@ -143,7 +149,7 @@ def ages_after(minutes: int, *, room: int) -> list[int]:
     times: list[float] = []
     for minute in range(0, minutes + 1, 5):
         times.append(60.0 * minute)
-        times = [times[i] for i in sorted(autosave.checkpoints_to_keep(times, [1] * len(times), room))]
+        times = [times[i] for i in sorted(garbage.checkpoints_to_keep(times, [1] * len(times), room))]
     return [minutes - int(time) // 60 for time in reversed(times)]
 
 
@@ -158,27 +164,30 @@ def test_checkpoints_are_kept_by_minutes_hours_and_days_within_the_budget() -> N
 
 @pytest.mark.parametrize(("free_gb", "oldest_hours"), [(2000, 150), (400, 24)])
 def test_large_checkpoints_reach_back_as_far_as_the_disk_allows(tmp_path, monkeypatch, free_gb, oldest_hours):
-    monkeypatch.setattr(autosave, "checkpoint_bytes", lambda path: 8 * 10**9)
-    monkeypatch.setattr(autosave.state_file, "free_bytes", lambda folder: free_gb * 10**9)
+    monkeypatch.setattr(garbage, "checkpoint_bytes", lambda store, path: 8 * 10**9)
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: free_gb * 10**9)
     peer = Peer(tmp_path)
     for hour in range(0, 169, 7):
         peer.goes_on()
         peer.write()
-        os.utime(checkpoint.all_checkpoints(tmp_path)[-1], (3600 * hour, 3600 * hour))
-    assert 168 - checkpoint.all_checkpoints(tmp_path)[0].stat().st_mtime / 3600 >= oldest_hours
+        os.utime(numbered_folders(tmp_path / "checkpoints")[-1] / "manifest.json", (3600 * hour, 3600 * hour))
+    assert (
+        168 - numbered_folders(tmp_path / "checkpoints")[0].joinpath("manifest.json").stat().st_mtime / 3600
+        >= oldest_hours
+    )
 
 
 def test_concurrent_writes_keep_the_newest_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two writers chose the same folder, and each deleted the other's files: the newest state was lost."""
     peer = Peer(tmp_path)
-    writing, go_on, atomic_write = threading.Event(), threading.Event(), checkpoint.atomic_write
+    writing, go_on, atomic_write = threading.Event(), threading.Event(), references.atomic_write
 
     def slow(path: Path, content: bytes) -> None:
         writing.set()
         assert go_on.wait(30)
         atomic_write(path, content)
 
-    monkeypatch.setattr(checkpoint, "atomic_write", slow)
+    monkeypatch.setattr(references, "atomic_write", slow)
     threads = [threading.Thread(target=peer.write)]
     threads[0].start()
     assert writing.wait(30)
@@ -195,7 +204,7 @@ def test_concurrent_writes_keep_the_newest_checkpoint(tmp_path: Path, monkeypatc
 def test_a_full_disk_is_a_warning_and_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     peer = Peer(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(checkpoint, "atomic_write", lambda *_: (_ for _ in ()).throw(DiskFull("full", why="no space")))
+        patch.setattr(references, "atomic_write", lambda *_: (_ for _ in ()).throw(DiskFull("full", why="no space")))
         with pytest.raises(HomeError, match="was not written"):
             peer.write()
     assert len(peer.events) == 1 and "full (no space)" in str(peer.events[0]) and peer.newest() is None
@@ -223,7 +232,7 @@ def test_holders_that_start_at_different_times_save_the_same_versions(tmp_path):
             peer.books.state = replace(peer.books.state, version=version, tokens=1000 * version)
             peer.books.common_versions.on_commit(peer.books.states(), peer.now, has_company=True)
             if version % poll_every == 0 and peer.saving.is_due(peer.books):
-                peer.saving.write(peer.folder, peer.books, dict, num_fragments=1, is_regular=True)
+                peer.saving.write(peer.store, peer.books, dict, num_fragments=1, is_regular=True)
                 versions.append(peer.newest().states[0].version)
         return versions[1:]
 
@@ -241,7 +250,7 @@ def test_failing_checkpoints_are_noticed_and_retried_within_minutes(tmp_path, mo
         for _ in range(minutes):
             peer.now += 60
             peer.goes_on()
-            if peer.saving.is_due() or peer.saving.lacks_room(tmp_path, peer.books.states()):
+            if peer.saving.is_due() or peer.saving.lacks_room(peer.store, peer.books.states()):
                 with contextlib.suppress(HomeError):
                     peer.write()
 
@@ -251,7 +260,7 @@ def test_failing_checkpoints_are_noticed_and_retried_within_minutes(tmp_path, mo
     pass_minutes(1)
     with monkeypatch.context() as patch:
         if cause == "no room":
-            patch.setattr(autosave.state_file, "free_bytes", lambda folder: 0)
+            patch.setattr(garbage, "free_bytes", lambda folder: 0)
         else:
             patch.setattr(checkpoint, "write_checkpoint", refuse)
             pass_minutes(6 * 60 - 1)

@@ -14,8 +14,14 @@ from hypothesis import strategies as st
 from simulators.forked import Forked
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull, HomeError
+from swarm.host.store.run_store import RunStore
+from swarm.store import garbage, references
+from swarm.store.garbage import KEPT_CHECKPOINTS
+from swarm.store.references import MANIFEST
 from swarm.train.storage import checkpoint
-from swarm.train.storage.checkpoint import KEPT_CHECKPOINTS, MANIFEST, Checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
+from swarm.train.storage.state_file import StateReader
+from tests.unit.store.support import file_of, object_names, write_into
 
 NUMELS = [512, 256]
 
@@ -37,13 +43,12 @@ def saved(version: int, *, numels: list[int] = NUMELS) -> Checkpoint:
 
 def load(folder: Path, warnings: list[str] | None = None, numels: list[int] = NUMELS) -> Checkpoint | None:
     warn: Callable[[str], None] = (lambda text: None) if warnings is None else warnings.append
-    return checkpoint.load_newest(
-        folder, numels=dict(enumerate(numels)), num_fragments=len(numels), num_buffers=1, warn=warn
-    )
+    reader = StateReader(dict(enumerate(numels)), 1)
+    return checkpoint.load_newest(RunStore(folder.parent), reader, num_fragments=len(numels), warn=warn)
 
 
 def write(folder: Path, what: Checkpoint) -> Path:
-    return checkpoint.write_checkpoint(folder, what, num_fragments=len(NUMELS))
+    return write_into(folder, what, num_fragments=len(NUMELS))
 
 
 def same(one: Checkpoint | None, other: Checkpoint) -> bool:
@@ -79,39 +84,48 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "checkpoints"
 
 
+@pytest.fixture
+def empty(tmp_path: Path) -> Path:
+    return tmp_path / "checkpoints"
+
+
 def test_the_newest_comes_back_bit_for_bit(folder: Path) -> None:
     warnings: list[str] = []
     assert same(load(folder, warnings), saved(2)) and warnings == []
     assert names(folder) == ["000001", "000002"]
-    assert names(folder / "000002") == ["fragment-000.safetensors", "fragment-001.safetensors", MANIFEST]
+    assert names(folder / "000002") == [MANIFEST] and len(object_names(folder.parent)) == 4
 
 
 def test_folder_without_checkpoints_loads_none(tmp_path: Path) -> None:
-    assert load(tmp_path) is None and load(tmp_path / "nowhere") is None
+    assert load(tmp_path / "checkpoints") is None and load(tmp_path / "nowhere" / "checkpoints") is None
 
 
-def test_three_are_kept(tmp_path: Path) -> None:
+def test_three_are_kept_on_a_small_disk(empty: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: 0)
     for version in range(1, KEPT_CHECKPOINTS + 4):
-        write(tmp_path, saved(version))
-        assert same(load(tmp_path), saved(version))
-    assert names(tmp_path) == [f"{sequence:06d}" for sequence in range(4, KEPT_CHECKPOINTS + 4)]
+        write(empty, saved(version))
+        os.utime(max(empty.iterdir()) / MANIFEST, (0, 0))
+        garbage.thin_out(RunStore(empty.parent))
+        assert same(load(empty), saved(version))
+    assert names(empty) == ["000001", "000005", "000006"] and len(object_names(empty.parent)) == 3 * len(NUMELS)
 
 
-def test_more_than_a_million_are_still_in_order(tmp_path: Path) -> None:
-    write(tmp_path, saved(1))
-    (tmp_path / "000001").rename(tmp_path / "999999")
-    assert write(tmp_path, saved(2)).name == "1000000"
-    assert same(load(tmp_path), saved(2))
+def test_more_than_a_million_are_still_in_order(empty: Path) -> None:
+    write(empty, saved(1))
+    (empty / "000001").rename(empty / "999999")
+    assert write(empty, saved(2)).name == "1000000"
+    assert same(load(empty), saved(2))
 
 
 def test_a_kill_while_writing_leaves_nothing_that_counts(folder: Path) -> None:
-    """SIGKILL cleans nothing up: half a folder stays under its temporary name until the next checkpoint."""
+    """SIGKILL cleans nothing up: half a folder stays under its temporary name until the next start."""
     half = folder / ".000003.tmp"
     half.mkdir()
-    (half / "fragment-000.safetensors").write_bytes(b"half")
+    (half / "commits-000.json").write_bytes(b"half")
     (half / MANIFEST).write_text("{}")
     warnings: list[str] = []
     assert same(load(folder, warnings), saved(2)) and warnings == []
+    garbage.clear_unfinished(RunStore(folder.parent))
     write(folder, saved(3))
     assert names(folder) == ["000001", "000002", "000003"]
     assert same(load(folder), saved(3))
@@ -121,17 +135,17 @@ def test_a_kill_while_writing_leaves_nothing_that_counts(folder: Path) -> None:
 @pytest.mark.parametrize(
     "damage",
     [
-        lambda path: os.truncate(path / "fragment-000.safetensors", 1000),
-        lambda path: os.truncate(path / "fragment-001.safetensors", 0),
-        lambda path: flip(path / "fragment-000.safetensors", -5),
-        lambda path: flip(path / "fragment-001.safetensors", 3),
-        lambda path: (path / "fragment-001.safetensors").unlink(),
+        lambda path: os.truncate(file_of(path, 0), 1000),
+        lambda path: os.truncate(file_of(path, 1), 0),
+        lambda path: flip(file_of(path, 0), -5),
+        lambda path: flip(file_of(path, 1), 3),
+        lambda path: (file_of(path, 1)).unlink(),
         lambda path: (path / MANIFEST).unlink(),
         lambda path: os.truncate(path / MANIFEST, 0),
         lambda path: os.truncate(path / MANIFEST, 300),
         lambda path: (path / MANIFEST).write_text("[" * 100_000),
         lambda path: (path / MANIFEST).write_bytes(b"\xff\xfe"),
-        lambda path: os.replace(path / "fragment-000.safetensors", path / "fragment-001.safetensors"),
+        lambda path: os.replace(file_of(path, 0), file_of(path, 1)),
         lambda path: [file.unlink() for file in path.iterdir()],
     ],
 )
@@ -163,10 +177,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_taken(
         (("fragments",), []),
         (("fragments",), None),
         (("fragments",), {}),
-        (("files",), {}),
-        (("files",), []),
-        (("files",), None),
-        (("files", "fragment-000.safetensors"), "0" * 64),
+        (("fragments", 0, "digest"), "../../identity.key"),
         (("stream",), None),
         (("stream",), 5),
     ],
@@ -191,7 +202,7 @@ def test_a_manifest_that_says_something_else_is_refused(
 @given(position=st.integers(0, 10**6), bit=st.integers(0, 7), file=st.sampled_from([0, 1, 2]))
 def test_no_flipped_bit_ever_gets_into_the_swarm(position: int, bit: int, file: int) -> None:
     """The place in the data has no hash of its own; nothing but this peer's choice of text hangs on it."""
-    path = FLIPPED / (["fragment-000.safetensors", "fragment-001.safetensors", MANIFEST][file])
+    path = [file_of(FLIPPED, 0), file_of(FLIPPED, 1), FLIPPED / MANIFEST][file]
     intact = path.read_bytes()
     try:
         flip(path, position, bit)
@@ -209,7 +220,7 @@ FLIPPED = Path()
 @pytest.fixture(autouse=True, scope="module")
 def checkpoints_to_flip(tmp_path_factory: pytest.TempPathFactory) -> None:
     global FLIPPED
-    folder = tmp_path_factory.mktemp("flipped")
+    folder = tmp_path_factory.mktemp("flipped") / "checkpoints"
     write(folder, saved(1))
     FLIPPED = write(folder, saved(2))
 
@@ -220,7 +231,10 @@ def test_a_checkpoint_of_another_run_is_left_out(folder: Path) -> None:
         warnings: list[str] = []
         assert load(folder, warnings, numels) is None
         assert len(warnings) == 2 and "000002" in warnings[0] and "000001" in warnings[1]
-    assert checkpoint.load_newest(folder, numels=dict(enumerate(NUMELS)), num_fragments=2, num_buffers=2) is None
+    assert (
+        checkpoint.load_newest(RunStore(folder.parent), StateReader(dict(enumerate(NUMELS)), 2), num_fragments=2)
+        is None
+    )
 
 
 # --- some fragments of four
@@ -236,15 +250,15 @@ def stage(first: int, end: int, version: int = 5) -> Checkpoint:
 def load_stage(folder: Path, first: int, end: int, warnings: list[str] | None = None) -> Checkpoint | None:
     warn: Callable[[str], None] = (lambda text: None) if warnings is None else warnings.append
     numels = {index: FOUR[index] for index in range(first, end)}
-    return checkpoint.load_newest(folder, numels=numels, num_fragments=4, num_buffers=1, warn=warn)
+    return checkpoint.load_newest(RunStore(folder.parent), StateReader(numels, 1), num_fragments=4, warn=warn)
 
 
-def test_a_peer_writes_and_reads_just_the_fragments_that_it_holds(tmp_path: Path) -> None:
-    path = checkpoint.write_checkpoint(tmp_path, stage(1, 3), num_fragments=4)
-    assert names(path) == ["fragment-001.safetensors", "fragment-002.safetensors", MANIFEST]
+def test_a_peer_writes_and_reads_just_the_fragments_that_it_holds(empty: Path) -> None:
+    path = write_into(empty, stage(1, 3), num_fragments=4)
+    assert object_names(empty.parent) == sorted(file_of(path, index).name for index in (1, 2))
     document = json.loads((path / MANIFEST).read_text())
     assert document["num_fragments"] == 4 and [entry["fragment"] for entry in document["fragments"]] == [1, 2]
-    assert same(load_stage(tmp_path, 1, 3), stage(1, 3))
+    assert same(load_stage(empty, 1, 3), stage(1, 3))
 
 
 @pytest.mark.parametrize(
@@ -257,29 +271,29 @@ def test_a_peer_writes_and_reads_just_the_fragments_that_it_holds(tmp_path: Path
     ],
 )
 def test_changed_stage_loads_the_fragments_that_it_still_holds(
-    tmp_path: Path, wanted: tuple[int, int], found: tuple[int, int]
+    empty: Path, wanted: tuple[int, int], found: tuple[int, int]
 ) -> None:
-    checkpoint.write_checkpoint(tmp_path, stage(1, 3), num_fragments=4)
+    write_into(empty, stage(1, 3), num_fragments=4)
     warnings: list[str] = []
-    assert same(load_stage(tmp_path, *wanted, warnings), stage(*found)) and warnings == []
+    assert same(load_stage(empty, *wanted, warnings), stage(*found)) and warnings == []
 
 
-def test_a_newer_one_of_other_fragments_is_passed_over_and_not_called_damaged(tmp_path: Path) -> None:
-    checkpoint.write_checkpoint(tmp_path, stage(0, 2, version=5), num_fragments=4)
-    checkpoint.write_checkpoint(tmp_path, stage(2, 4, version=9), num_fragments=4)
+def test_a_newer_one_of_other_fragments_is_passed_over_and_not_called_damaged(empty: Path) -> None:
+    write_into(empty, stage(0, 2, version=5), num_fragments=4)
+    write_into(empty, stage(2, 4, version=9), num_fragments=4)
     warnings: list[str] = []
-    assert same(load_stage(tmp_path, 0, 2, warnings), stage(0, 2, version=5)) and warnings == []
-    assert same(load_stage(tmp_path, 1, 3), stage(2, 3, version=9)), "the newest that has any"
-    (tmp_path / "000001").rename(tmp_path / "old")
-    assert load_stage(tmp_path, 0, 2, warnings) is None and warnings == []
+    assert same(load_stage(empty, 0, 2, warnings), stage(0, 2, version=5)) and warnings == []
+    assert same(load_stage(empty, 1, 3), stage(2, 3, version=9)), "the newest that has any"
+    (empty / "000001").rename(empty / "old")
+    assert load_stage(empty, 0, 2, warnings) is None and warnings == []
 
 
-def test_damage_to_a_fragment_that_is_not_needed_costs_nothing(tmp_path: Path) -> None:
-    path = checkpoint.write_checkpoint(tmp_path, stage(0, 4), num_fragments=4)
-    flip(path / "fragment-003.safetensors", 700)
+def test_damage_to_a_fragment_that_is_not_needed_costs_nothing(empty: Path) -> None:
+    path = write_into(empty, stage(0, 4), num_fragments=4)
+    flip(file_of(path, 3), 700)
     warnings: list[str] = []
-    assert same(load_stage(tmp_path, 0, 3, warnings), stage(0, 3)) and warnings == []
-    assert load_stage(tmp_path, 2, 4, warnings) is None and len(warnings) == 1
+    assert same(load_stage(empty, 0, 3, warnings), stage(0, 3)) and warnings == []
+    assert load_stage(empty, 2, 4, warnings) is None and len(warnings) == 1
 
 
 def without_the_number(path: Path) -> None:
@@ -289,42 +303,42 @@ def without_the_number(path: Path) -> None:
     (path / MANIFEST).write_text(json.dumps(document))
 
 
-def test_old_checkpoints_of_whole_peers_still_load(tmp_path: Path) -> None:
-    without_the_number(checkpoint.write_checkpoint(tmp_path, stage(0, 4), num_fragments=4))
+def test_old_checkpoints_of_whole_peers_still_load(empty: Path) -> None:
+    without_the_number(write_into(empty, stage(0, 4), num_fragments=4))
     warnings: list[str] = []
-    assert same(load_stage(tmp_path, 0, 4, warnings), stage(0, 4))
-    assert same(load_stage(tmp_path, 1, 3, warnings), stage(1, 3)) and warnings == []
+    assert same(load_stage(empty, 0, 4, warnings), stage(0, 4))
+    assert same(load_stage(empty, 1, 3, warnings), stage(1, 3)) and warnings == []
 
 
-def test_without_a_number_it_must_hold_everything(tmp_path: Path) -> None:
-    without_the_number(checkpoint.write_checkpoint(tmp_path, stage(1, 3), num_fragments=4))
+def test_without_a_number_it_must_hold_everything(empty: Path) -> None:
+    without_the_number(write_into(empty, stage(1, 3), num_fragments=4))
     warnings: list[str] = []
-    assert load_stage(tmp_path, 1, 3, warnings) is None and "fragments of this run" in warnings[0]
+    assert load_stage(empty, 1, 3, warnings) is None and "fragments of this run" in warnings[0]
 
 
 @pytest.mark.parametrize("number", [3, 5, 0, -1, None, "4"])
-def test_a_checkpoint_of_a_run_with_another_number_of_fragments_is_refused(tmp_path: Path, number: object) -> None:
-    path = checkpoint.write_checkpoint(tmp_path, stage(1, 3), num_fragments=4)
+def test_a_checkpoint_of_a_run_with_another_number_of_fragments_is_refused(empty: Path, number: object) -> None:
+    path = write_into(empty, stage(1, 3), num_fragments=4)
     document = json.loads((path / MANIFEST).read_text())
     (path / MANIFEST).write_text(json.dumps({**document, "num_fragments": number}))
     warnings: list[str] = []
-    assert load_stage(tmp_path, 1, 3, warnings) is None and len(warnings) == 1
+    assert load_stage(empty, 1, 3, warnings) is None and len(warnings) == 1
 
 
 @pytest.mark.parametrize("indices", [[1, 1], [2, 1], [1, 4], [-1, 2], [1, None], [1, "2"], [True, 2]])
-def test_fragments_are_named_once_in_order_and_are_the_run_s(tmp_path: Path, indices: list[object]) -> None:
-    path = checkpoint.write_checkpoint(tmp_path, stage(1, 3), num_fragments=4)
+def test_fragments_are_named_once_in_order_and_are_the_run_s(empty: Path, indices: list[object]) -> None:
+    path = write_into(empty, stage(1, 3), num_fragments=4)
     document = json.loads((path / MANIFEST).read_text())
     for entry, index in zip(document["fragments"], indices, strict=True):
         entry["fragment"] = index
     (path / MANIFEST).write_text(json.dumps(document))
     warnings: list[str] = []
-    assert load_stage(tmp_path, 0, 4, warnings) is None and len(warnings) == 1
+    assert load_stage(empty, 0, 4, warnings) is None and len(warnings) == 1
 
 
 def test_all_damaged_checkpoints_load_none(folder: Path) -> None:
     for number in ("000001", "000002"):
-        flip(folder / number / "fragment-000.safetensors", 700)
+        flip(file_of(folder / number), 700)
     warnings: list[str] = []
     assert load(folder, warnings) is None and len(warnings) == 2
 
@@ -363,22 +377,23 @@ def test_on_a_full_disk_the_newest_checkpoint_stays(folder: Path, room: int) -> 
     assert "the disk is full" in forked.stdout.read()
     assert files() == before
     assert names(folder) == ["000002"] and same(load(folder), saved(2)), "no leftovers either"
+    assert len(object_names(folder.parent)) == len(NUMELS)
 
 
-def test_older_checkpoints_make_room_for_a_new_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_checkpoints_make_room_for_a_new_one(empty: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With room for three and a half, every one after the third failed."""
-    atomic_write = checkpoint.atomic_write
+    atomic_write = references.atomic_write
 
     def on_a_small_disk(path: Path, content: bytes) -> None:
-        if sum(1 for _ in tmp_path.rglob(MANIFEST)) >= 3:
+        if sum(1 for _ in empty.rglob(MANIFEST)) >= 3:
             raise DiskFull("the disk is full")
         atomic_write(path, content)
 
-    monkeypatch.setattr(checkpoint, "atomic_write", on_a_small_disk)
+    monkeypatch.setattr(references, "atomic_write", on_a_small_disk)
     for version in range(1, 6):
-        write(tmp_path, saved(version))
-        assert same(load(tmp_path), saved(version))
-    assert len(names(tmp_path)) == 3
+        write(empty, saved(version))
+        assert same(load(empty), saved(version))
+    assert len(names(empty)) == 3
 
 
 def test_unwritable_folder_is_a_home_error(tmp_path: Path) -> None:

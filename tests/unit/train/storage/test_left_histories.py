@@ -17,9 +17,11 @@ from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull
 from swarm.host.store.run_store import RunStore
+from swarm.host.store.transaction import numbered_folders
 from swarm.network.wire.records import Tip
-from swarm.train.storage import checkpoint
-from swarm.train.storage.left_histories import keep_left_history
+from swarm.store import references
+from swarm.train.storage.checkpoint import keep_left_history
+from tests.unit.store.support import read_states
 
 ANN, BOB = "A" * 20, "B" * 20
 
@@ -62,10 +64,10 @@ def test_all_fragments_are_kept_once_and_the_user_learns_how_to_export_them(tmp_
             new = state(applier.fragment, 30, ann=100, bob=2900)
             await departures.before_leaving(applier, new, Reconciliation())
             applier.ledger.state = new
-        [path], [warning] = checkpoint.all_checkpoints(tmp_path / "left-histories"), events
+        [path], [warning] = numbered_folders(tmp_path / "left-histories"), events
         assert warning.text.endswith(f"swarm export FOLDER --home {path}")
-        kept = checkpoint.load(path, numels={0: 4, 1: 4}, num_fragments=2, num_buffers=0)
-        assert [one.digest for one in kept.states] == [one.digest for one in left]
+        kept = read_states(path, {0: 4, 1: 4}, num_fragments=2, num_buffers=0)
+        assert [one.digest for one in kept] == [one.digest for one in left]
 
     play(scenario())
 
@@ -83,7 +85,7 @@ def test_small_forks_do_not_push_out_a_large_one(tmp_path: Path) -> None:
     paths = [
         keep_left_history(RunStore(tmp_path), 1, [state(0, 1, ann=1)], tokens) for tokens in (5, 10**6, 7, 9, 8, 1)
     ]
-    assert checkpoint.all_checkpoints(tmp_path / "left-histories") == [paths[1], paths[3], paths[5]]
+    assert numbered_folders(tmp_path / "left-histories") == [paths[1], paths[3], paths[5]]
 
 
 def test_a_full_disk_is_reported_and_does_not_hold_the_peer_back(
@@ -97,7 +99,7 @@ def test_a_full_disk_is_reported_and_does_not_hold_the_peer_back(
         await departures.before_leaving(applier, state(0, 30, bob=3000), Reconciliation())
         assert "could not be saved: full (no space)" in events[0].text
 
-    monkeypatch.setattr(checkpoint, "atomic_write", full)
+    monkeypatch.setattr(references, "atomic_write", full)
     play(scenario())
 
 

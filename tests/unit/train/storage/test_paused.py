@@ -17,7 +17,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.storage import paused as paused_module
-from swarm.train.storage import state_file
+from swarm.train.storage import tensor_file
 from swarm.train.storage.paused import PausedState
 from tests.seeds import slow
 
@@ -139,12 +139,12 @@ def test_damaged_files_are_left_out_with_a_warning(tmp_path: Path, name: str, to
 def test_a_full_disk_keeps_only_what_can_be_resumed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str, tokens: int
 ) -> None:
-    def write(path: Path, content: bytes, real=state_file.atomic_write) -> None:
+    def write(path: Path, content: bytes, real=tensor_file.atomic_write) -> None:
         if path.name.startswith(failing):
             raise DiskFull("full", why="no space")
         real(path, content)
 
-    monkeypatch.setattr(state_file, "atomic_write", write)
+    monkeypatch.setattr(tensor_file, "atomic_write", write)
     with pytest.raises(DiskFull):
         Process(tmp_path).train(range(1)).stop()
     assert RunStore(tmp_path).paused.exists() == bool(tokens)
@@ -158,7 +158,7 @@ def test_a_stop_of_format_9_has_drift_and_optimizer_in_one_file(tmp_path: Path) 
     folder.mkdir()
     tensors = {f"optimizer-{number}": tensor for number, tensor in enumerate(first.optimizer.state())}
     tensors["drift"] = first.ledger.unfinished().drift
-    sha256 = state_file.write_tensors(folder / "fragment-000.safetensors", tensors, {})
+    sha256 = tensor_file.write_hashed(folder / "fragment-000.safetensors", tensors)
     entry = {"sha256": sha256, "base": START.digest, "tokens": 50, "open_contributions": [["a", 1, 50]], "steps": 5}
     (folder / "manifest.json").write_text(json.dumps({"fragments": {"0": entry}, "stream": POSITION}))
     second = Process(tmp_path)
@@ -217,7 +217,7 @@ def test_a_kill_after_any_write_leaves_each_token_committed_or_pending(
     if steps_before_round:
         first.send("early")
     first.train(range(steps_before_round, 5)).stop()
-    for module in paused_module, state_file:
+    for module in paused_module, tensor_file:
         monkeypatch.setattr(module, "atomic_write", lambda *given, real=module.atomic_write: (real(*given), kill()))
     if steps_before_round:
         commit("early", 10 * steps_before_round)

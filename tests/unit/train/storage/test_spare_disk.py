@@ -10,9 +10,13 @@ import torch
 from simulators.forked import Forked
 from swarm.averaging.state.global_state import GlobalState
 from swarm.host.store.run_store import RunStore
-from swarm.train.storage import spare_disk, state_file
-from swarm.train.storage.checkpoint import Checkpoint, newest_states, write_checkpoint
-from swarm.train.storage.spare_disk import SpareDisk, copies_budget_bytes, spare_budget_bytes
+from swarm.store import garbage
+from swarm.store.garbage import copies_budget_bytes, spare_budget_bytes
+from swarm.store.models import Wanted, newest_model
+from swarm.store.state_file import file_bytes
+from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.storage.spare_disk import SpareDisk
+from tests.unit.store.support import file_of, object_names
 from tests.unit.train.storage.test_state_file import tip_of
 
 NUMELS = {0: 512, 1: 256, 2: 512}
@@ -26,11 +30,18 @@ def state(fragment: int, version: int = 1) -> GlobalState:
 
 def make(folder: Path, room: int = 10**6, warnings: list[str] | None = None) -> SpareDisk:
     said = [] if warnings is None else warnings
-    return SpareDisk(folder / "spares", room_bytes=room, numels=NUMELS, num_buffers=1, warn=said.append)
+    return SpareDisk(RunStore(folder), room_bytes=room, numels=NUMELS, num_buffers=1, warn=said.append)
 
 
 def files(folder: Path) -> list[str]:
-    return sorted(path.name for path in (folder / "spares").iterdir())
+    """The references to copies. Nothing but their objects is stored."""
+    names = sorted(path.name for path in (folder / "spares").iterdir())
+    assert object_names(folder) == sorted(copy_of(folder, int(name)).name for name in names if name.isdigit())
+    return names
+
+
+def copy_of(folder: Path, fragment: int) -> Path:
+    return file_of(folder / "spares" / f"{fragment:06d}", fragment)
 
 
 def test_copies_come_back_after_a_new_start(tmp_path: Path) -> None:
@@ -41,7 +52,7 @@ def test_copies_come_back_after_a_new_start(tmp_path: Path) -> None:
         assert again.tips() == {0: tip_of(state(0, 7)), 2: tip_of(state(2, 5))}
         read = again.read(0)
         assert read is not None and torch.equal(read.weights, state(0, 7).weights)
-    assert files(tmp_path) == ["fragment-000.safetensors", "fragment-002.safetensors"]
+    assert files(tmp_path) == ["000000", "000002"]
 
 
 def test_empty_store_creates_no_folder(tmp_path: Path) -> None:
@@ -63,7 +74,7 @@ def test_copy_over_the_limit_is_refused_and_others_stay(tmp_path: Path) -> None:
     assert disk.write(state(0)) and disk.write(state(1))
     assert not disk.has_room_for(2) and not disk.write(state(2))
     assert disk.has_room_for(0) and disk.write(state(0, 2)), "in the place of the older one"
-    assert sum(path.stat().st_size for path in (tmp_path / "spares").iterdir()) <= disk.used_bytes() <= disk.room_bytes
+    assert sum(path.stat().st_size for path in (tmp_path / "objects").iterdir()) <= disk.used_bytes() <= disk.room_bytes
     disk.drop(0)
     assert disk.write(state(2)) and set(disk.tips()) == {1, 2} and not warnings
 
@@ -87,7 +98,7 @@ def test_damaged_copy_is_dropped_with_a_warning(tmp_path: Path, position: int) -
     warnings: list[str] = []
     disk = make(tmp_path, warnings=warnings)
     assert disk.write(state(0))
-    path = tmp_path / "spares" / "fragment-000.safetensors"
+    path = copy_of(tmp_path, 0)
     content = bytearray(path.read_bytes())
     content[position] ^= 4
     path.write_bytes(bytes(content))
@@ -99,14 +110,14 @@ def test_damaged_copy_is_dropped_with_a_warning(tmp_path: Path, position: int) -
 @pytest.mark.parametrize("content", [b"", b"nothing", b"\x10" + b"\0" * 7 + b'{"a":1}        '])
 def test_a_start_finds_damage_in_what_files_say_and_leaves_what_is_not_its_own(tmp_path: Path, content: bytes) -> None:
     disk = make(tmp_path)
-    assert disk.write(state(1))
+    assert disk.write(state(0)) and disk.write(state(1))
     folder = tmp_path / "spares"
-    (folder / "fragment-000.safetensors").write_bytes(content)
-    (folder / ".fragment-001.safetensors.abc.tmp").write_bytes(b"half of it")
+    copy_of(tmp_path, 0).write_bytes(content)
+    copy_of(tmp_path, 1).with_name(f".{copy_of(tmp_path, 1).name}.abc.tmp").write_bytes(b"half of it")
     (folder / "notes.txt").write_bytes(b"somebody's")
     warnings: list[str] = []
     assert set(make(tmp_path, warnings=warnings).tips()) == {1}
-    assert files(tmp_path) == ["fragment-001.safetensors", "notes.txt"]
+    assert files(tmp_path) == ["000001", "notes.txt"]
     assert len(warnings) == 1 and "was dropped" in warnings[0]
 
 
@@ -114,8 +125,8 @@ def test_a_copy_under_another_s_name_or_of_another_run_is_dropped(tmp_path: Path
     disk = make(tmp_path)
     assert disk.write(state(1)) and disk.write(state(0))
     folder = tmp_path / "spares"
-    (folder / "fragment-001.safetensors").rename(folder / "fragment-002.safetensors")
-    (folder / "fragment-000.safetensors").rename(folder / "fragment-099.safetensors")
+    (folder / "000001").rename(folder / "000002")
+    (folder / "000000").rename(folder / "000099")
     assert make(tmp_path).tips() == {} and files(tmp_path) == []
 
 
@@ -123,7 +134,7 @@ def test_missing_copy_is_a_warning(tmp_path: Path) -> None:
     warnings: list[str] = []
     disk = make(tmp_path, warnings=warnings)
     assert disk.write(state(0))
-    (tmp_path / "spares" / "fragment-000.safetensors").unlink()
+    copy_of(tmp_path, 0).unlink()
     assert disk.read(0) is None and disk.tips() == {} and len(warnings) == 1
 
 
@@ -146,7 +157,7 @@ def test_a_full_disk_costs_the_new_copy_only(tmp_path: Path) -> None:
     assert make(tmp_path).write(state(1))
     forked = Forked(on_a_full_disk, [str(tmp_path)])
     assert forked.wait(60) == 7, forked.stderr.read()
-    assert files(tmp_path) == ["fragment-001.safetensors"], "no half of a file is left behind"
+    assert files(tmp_path) == ["000001"], "no half of a file is left behind"
 
 
 def test_unwritable_folder_is_a_warning(tmp_path: Path) -> None:
@@ -160,43 +171,49 @@ def test_unwritable_folder_is_a_warning(tmp_path: Path) -> None:
 def test_text_and_results_get_a_tenth_of_what_is_free_and_20_gb_at_most(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free: int, share: int
 ) -> None:
-    monkeypatch.setattr(spare_disk.state_file, "free_bytes", lambda folder: free)
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: free)
     assert spare_budget_bytes(None, tmp_path) == share
     assert spare_budget_bytes(0, tmp_path) == 0 and spare_budget_bytes(10**14, tmp_path) == 10**14
 
 
 @pytest.mark.parametrize(("free_gb", "room_gb"), [(1000, 64), (70, 48), (50, 30), (10, 1)])
 def test_copies_get_the_room_for_a_6b_model_that_the_peers_own_files_leave(monkeypatch, tmp_path, free_gb, room_gb):
-    monkeypatch.setattr(spare_disk.state_file, "free_bytes", lambda folder: free_gb * 10**9)
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: free_gb * 10**9)
     assert copies_budget_bytes(None, RunStore(tmp_path), checkpoint_bytes=3 * 10**9) == room_gb * 10**9
     assert copies_budget_bytes(0, RunStore(tmp_path), checkpoint_bytes=0) == 0
 
 
 def test_copies_from_an_earlier_start_do_not_shrink_their_own_room(monkeypatch, tmp_path):
     store = RunStore(tmp_path)
-    store.spares.mkdir()
-    (store.spares / "copy").write_bytes(bytes(600))
-    monkeypatch.setattr(spare_disk.state_file, "free_bytes", lambda folder: 400)
+    store.objects.mkdir()
+    (store.objects / "copy").write_bytes(bytes(600))
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: 400)
     assert copies_budget_bytes(None, store, checkpoint_bytes=10) == 850
 
 
 def test_checkpoints_of_fragments_that_were_held_before_are_found(tmp_path: Path) -> None:
-    folder = tmp_path / "checkpoints"
+    def versions() -> list[int]:
+        return [one.version for index in NUMELS for one in newest_model(store, Wanted(3, [index])).states]
+
+    store = RunStore(tmp_path)
+    assert versions() == []
     for held in ([state(0, 3), state(1, 3)], [state(1, 4)], [state(1, 5), state(2, 5)]):
-        write_checkpoint(folder, Checkpoint(held), num_fragments=3)
-    found = newest_states(folder, numels=NUMELS, num_fragments=3, num_buffers=1)
-    assert [(s.fragment, s.version, s.digest) for s in found] == [
-        (s.fragment, s.version, s.digest) for s in (state(0, 3), state(1, 5), state(2, 5))
-    ]
-    assert [s.fragment for s in newest_states(folder, numels={0: 512}, num_fragments=3, num_buffers=1)] == [0]
-    (folder / "000003" / "manifest.json").write_text("damaged")
-    found = newest_states(folder, numels=NUMELS, num_fragments=3, num_buffers=1)
-    assert [(s.fragment, s.version) for s in found] == [(0, 3), (1, 4)]
-    assert newest_states(tmp_path / "none", numels=NUMELS, num_fragments=3, num_buffers=1) == []
+        write_checkpoint(store, Checkpoint(held), num_fragments=3)
+    assert versions() == [3, 5, 5]
+    (store.checkpoints / "000003" / "manifest.json").write_text("damaged")
+    assert versions() == [3, 4]
+
+
+def test_a_stored_state_becomes_a_copy_without_a_second_file(tmp_path: Path) -> None:
+    store = RunStore(tmp_path)
+    path = write_checkpoint(store, Checkpoint([state(1)]), num_fragments=3)
+    make(tmp_path).keep(*newest_model(store, Wanted(3)).states)
+    garbage.drop(store, [path])
+    assert files(tmp_path) == ["000001"] and make(tmp_path).read(1).digest == state(1).digest
 
 
 def test_sizes_are_those_of_the_files_and_no_less(tmp_path: Path) -> None:
     disk = make(tmp_path)
     assert disk.write(state(0))
-    assert 4 * 2 * 512 < (tmp_path / "spares" / "fragment-000.safetensors").stat().st_size <= disk.size_bytes(0)
-    assert disk.size_bytes(0) == state_file.file_bytes(512, 1)
+    assert 4 * 2 * 512 < copy_of(tmp_path, 0).stat().st_size <= disk.size_bytes(0)
+    assert disk.size_bytes(0) == file_bytes(512, 1)

@@ -1,7 +1,6 @@
 """A state comes back from its file bit for bit, or not at all; and others' readers can read the file."""
 
 import dataclasses
-import hashlib
 import json
 from pathlib import Path
 
@@ -19,9 +18,12 @@ from swarm.averaging.state.control import AddedText, AppliedChanges, Changes, Co
 from swarm.averaging.state.credit import MAX_LISTED, OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import Roster, Seat
-from swarm.errors import HomeError, StateError
+from swarm.errors import HomeError
+from swarm.host.store.entries import UNREADABLE
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
+from swarm.store.garbage import free_bytes
+from swarm.store.state_file import StoredState, file_bytes
 from swarm.train.storage import state_file
 
 NUMEL = 512
@@ -38,22 +40,28 @@ def tip_of(state: GlobalState) -> Tip:
 
 
 def read(path: Path, state: GlobalState) -> GlobalState:
-    return state_file.read_state(
-        path, fragment=state.fragment, tip=tip_of(state), numel=state.weights.numel(), num_buffers=len(state.buffers)
-    )
+    return state_file.read_state(StoredState.read(path), numel=state.weights.numel(), num_buffers=len(state.buffers))
+
+
+def read_tip(path: Path) -> tuple[int, Tip]:
+    stored = StoredState.read(path)
+    return stored.fragment, stored.tip
+
+
+def header_of(state: GlobalState) -> dict[str, str]:
+    return {key: str(getattr(state, key)) for key in ("fragment", "version", "tokens", "digest")}
 
 
 @pytest.mark.parametrize("num_buffers", [0, 1, 2])
 def test_a_state_comes_back_bit_for_bit(tmp_path: Path, num_buffers: int) -> None:
     state, path = some_state(num_buffers=num_buffers), tmp_path / "state.safetensors"
-    assert (
-        state_file.write_state(path, state) == hashlib.sha256(path.read_bytes()).hexdigest() == state_file.sha256(path)
-    )
+    state_file.write_state(path, state)
+    StoredState.read(path).verify()
     again = read(path, state)
     assert again.digest == state.digest and (again.fragment, again.version, again.tokens) == (3, 42, 42000)
     pairs = zip([again.weights, *again.buffers], [state.weights, *state.buffers], strict=True)
     assert all(torch.equal(one, other) for one, other in pairs)
-    assert path.stat().st_size <= state_file.file_bytes(NUMEL, num_buffers)
+    assert path.stat().st_size <= file_bytes(NUMEL, num_buffers)
 
 
 def test_a_state_is_verified_with_the_hash_that_it_names(tmp_path: Path) -> None:
@@ -69,14 +77,14 @@ def test_contributor_history_round_trips_and_is_verified(tmp_path: Path) -> None
     state_file.write_state(path, state)
     again = read(path, state)
     assert again.contributor_history == listed and again.digest == state.digest
-    assert state_file.read_tip(path) == (3, tip_of(state))
-    assert path.stat().st_size <= state_file.file_bytes(NUMEL, 1)
+    assert read_tip(path) == (3, tip_of(state))
+    assert path.stat().st_size <= file_bytes(NUMEL, 1)
     with safe_open(path, framework="pt") as file:
         assert json.loads(file.metadata()["roll"]) == contributor_history.to_json(listed)
     for text in ("[]", "[[", "null", "9" * 5000, json.dumps(contributor_history.to_json(listed[1:]))):
         tensors = {"weights": state.weights, "buffer-0": state.buffers[0]}
-        save_file(tensors, path, metadata={"roll": text})
-        with pytest.raises(StateError, match="does not contain the expected state"):
+        save_file(tensors, path, metadata=header_of(state) | {"roll": text})
+        with pytest.raises(UNREADABLE):
             read(path, state)
 
 
@@ -89,8 +97,8 @@ def test_credit_comes_back_and_the_longest_header_is_not_too_long(tmp_path: Path
     path = tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     assert read(path, state).credit == credit
-    assert state_file.read_tip(path) == (3, tip_of(state)), "peers of release 025c8e6 read no more of it either"
-    assert path.stat().st_size <= state_file.file_bytes(NUMEL, 2)
+    assert read_tip(path) == (3, tip_of(state)), "peers of release 025c8e6 read no more of it either"
+    assert path.stat().st_size <= file_bytes(NUMEL, 2)
 
 
 def test_the_header_has_room_for_a_full_roster_with_flags_and_amendments(tmp_path: Path) -> None:
@@ -110,7 +118,7 @@ def test_the_header_has_room_for_a_full_roster_with_flags_and_amendments(tmp_pat
         3, 10**5, 400 * 10**10, *torch.ones(1, NUMEL), (*torch.ones(2, NUMEL),), listed, credit, control
     )
     state_file.write_state(path := tmp_path / "state.safetensors", state)
-    assert state_file.read_control(path) == control and read(path, state).credit == credit
+    assert state_file.read_control(StoredState.read(path)) == control and read(path, state).credit == credit
 
 
 def test_credit_of_more_peers_than_the_header_has_room_for_comes_back(tmp_path: Path) -> None:
@@ -118,7 +126,7 @@ def test_credit_of_more_peers_than_the_header_has_room_for_comes_back(tmp_path: 
     tensors = torch.ones(3, NUMEL)
     state = GlobalState(3, 1, sum(credit.values()), tensors[0], (tensors[1], tensors[2]), (), credit)
     state_file.write_state(path := tmp_path / "state.safetensors", state)
-    assert read(path, state).credit == credit and state_file.read_tip(path) == (3, tip_of(state))
+    assert read(path, state).credit == credit and read_tip(path) == (3, tip_of(state))
 
 
 @pytest.mark.parametrize("said", [None, "{", "[]", '{"others": 7}'])
@@ -129,8 +137,26 @@ def test_credit_of_a_file_without_a_valid_table_begins_with_the_contributor_hist
     listed = (Entry(name, 42, 100, 3000),)
     state, path = dataclasses.replace(some_state(), contributor_history=listed), tmp_path / "state.safetensors"
     metadata = {"roll": json.dumps(contributor_history.to_json(listed)), **({"credit": said} if said else {})}
-    save_file({"weights": state.weights, "buffer-0": state.buffers[0]}, path, metadata=metadata)
+    save_file({"weights": state.weights, "buffer-0": state.buffers[0]}, path, metadata=header_of(state) | metadata)
     assert read(path, state).credit == {name: 3000, OTHERS: 39000}
+
+
+def test_a_damaged_credit_table_is_not_believed(tmp_path: Path) -> None:
+    ada, bob = (Keypair(bytes([number]) * 32).peer_id for number in (1, 2))
+    state = dataclasses.replace(some_state(), credit={ada: 30_000, bob: 12_000})
+    state_file.write_state(path := tmp_path / "state.safetensors", state)
+    path.write_bytes(path.read_bytes().replace(ada.encode(), bob[:-1].encode() + b"2"))
+    assert read(path, state).credit == {OTHERS: 42_000}
+
+
+def test_a_damaged_file_is_written_again_and_an_intact_one_is_not(tmp_path: Path) -> None:
+    state_file.write_state(path := tmp_path / "state.safetensors", state := some_state())
+    written = path.stat().st_ino
+    state_file.write_state(path, state)
+    assert path.stat().st_ino == written
+    path.write_bytes(path.read_bytes()[:-4] + b"flip")
+    state_file.write_state(path, state)
+    assert read(path, state).digest == state.digest
 
 
 def test_other_programs_read_the_file_and_what_it_says_of_itself(tmp_path: Path) -> None:
@@ -141,7 +167,7 @@ def test_other_programs_read_the_file_and_what_it_says_of_itself(tmp_path: Path)
     with safe_open(path, framework="pt") as file:
         said = file.metadata()
     assert said == {"fragment": "3", "version": "42", "tokens": "42000", "digest": state.digest}
-    assert state_file.read_tip(path) == (3, tip_of(state))
+    assert read_tip(path) == (3, tip_of(state))
 
 
 def test_a_state_that_was_read_stays_what_it_was_when_its_file_is_replaced_or_gone(tmp_path: Path) -> None:
@@ -167,7 +193,7 @@ def test_no_flipped_bit_gets_through(tmp_path_factory: pytest.TempPathFactory, d
     path.write_bytes(bytes(content))
     try:
         again = read(path, state)
-    except StateError:
+    except UNREADABLE:
         return
     assert torch.equal(again.weights, state.weights), "only what a file says of itself may be another"
 
@@ -177,7 +203,7 @@ def test_truncated_file_is_refused(tmp_path: Path, length: int) -> None:
     state, path = some_state(), tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     path.write_bytes(path.read_bytes()[:length])
-    with pytest.raises(StateError, match="does not contain the expected state"):
+    with pytest.raises(UNREADABLE):
         read(path, state)
 
 
@@ -185,14 +211,15 @@ def test_wrong_shape_dtype_or_tip_is_refused(tmp_path: Path) -> None:
     state, path = some_state(), tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     for numel, num_buffers in ((NUMEL - 1, 1), (NUMEL, 2)):
-        with pytest.raises(StateError):
-            state_file.read_state(path, fragment=3, tip=tip_of(state), numel=numel, num_buffers=num_buffers)
-    for tip in (tip_of(some_state(version=41)), Tip(version=43, digest=state.digest, tokens=state.tokens)):
-        with pytest.raises(StateError):
-            state_file.read_state(path, fragment=3, tip=tip, numel=NUMEL, num_buffers=1)
+        with pytest.raises(ValueError):
+            state_file.read_state(StoredState.read(path), numel=numel, num_buffers=num_buffers)
+    for said in ({"digest": some_state(version=41).digest}, {"version": "43"}):
+        save_file({"weights": state.weights, "buffer-0": state.buffers[0]}, path, metadata=header_of(state) | said)
+        with pytest.raises(ValueError):
+            read(path, state)
     halves = {"weights": state.weights.half(), "buffer-0": state.buffers[0].half()}
-    save_file(halves, path)
-    with pytest.raises(StateError):
+    save_file(halves, path, metadata=header_of(state))
+    with pytest.raises(ValueError):
         read(path, state)
     with pytest.raises(FileNotFoundError):
         read(tmp_path / "none", state)
@@ -214,11 +241,11 @@ def test_a_file_that_does_not_say_what_it_is_is_refused(tmp_path: Path, said: ob
     path = tmp_path / "state.safetensors"
     text = json.dumps({"__metadata__": said}).encode()
     path.write_bytes(len(text).to_bytes(8, "little") + text)
-    with pytest.raises(StateError, match="no valid state metadata"):
-        state_file.read_tip(path)
+    with pytest.raises(UNREADABLE):
+        read_tip(path)
     path.write_bytes(b"\xff" * 100)
-    with pytest.raises(StateError, match="no valid state metadata"):
-        state_file.read_tip(path)
+    with pytest.raises(UNREADABLE):
+        read_tip(path)
 
 
 def test_failed_write_keeps_the_old_file(tmp_path: Path) -> None:
@@ -230,4 +257,4 @@ def test_failed_write_keeps_the_old_file(tmp_path: Path) -> None:
 
 
 def test_free_bytes_are_positive(tmp_path: Path) -> None:
-    assert state_file.free_bytes(tmp_path) > 0
+    assert free_bytes(tmp_path) > 0

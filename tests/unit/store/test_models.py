@@ -16,21 +16,20 @@ from swarm.events import Complete, Progress, Warning
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.host.store.run_store import RunStore
-from swarm.host.store.states import state_name
 from swarm.inference import global_weights
 from swarm.new_run.start_notes import start_notes, trained_tokens
-from swarm.participant.mailbox.snapshot import StateProgress
-from swarm.participant.mailbox.snapshot_files import wants_state
 from swarm.participant.result.own_result import propose_result
 from swarm.participant.result.stored_weights import StoredWeights
+from swarm.store.models import stored_progress
+from swarm.store.parcel import wants_model
 from swarm.train.storage.amendment_file import save_amendment
-from swarm.train.storage.checkpoint import Checkpoint, add_checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import load_result, save_result
-from swarm.train.storage.state_file import write_state
 from swarm.ui.journal import json_line
 from swarm.ui.stored_run import stored_status
-from tests.unit.host.store_support import flip_bit
+from tests.unit.averaging.catch_up.test_download import Wire, donor_of, fetch
 from tests.unit.inference.support import make_weights
+from tests.unit.store.support import add_spare, file_of, flip_bit, write_into
 
 LONGER = Changes(number=1, total_tokens=2000)
 SHORTER = Changes(number=2, total_tokens=700)
@@ -53,7 +52,7 @@ def states_at(weights, tokens, changes=None):
 
 
 def save(store, states):
-    return add_checkpoint(store.checkpoints, Checkpoint(states), num_fragments=2)
+    return write_into(store.checkpoints, Checkpoint(states), num_fragments=2)
 
 
 def amend(store, changes):
@@ -81,20 +80,24 @@ def test_progress_follows_the_slowest_fragment_and_the_owner(
     save(store, states_at(weights, tokens))
     amend(store, changes)
     store.save_stopped_tokens(stopped_at)
-    progress = store.progress(weights.run)
+    progress = stored_progress(store, weights.run)
     assert (progress.percent, progress.is_complete, progress.is_final) == (percent, percent == 100, is_final)
 
 
 def test_damaged_weights_of_a_result_are_downloaded_again(weights, tmp_path):
     store = RunStore(tmp_path)
     final = states_at(weights, [1000, 1000])
-    flip_bit(save(store, final) / state_name(1))
+    flip_bit(file_of(save(store, final), 1))
     result = propose_result(weights.run, RunStore(tmp_path), final, amendment=0)
-    assert not store.progress(weights.run).is_complete
-    StoredWeights(weights.run, RunStore(tmp_path)).store(
-        result, [0, 1], lambda wanted, spool: final[wanted.fragment], is_new=False
-    )
-    assert store.progress(weights.run).is_final and load_result(RunStore(tmp_path), weights.run) == result
+    assert not stored_progress(store, weights.run).is_complete
+    wire = Wire({"a": donor_of(final[1])})
+
+    def download(shape, digest, file):
+        return fetch(wire, (shape, digest), ["a"], file=file)
+
+    StoredWeights(weights.run, store).store(result, [0, 1], download, is_new=False)
+    assert wire.chunks["a"] == 1, "the other chunks are intact"
+    assert stored_progress(store, weights.run).is_final and load_result(RunStore(tmp_path), weights.run) == result
 
 
 def fill_randomly(store, weights, rng):
@@ -111,13 +114,12 @@ def fill_randomly(store, weights, rng):
         save(store, states)
         if rng.random() < 0.2:
             save_result(store, propose_result(weights.run, store, states, amendment=rng.choice([0, 4])))
-    store.spares.mkdir()
     for state in draw_states()[rng.randrange(4) :]:
-        write_state(store.spares / state_name(state.fragment), state)
+        add_spare(store, state)
     events = [Progress(1, 1000, 1.0, 9.0, 2, total_tokens=1000), Complete(["The run is complete."], {})]
     store.events.write("".join(json_line(event, time=1) for event in events[: rng.randint(1, 2)]))
 
-    files = [file for file in sorted(store.folder.rglob("*.*")) if file != store.config.path]
+    files = [file for file in sorted(store.folder.rglob("*.*")) if file != store.config.path and file.stat().st_size]
     for file in rng.sample(files, rng.randrange(3)):
         flip_bit(file, rng.randrange(file.stat().st_size))
     names = [entry.name for entry in RunStore.entries() if "." in entry.name[1:] and entry.name != "run.json"]
@@ -146,19 +148,19 @@ def check_agreement(home, store, run):
     assert trained_tokens(home, run) == row["tokens"]
     assert any(isinstance(note, Warning) for note in notes) == (row["tokens"] > 0 and not is_complete)
 
-    collects = wants_state(store, run, StateProgress(rollback=9))
+    collects = wants_model(store, run, (9, 0))
     said = []
     try:
         exported = export_even_if_outdated(home, said.append)
     except StateError:
-        assert collects and not store.progress(run).is_whole
+        assert collects and not stored_progress(store, run).is_whole
         return None
     except HomeError as error:
         assert ".txt is damaged" in str(error)
         return None
     assert (exported.tokens, exported.is_complete) == (row["tokens"], is_complete)
     assert (f" {row['percent']} % trained" in " ".join(said)) == (exported.missing_tokens > 0)
-    assert collects == (not is_complete or row["tokens"] < store.progress(run).total_tokens)
+    assert collects == (not is_complete or row["tokens"] < stored_progress(store, run).total_tokens)
     return row["state"]
 
 

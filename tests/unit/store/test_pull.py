@@ -3,41 +3,45 @@
 import asyncio
 import errno
 import random
-import shutil
 from collections import Counter
 from types import SimpleNamespace
 
 import pytest
 
 from simulators.faults.loop import play
-from swarm.errors import BadMessage, DiskFull, PeerGone, PeerRefused
+from swarm.errors import BadMessage, PeerGone, PeerRefused
 from swarm.host import operations
-from swarm.host.partial_file import PartialFile, even_chunks
-from swarm.network import chunk_transfer, progress_exchange
-from swarm.network.chunk_transfer import SHORT_STALL_S, FileDownload, Patience
+from swarm.network import progress_exchange
+from swarm.store.chunks import CHUNK_BYTES, ChunkList, cut, hash_blake3
+from swarm.store.pull import InFile, PeerPull, pull_bytes
+from swarm.store.server import Server, Shelf
+from swarm.store.transfer import SHORT_STALL_S, ChunkTransfer, Patience
 
 CHUNK = 100
 CONTENT = random.Random(0).randbytes(20 * CHUNK - 7)
 
 
-class Download(FileDownload):
+class Download(PeerPull):
     window = 2
 
     def __init__(self, folder, fault=lambda source, sent: None):
-        self.file = PartialFile(folder, "key", even_chunks(len(CONTENT), CHUNK))
-        super().__init__([self.file])
+        spans = cut([len(CONTENT)], CHUNK)
+        hashes = b"".join(hash_blake3(CONTENT[span.start : span.stop]) for span in spans)
+        super().__init__(None, {}, ChunkList(spans, hashes))
+        self.path = folder / "key"
+        self.file = InFile.at(self.path)
         self.sent = Counter()
         self._fault = fault
 
-    async def request_part(self, source, file, part):
+    async def ask(self, source, index):
         await asyncio.sleep(1)
         self._fault(source, self.sent)
         self.sent[source] += 1
-        return CONTENT[file.spans[part].start : file.spans[part].stop]
+        return CONTENT[index * CHUNK : (index + 1) * CHUNK]
 
     async def fetch(self, sources="a", *, is_large=False):
         patience = Patience(is_large=is_large)
-        await self.resume()
+        await self.resume(self.file)
         await patience.repeat(lambda: self.attempt(sources, patience.on_progress))
 
 
@@ -75,7 +79,7 @@ def failing(error, *, after, for_s=float("inf"), sources="a"):
 def test_a_large_transfer_outlasts_the_restart_of_its_source(tmp_path, error):
     download = Download(tmp_path, failing(error, after=7, for_s=400))
     assert simulate(download.fetch(is_large=True))[0] is None
-    assert download.file.path.read_bytes() == CONTENT and download.sent["a"] == 20
+    assert download.path.read_bytes() == CONTENT and download.sent["a"] == 20
 
 
 @pytest.mark.parametrize(
@@ -96,7 +100,7 @@ def test_a_transfer_that_stands_still_is_ended(tmp_path, error, after, is_large,
 def test_another_source_takes_over(tmp_path):
     download = Download(tmp_path, failing(BadMessage("wrong"), after=3))
     assert simulate(download.fetch("ab"))[0] is None
-    assert download.file.path.read_bytes() == CONTENT and download.sent == {"a": 3, "b": 17}
+    assert download.path.read_bytes() == CONTENT and download.sent == {"a": 3, "b": 17}
 
 
 @pytest.mark.parametrize(
@@ -106,7 +110,7 @@ def test_another_source_takes_over(tmp_path):
         ("key", lambda data: data[:150] + bytes([data[150] ^ 1]) + data[151:], 1),
         ("key", lambda data: data[:250], 6),
         ("key", lambda data: data + bytes(5000), 0),
-        ("key.hashes", lambda data: b"", 8),
+        ("key", lambda data: b"", 8),
     ],
 )
 def test_a_later_process_continues_with_the_intact_chunks(tmp_path, name, damage, lost):
@@ -114,13 +118,7 @@ def test_a_later_process_continues_with_the_intact_chunks(tmp_path, name, damage
     (tmp_path / name).write_bytes(damage((tmp_path / name).read_bytes()))
     download = Download(tmp_path)
     assert simulate(download.fetch("b"))[0] is None
-    assert download.file.path.read_bytes() == CONTENT and download.sent["b"] == 12 + lost
-
-
-def test_what_cannot_fit_is_refused_before_the_first_byte(tmp_path, monkeypatch):
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=len(CONTENT) - 1))
-    download = Download(tmp_path)
-    assert isinstance(simulate(download.fetch())[0], DiskFull) and not download.sent
+    assert download.path.read_bytes().startswith(CONTENT) and download.sent["b"] == 12 + lost
 
 
 @pytest.mark.parametrize(("refusals", "is_complete"), [(200, True), (10**9, False)])
@@ -130,15 +128,15 @@ def test_a_disk_that_fills_pauses_a_large_download(tmp_path, refusals, is_comple
     write = download.file.write
     left = [refusals]
 
-    def write_unless_full(index, data):
-        left[0] -= index >= 5
-        if index >= 5 and left[0] >= 0:
+    async def write_unless_full(span, data):
+        left[0] -= span.start >= 5 * CHUNK
+        if span.start >= 5 * CHUNK and left[0] >= 0:
             raise OSError(errno.ENOSPC, "No space left on device")
-        write(index, data)
+        await write(span, data)
 
     download.file.write = write_unless_full
     raised, _ = simulate(download.fetch())
-    assert (raised is None) == is_complete == (download.file.path.read_bytes() == CONTENT)
+    assert (raised is None) == is_complete == (download.path.read_bytes() == CONTENT)
     assert download.sent["a"] <= 20
 
 
@@ -165,7 +163,7 @@ def test_another_peer_is_awaited_while_its_count_changes(monkeypatch, advances_u
     assert ends_at <= now[0] <= ends_at + 10
 
 
-class Recorded(chunk_transfer.ChunkTransfer):
+class Recorded(ChunkTransfer):
     """The source `liar` sends wrong chunks, and the disk is full for the first `failed_writes`."""
 
     def __init__(self, failed_writes=0):
@@ -204,7 +202,7 @@ def test_a_transfer_that_needs_the_disk_waits_for_space():
 
 def test_each_new_chunk_renews_the_patience():
     async def scenario(loop):
-        patience = chunk_transfer.Patience()
+        patience = Patience()
         for done in range(1, 400):
             patience.on_progress(done, 400)
             assert await patience.retries(has_donors=False) and await patience.retries(has_donors=False)
@@ -215,13 +213,13 @@ def test_each_new_chunk_renews_the_patience():
 @pytest.mark.parametrize("change", [lambda data: data[:-1], lambda data: data + b"x"], ids=["short", "long"])
 def test_a_chunk_of_the_wrong_length_is_taken_from_another_source(tmp_path, change):
     class Mixed(Download):
-        async def request_part(self, source, file, part):
-            data = await super().request_part(source, file, part)
+        async def ask(self, source, index):
+            data = await super().ask(source, index)
             return change(data) if source == "b" else data
 
     download = Mixed(tmp_path)
     assert simulate(download.fetch("ab"))[0] is None
-    assert download.sent["a"] == 20 and download.file.path.read_bytes()[: len(CONTENT)] == CONTENT
+    assert download.sent["a"] == 20 and download.path.read_bytes()[: len(CONTENT)] == CONTENT
 
 
 def test_a_night_of_sleep_does_not_end_a_large_transfer():
@@ -232,3 +230,40 @@ def test_a_night_of_sleep_does_not_end_a_large_transfer():
         assert await patience.retries()
 
     assert simulate(wake_up())[0] is None
+
+
+class OneObject(Shelf):
+    content = random.Random(1).randbytes(2 * CHUNK_BYTES + 5)
+
+    async def find(self, link, header):
+        return self.content
+
+
+def pull_through(change, *, kind="one", max_bytes=10**6):
+    """`change(method, header, body)` returns the answer that arrives."""
+    handlers = {}
+    Server(SimpleNamespace(register_handler=lambda name, handler, rate: handlers.update({name: handler}))).share(
+        "one", OneObject()
+    )
+
+    async def call(peer_id, method, header, **_):
+        return change(method, *await handlers[method](SimpleNamespace(waiting_bytes=0), header, b""))
+
+    return asyncio.run(pull_bytes(SimpleNamespace(call=call), "a", {"kind": kind, "digest": "d"}, max_bytes))
+
+
+def test_an_object_in_memory_is_served_and_only_by_the_shelf_of_its_kind():
+    assert pull_through(lambda method, *answer: answer) == OneObject.content
+    with pytest.raises(PeerRefused):
+        pull_through(lambda method, *answer: answer, kind="other")
+
+
+@pytest.mark.parametrize("size", [10**6 + 1, -1, None, True, 2 * CHUNK_BYTES, 2 * CHUNK_BYTES + 6])
+def test_a_wrong_size_is_refused(size):
+    with pytest.raises(BadMessage):
+        pull_through(lambda method, header, body: ({"size": size}, body))
+
+
+def test_an_object_over_the_limit_is_refused():
+    with pytest.raises(BadMessage, match="too large"):
+        pull_through(lambda method, *answer: answer, max_bytes=len(OneObject.content) - 1)

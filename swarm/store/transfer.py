@@ -1,25 +1,20 @@
-"""The transfer that moves states, deliveries, the mailbox's files and frozen bases: numbered chunks, each of which is
-verified and kept as soon as it has arrived.
+"""Moves numbered chunks from any number of sources, and makes further attempts for as long as they advance.
 
 An attempt asks all its sources at once, and ends when all of them fail at the same time. The next attempt may have
-other sources, and moves only what is missing. A subclass adapts the transfer to the messages of one kind of source.
+other sources, and moves only what is missing. pull.py downloads with it, and mailbox.py also uploads.
 """
 
 import asyncio
 import contextlib
 import errno
 import logging
-import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
-from pathlib import Path
 
-from swarm.errors import BadMessage, DiskFull, NetworkError, PeerGone, StateError
+from swarm.errors import BadMessage, NetworkError, PeerGone, StateError
 from swarm.host import operations
-from swarm.host.partial_file import PartialFile
 from swarm.network.wire.background_tasks import cancel_and_wait
-from swarm.units import format_bytes
 
 SOURCE_RETRY_S = 2.0
 MAX_SOURCE_RETRY_S = 30.0
@@ -182,50 +177,5 @@ class ChunkTransfer(ABC):
         await self.keep(index, data)
 
 
-class FileDownload(ChunkTransfer):
-    """Fills several files. Call `resume` first."""
-
-    def __init__(self, files: Sequence[PartialFile]) -> None:
-        self._files = files
-        self._chunks = [(file, part) for file in files for part in range(len(file.spans))]
-        super().__init__(len(self._chunks))
-        self.num_bytes = sum(file.size for file in files)
-        self.waits_for_space = self.num_bytes >= LARGE_BYTES
-
-    @abstractmethod
-    async def request_part(self, source: str, file: PartialFile, part: int) -> bytes:
-        """Raises NetworkError."""
-
-    async def resume(self) -> None:
-        """Find the chunks that an earlier process has left. Raises OSError, and DiskFull if the others do not fit."""
-        lacking = await asyncio.to_thread(lambda: {(file, part) for file in self._files for part in file.missing()})
-        self.missing = {index for index, chunk in enumerate(self._chunks) if chunk in lacking}
-        missing_bytes = sum(len(file.spans[part]) for file, part in lacking)
-        operations.skip(self.num_bytes - missing_bytes, operations.TRANSFERRED)
-        if missing_bytes:
-            require_room(self._files[0].path.parent, missing_bytes)
-
-    async def request(self, source: str, index: int) -> bytes:
-        file, part = self._chunks[index]
-        data = await self.request_part(source, file, part)
-        if len(data) != len(file.spans[part]):
-            raise BadMessage("it sent a chunk of the wrong length")
-        return data
-
-    async def keep(self, index: int, data: bytes) -> None:
-        file, part = self._chunks[index]
-        await asyncio.to_thread(file.write, part, data)
-
-
 def is_disk_full(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
-
-
-def require_room(folder: Path, num_bytes: int) -> None:
-    """Refuse a download before its first byte. Raises DiskFull and OSError."""
-    if num_bytes > (free := shutil.disk_usage(folder).free):
-        raise DiskFull(
-            f"the disk has no room for {format_bytes(num_bytes)}",
-            why=f"{format_bytes(free)} are free in {folder}",
-            do="free some disk space, and run the same command again",
-        )

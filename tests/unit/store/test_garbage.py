@@ -1,0 +1,121 @@
+"""What keeps an object, and what the migration makes of the files of earlier releases."""
+
+import os
+import shutil
+
+import pytest
+
+from swarm.averaging.state.saved_states import SavedStates
+from swarm.host.store.run_store import RunStore
+from swarm.store import garbage
+from swarm.store.garbage import ABANDONED_S, open_objects
+from swarm.store.objects import partial_name, state_name
+from swarm.store.parcel import keep_checkpoint
+from swarm.train.storage.state_file import SavedFiles, write_state
+from tests.unit.store.support import file_of, flip_bit, newest_of, object_names
+from tests.unit.store.test_faults import RUN, digests, everything_in, model_after, save, save_spare, write_old_layout
+
+
+@pytest.fixture
+def store(tmp_path):
+    save(store := RunStore(tmp_path), model_after(3))
+    return store
+
+
+def test_a_lease_keeps_an_object_and_its_download_until_it_ends(store):
+    objects = open_objects(store)
+    [first, _] = newest_of(store, RUN).checkpoint.digests
+    objects.lease("reader", [first, "0" * 64])
+    (store.objects / partial_name("0" * 64)).write_bytes(b"half")
+    (store.objects / "notes.txt").write_bytes(b"somebody's")
+    save(store, model_after(6))
+    garbage.make_room(store, 10**18)
+    assert {state_name(first), partial_name("0" * 64)} < set(object_names(store.folder))
+    objects.release("reader")
+    assert object_names(store.folder) == [*sorted(map(state_name, digests(model_after(6)))), "notes.txt"]
+
+
+@pytest.mark.parametrize(("age_s", "stays"), [(ABANDONED_S - 3600, True), (ABANDONED_S + 3600, False)])
+def test_an_abandoned_download_is_collected_with_a_later_checkpoint(store, age_s, stays):
+    open_objects(store).lease("mailbox", ["0" * 64])
+    (file := store.objects / partial_name("0" * 64)).write_bytes(b"half")
+    [lease] = store.objects.glob("lease-*")
+    os.utime(lease, (0, lease.stat().st_mtime - age_s))
+    save(store, model_after(4))
+    assert file.exists() == stays
+
+
+@pytest.mark.parametrize("content", [b"", b"{}", None])
+def test_the_newest_model_outlives_its_manifest(store, content):
+    manifest = newest_of(store, RUN).checkpoint.path / "manifest.json"
+    manifest.unlink() if content is None else manifest.write_bytes(content)
+    garbage.clear_unfinished(store)
+    assert object_names(store.folder) == sorted(map(state_name, digests(model_after(3))))
+
+
+def test_nothing_is_collected_while_a_reference_cannot_be_read(store):
+    save(store, model_after(6))
+    manifest = store.checkpoints / "000001" / "manifest.json"
+    manifest.unlink()
+    manifest.mkdir()  # as an error of the disk, this says nothing about the content
+    garbage.clear_unfinished(store)
+    assert len(object_names(store.folder)) == 4
+
+
+def test_room_is_made_only_of_objects_that_nothing_else_lists(store, monkeypatch):
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: 0)
+    save(store, model_after(6))
+    size = 2 * file_of(store.checkpoints / "000001").stat().st_size
+    assert garbage.has_room(store, size)
+    keep_checkpoint(store, store.checkpoints / "000001")
+    assert not garbage.has_room(store, size)
+
+
+def test_a_download_that_is_taken_up_again_is_not_abandoned(store):
+    open_objects(store).lease("mailbox", ["0" * 64])
+    [lease] = store.objects.glob("lease-*")
+    os.utime(lease, (0, 0))
+    open_objects(store).lease("mailbox", ["0" * 64])
+    save(store, model_after(4))
+    assert lease.exists()
+
+
+def test_a_left_history_is_kept_but_not_served(store):
+    [state, _] = model_after(3)
+    saved = SavedFiles(open_objects(store))
+    keep_checkpoint(store, store.checkpoints / "000001")
+    assert saved.open(state, state.digest) is not None
+    save(store, model_after(6))
+    garbage.drop_oldest(store)
+    assert saved.objects.has_intact(state.digest) and saved.open(state, state.digest) is None
+
+
+def test_the_migration_renames_files_and_keeps_the_intact_one_of_two(store):
+    save(store, model_after(4))
+    save_spare(store, model_after(5))
+    before = everything_in(store)
+    write_old_layout(store)
+    assert everything_in(store) == before and not store.objects.exists(), "a reader changes nothing"
+    flip_bit(store.checkpoints / "000002" / "fragment-001.safetensors")
+    files = {path.stat().st_ino for path in store.folder.rglob("*.safetensors")}
+    open_objects(store)
+    assert everything_in(store) == before
+    assert {path.stat().st_ino for path in store.folder.rglob("*.safetensors")} < files
+
+
+def test_downloads_and_snapshots_of_an_earlier_release_are_kept(store):
+    finished, snapshot, result = (model_after(tokens)[0] for tokens in (7, 8, 9))
+    store.catch_up.mkdir()
+    (store.folder / "downloads" / "checkpoints").mkdir(parents=True)
+    write_state(store.catch_up / f"partial-0-7-7-{finished.digest}", finished)
+    (store.catch_up / f"partial-1-5-5-{'1' * 64}").write_bytes(bytes(100))
+    write_state(store.catch_up / f"snapshot-0-{snapshot.digest}", snapshot)
+    write_state(store.folder / "downloads" / "checkpoints" / "fragment-000.safetensors", result)
+    shutil.copytree(store.checkpoints / "000001", store.folder / "delivery")
+    garbage.clear_unfinished(store)
+    saved = SavedStates(objects := open_objects(store))
+    assert all(objects.has_intact(state.digest) for state in (finished, snapshot, result))
+    assert [saved.downloaded_tip(index).digest for index in (0, 1)] == [finished.digest, "1" * 64]
+    assert (store.objects / partial_name("1" * 64)).stat().st_size == 100
+    assert not any(store.catch_up.iterdir())
+    assert {path.name for path in store.folder.iterdir()} <= {entry.name for entry in RunStore.entries()}

@@ -1,0 +1,296 @@
+"""A checkpoint from another peer is taken whole or not at all."""
+
+import asyncio
+import itertools
+import json
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+from collections import Counter
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from simulators.faults.storage import OpenShelf
+from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.errors import DiskFull, PeerRefused, SwarmError
+from swarm.host.store.run_store import RunStore
+from swarm.network.mailbox.store import piece_id
+from swarm.participant.mailbox.run_box import RunBox
+from swarm.participant.mailbox.run_mailbox import RunMailbox
+from swarm.participant.mailbox.snapshot import RunSnapshot, StateProgress
+from swarm.participant.result import delivery
+from swarm.store import garbage
+from swarm.store.chunks import CHUNK_BYTES
+from swarm.store.garbage import open_objects
+from swarm.store.mailbox import RunCipher
+from swarm.store.models import stored_progress
+from swarm.store.parcel import DamagedCheckpoint, adopt, listed_objects, object_blobs, pack
+from swarm.store.pull import partial_beside
+from tests.systems import posix_only
+from tests.unit.store.support import file_of, flip_bit, newest_of, object_names, write_weights
+
+RUN = RunConfig("a", ModelConfig(source="a/b"), DataConfig(files=["a"]), train=TrainConfig(total_tokens=1000))
+FILE_OPERATIONS = {"open", "os.rename", "os.mkdir", "os.remove", "os.rmdir", "os.link"}
+
+
+def make_store(folder, tokens, trainer):
+    store = RunStore(folder)
+    write_weights(store.checkpoints, RUN, tokens, trainer=trainer * 30)
+    write_weights(store.best, RUN, tokens // 2)
+    for file in (store.validation, store.scorecard, store.result, store.names):
+        file.write(json.dumps({trainer: str(tokens)}))
+    return store
+
+
+def content_of(store):
+    folders = [store.checkpoints, store.best, store.left_histories]
+    files = [*store.folder.glob("*.json"), *(file for folder in folders for file in folder.glob("[0-9]*/*"))]
+    return {file.relative_to(store.folder): file.read_bytes() for file in files}
+
+
+@pytest.fixture
+def store(tmp_path):
+    return make_store(tmp_path / "own", 400, "A")
+
+
+@pytest.fixture
+def friend(tmp_path):
+    return make_store(tmp_path / "friend", 1000, "B")
+
+
+def hand_over(friend, store, run=RUN):
+    """Returns a parcel whose objects are in `store`, as after their download."""
+    parcel = pack(friend, run, newest_of(friend, run).checkpoint, with_scores=True)
+    objects = open_objects(store)
+    listed = listed_objects(store, parcel)
+    objects.lease("download", listed.values())
+    for name, blob in object_blobs(friend, parcel).items():
+        objects.path(listed[name]).write_bytes(blob[:])
+    return parcel
+
+
+@pytest.fixture
+def parcel(friend, store):
+    return hand_over(friend, store)
+
+
+def test_the_store_imports_neither_torch_nor_pydantic():
+    program = "import sys, swarm.store.parcel; print({'torch', 'pydantic'} & set(sys.modules))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
+
+
+@pytest.mark.parametrize("with_scores", [True, False])
+def test_weights_and_scores_are_replaced_and_the_old_model_is_kept(store, parcel, with_scores):
+    old = newest_of(store, RUN).states[0].path.read_bytes()
+    adopted = adopt(store, parcel, RUN, with_scores=with_scores)
+    assert stored_progress(store, RUN).is_final and not store.result.exists()
+    assert adopted.lost_tokens == 400 and file_of(adopted.kept).read_bytes() == old
+    assert store.names.read_dict() == {"A": "400", "B": "1000"}
+    assert list(store.validation.read_dict()) == list(store.scorecard.read_dict()) == ["B" if with_scores else "A"]
+    assert [path.name for path in store.best.iterdir()] == ["000002" if with_scores else "000001"]
+
+
+def is_killed(operation, store, parcel, result):
+    """Adopts in a child process, which is killed just before its file operation with this number."""
+    if pid := os.fork():
+        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        assert code in (0, -signal.SIGKILL)
+        return code != 0
+    count = itertools.count()
+
+    def kill(event, arguments):
+        if event in FILE_OPERATIONS and next(count) == operation:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    try:
+        sys.addaudithook(kill)
+        adopt(store, parcel, RUN, result=result)
+        os._exit(0)
+    finally:
+        os._exit(1)
+
+
+@posix_only("fork")
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("result", [None, b"{}"])
+def test_a_kill_at_any_file_operation_leaves_the_old_or_the_new_state(store, parcel, tmp_path, result):
+    outcomes = []
+    for operation in itertools.count():
+        copy = RunStore(shutil.copytree(store.folder, tmp_path / str(operation)))
+        killed = is_killed(operation, copy, parcel, result)
+        outcomes.append(content_of(copy))
+        if not killed:
+            break
+    assert stored_progress(copy, RUN).is_final
+    assert [state for state, _ in itertools.groupby(outcomes)] == [content_of(store), outcomes[-1]]
+    assert outcomes.count(outcomes[0]) > 20 and outcomes.count(outcomes[-1]) > 20
+
+
+def replace_with_another_model(store, parcel, group):
+    other = RunStore(store.folder.with_name("other"))
+    write_weights(other.checkpoints, RUN, 1000, numel=5)
+    parcel[f"{group}/manifest.json"] = hand_over(other, store)["checkpoint/manifest.json"]
+
+
+def first_file(store, parcel, group):
+    return open_objects(store).path(listed_objects(store, parcel)[f"{group}/fragment-000.safetensors"])
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("group", ["checkpoint", "best"])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda *given: flip_bit(first_file(*given)),
+        lambda *given: os.truncate(first_file(*given), 20),
+        lambda *given: first_file(*given).unlink(),
+        lambda store, parcel, group: parcel.update({f"{group}/manifest.json": b"[]"}),
+        replace_with_another_model,
+    ],
+)
+def test_a_damaged_checkpoint_changes_nothing(store, parcel, group, damage):
+    before = content_of(store)
+    damage(store, parcel, group)
+    with pytest.raises(DamagedCheckpoint):
+        adopt(store, parcel, RUN)
+    assert content_of(store) == before
+
+
+def test_names_in_a_parcel_lead_to_no_other_file(store, parcel):
+    adopt(store, parcel | {"checkpoint/../../../../outside": b"x", "best/fragment-000.safetensors": b"x"}, RUN)
+    assert not list(store.folder.parent.rglob("outside")) and not list(store.best.rglob("*.safetensors"))
+
+
+class Member:
+    """The link to a member. `fault(method, answer)` may change an answer, or raise."""
+
+    def __init__(self, store, fault=lambda method, answer: answer):
+        self.shelf = OpenShelf(store, RUN)
+        self.fault = fault
+        self.calls = Counter()
+
+    async def call(self, peer_id, method, header, **_):
+        answer = self.fault(method, await getattr(self.shelf, method)(Mock(waiting_bytes=0), header))
+        self.calls[method] += 1
+        return answer
+
+    def deliver(self, store):
+        return asyncio.run(delivery.fetch_further_state(self, "ada", RUN, store, ticket=""))
+
+
+@pytest.fixture
+def large(tmp_path, monkeypatch):
+    """A member whose model has 4 chunks in each file, and its owner."""
+    monkeypatch.setattr(delivery.Membership, "admit", lambda *_: "")
+    stores = RunStore(tmp_path / "member"), RunStore(tmp_path / "owner")
+    for store, tokens in zip(stores, (900, 400), strict=True):
+        write_weights(store.checkpoints, RUN, tokens, numel=7 * CHUNK_BYTES // 8)
+    return stores
+
+
+WHOLE = 1 + 4 * RUN.fragments
+"""The chunks of the parcel and of its objects"""
+
+
+def test_a_byte_that_is_damaged_at_the_member_costs_one_chunk(large):
+    friend, store = large
+    file = newest_of(friend, RUN).states[-1].path
+
+    def damage_after_the_first_offer(method, answer):
+        if (method, member.calls["refs"]) == ("refs", 0) or (method, member.calls["chunk"]) == ("chunk", WHOLE - 1):
+            flip_bit(file)
+        return answer
+
+    member = Member(friend, damage_after_the_first_offer)
+    assert "900 tokens" in member.deliver(store) and stored_progress(store, RUN).tokens == 900
+    assert member.calls["chunk"] == WHOLE + 2, "the parcel again, and the damaged chunk"
+    assert not [name for name in object_names(store.folder) if not name.startswith("fragment-")]
+
+
+def test_an_interrupted_delivery_is_finished_although_both_have_restarted_and_the_member_has_trained_on(large):
+    friend, store = large
+
+    def break_off(method, answer):
+        if member.calls["chunk"] >= 3:
+            raise PeerRefused("the member has gone")
+        return answer
+
+    member = Member(friend, break_off)
+    with pytest.raises(SwarmError):
+        member.deliver(store)
+    offered = newest_of(friend, RUN).checkpoint.path
+    write_weights(friend.checkpoints, RUN, 300, numel=7 * CHUNK_BYTES // 8)
+    garbage.drop(friend, [offered])
+    member = Member(friend)
+    assert "900 tokens" in member.deliver(store) and member.calls["chunk"] == WHOLE - 3
+
+
+def test_a_member_gives_only_the_objects_that_it_has_offered(large):
+    friend, store = large
+    [older, *_] = newest_of(friend, RUN).checkpoint.digests
+    write_weights(friend.checkpoints, RUN, 950, numel=7 * CHUNK_BYTES // 8)
+    member = Member(friend)
+    member.deliver(store)
+    for method, digest in itertools.product(["manifest", "chunk"], [older, "../identity.key", ""]):
+        with pytest.raises(PeerRefused):
+            asyncio.run(member.call("ada", method, {"ticket": "", "digest": digest, "index": 0}))
+
+
+class Pieces:
+    """A mailbox, as its client."""
+
+    def __init__(self):
+        self.pieces = {}
+        self.reads = 0
+        self.begin = self.reconnect = AsyncMock()
+
+    async def claim(self, pieces):
+        return self.pieces.keys() & pieces
+
+    async def write(self, content):
+        self.pieces[piece_id(content)] = content
+
+    async def read(self, piece):
+        self.reads += 1
+        return self.pieces[piece]
+
+
+def test_a_damaged_model_in_the_mailbox_is_replaced_and_a_good_one_collected(store, friend):
+    def collect(blobs):
+        files = asyncio.run(box.upload(blobs))
+        box.snapshot = RunSnapshot(ticket="", config="", progress=StateProgress(tokens=1000), files=files)
+        return asyncio.run(mailbox.collect(RUN, with_files=True, text_bytes=0))
+
+    parcel = pack(friend, RUN, newest_of(friend, RUN).checkpoint, with_scores=True)
+    blobs = parcel | object_blobs(friend, parcel)
+    name = "checkpoint/fragment-000.safetensors"
+    store.mailbox_found.write("")
+    mailbox = RunMailbox(Mock(membership=Mock(ticket="")), store, print)
+    box = mailbox._box = RunBox(Pieces(), RunCipher(bytes(16), RUN.run_id), Mock(), Mock())
+    assert not collect(blobs | {name: blobs[name][:-1] + b"x"}) and "damaged" in mailbox.problem
+    assert asyncio.run(mailbox._upload(RUN, is_last=False)).progress.tokens == 400
+    assert collect(blobs) and stored_progress(store, RUN).is_final
+    assert not any(b"__metadata__" in piece for piece in box.client.pieces.values())
+
+
+def test_a_damaged_byte_in_a_download_from_the_mailbox_costs_one_piece(tmp_path):
+    box = RunBox(Pieces(), RunCipher(bytes(16), RUN.run_id), Mock(), Mock())
+    content = random.Random(0).randbytes(3 * 2**20)
+    [file] = asyncio.run(box.upload({"model/base": content})).values()
+    partial_beside(tmp_path / "base").write_bytes(b"x" + content[1:] + b"of a longer file")
+    asyncio.run(box.download({tmp_path / "base": file}))
+    assert (tmp_path / "base").read_bytes() == content and box.client.reads == 1
+
+
+def test_what_cannot_fit_is_refused_before_the_first_byte(large, monkeypatch):
+    friend, store = large
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: CHUNK_BYTES)
+    member = Member(friend)
+    with pytest.raises(DiskFull):
+        member.deliver(store)
+    assert member.calls["chunk"] == 1, "only the parcel"
