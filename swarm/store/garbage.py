@@ -77,7 +77,8 @@ class RunObjects(Objects):
         store = self.store
         if store.pending.exists():
             raise OSError("an adoption has not been finished")
-        paths = [path for folder in reference_folders(store) for path in numbered_folders(folder)]
+        folders = filter(Path.is_dir, reference_folders(store))
+        paths = [path for folder in folders for path in folder.iterdir() if path.is_dir() and path.name[0] != "."]
         found = {digest for path in paths if path not in without for digest in _digests_in(path)}
         return found | self._unlisted_newest()
 

@@ -9,12 +9,13 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from swarm.host.store.checkpoints import intact_checkpoints
 
 from simulators.forked import Forked
 from swarm.host.control_socket import ask_peer
 from swarm.host.hardware.retention import FILE_RETENTION
+from swarm.host.store.run_store import RunStore
 from swarm.inference.global_weights import from_home
+from swarm.store.models import Wanted, newest_model
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import Swarm, write_run
 from tests.unit.store.support import file_of
@@ -54,8 +55,7 @@ class SwarmInFiles(Swarm):
 
 
 def stored_digests(one):
-    newest = next(intact_checkpoints(next(one.home.glob("runs/*")) / "checkpoints", 2), None)
-    return newest and [state.digest for state in newest.states]
+    return [state.digest for state in newest_model(RunStore(next(one.home.glob("runs/*"))), Wanted(2)).states]
 
 
 @pytest.mark.slow

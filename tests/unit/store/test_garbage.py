@@ -9,6 +9,7 @@ from swarm.averaging.state.saved_states import SavedStates
 from swarm.host.store.run_store import RunStore
 from swarm.store import garbage
 from swarm.store.garbage import ABANDONED_S, open_objects
+from swarm.store.models import Wanted, model_at
 from swarm.store.objects import partial_name, state_name
 from swarm.store.parcel import keep_checkpoint
 from swarm.train.storage.state_file import SavedFiles, write_state
@@ -60,6 +61,12 @@ def test_nothing_is_collected_while_a_reference_cannot_be_read(store):
     manifest.mkdir()  # as an error of the disk, this says nothing about the content
     garbage.clear_unfinished(store)
     assert len(object_names(store.folder)) == 4
+
+
+def test_a_checkpoint_that_a_user_has_renamed_keeps_its_objects(store):
+    kept = (store.checkpoints / "000001").rename(store.checkpoints / "my-favorite")
+    save(store, model_after(6))
+    assert digests(model_at(store, kept, Wanted(2)).states) == digests(model_after(3))
 
 
 def test_room_is_made_only_of_objects_that_nothing_else_lists(store, monkeypatch):
