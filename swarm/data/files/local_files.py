@@ -127,7 +127,7 @@ class LocalFiles:
 
     def _rules(self) -> Hashable:
         """The same for all objects that find the same files for a pattern."""
-        return type(self)
+        return type(self).__name__
 
     def _find(self, patterns: Sequence[str], *, all_files: bool) -> _Found:
         found: dict[str, tuple[str, Path]] = {}

@@ -63,11 +63,14 @@ class ChatTokens:
                 yield self._spelling.encode(text, add_special_tokens=False) if BREAK in text else next(found)
 
     def _with_answers(self, text: str, answers: Spans, encoding: Encoding) -> tuple[list[int], Spans]:
-        def token_at(character: int) -> int:  # without `encoding.offsets`, which takes longer than the template
-            return bisect_left(range(len(encoding)), character, key=lambda token: encoding.token_to_chars(token)[0])
+        def offsets(token: int) -> tuple[int, int]:  # listing all of them would take longer than the template
+            return encoding.token_to_chars(token) or (0, 0)
+
+        def token_at(character: int) -> int:
+            return bisect_left(range(len(encoding)), character, key=lambda token: offsets(token)[0])
 
         spans = tuple((token_at(first), token_at(last)) for first, last in answers)
-        previous_ends = [encoding.token_to_chars((first - 1) % len(encoding))[1] for first, _ in spans]
+        previous_ends = [offsets((first - 1) % len(encoding))[1] for first, _ in spans]
         cuts = [first for (first, _), end in zip(answers, previous_ends, strict=True) if _may_join(text, first, end)]
         if not cuts:
             return encoding.ids, spans
