@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from swarm.averaging.spares import rebuild
+from swarm.averaging.spares import keeper, rebuild
 from swarm.placement import absences
 from tests.seeds import slow
 from tests.unit.averaging.partial import until
@@ -96,17 +96,20 @@ def test_of_two_peers_with_slow_lines_only_one_moves(seed):
     play(scenario())
 
 
-def copy_from(holder, keeper, index):
+def copy_from(holder, peer, index):
     """Give a peer the holder's present state as a spare copy, without the commits that led to it."""
     [state] = [state for state in holder.averager.states() if state.fragment == index]
-    keeper.averager.spares._store.write(state)
+    peer.averager.spares._store.write(state)
     return state.version
 
 
 @pytest.mark.parametrize("is_known", [True, False])
 @pytest.mark.parametrize("has_own_copy", [True, False])
-def test_an_older_copy_neither_delays_a_move_nor_costs_a_round(is_known, has_own_copy):
-    """The peer through which all have joined is killed, and nobody has the commits between the copies."""
+def test_an_older_copy_neither_delays_a_move_nor_costs_a_round(is_known, has_own_copy, monkeypatch):
+    """The peer through which all have joined is killed, and nobody has the commits between the copies. Strangers
+    must bring theirs to one version, while known peers need not, which would take long with a large model."""
+    monkeypatch.setattr(keeper, "YOUNG_VERSIONS", 0)
+    monkeypatch.setattr(keeper, "SPARES_CHECK_S", 600.0)
 
     async def scenario():
         first, middle, last = await three_stages(tokens_per_round=500)
@@ -117,12 +120,14 @@ def test_an_older_copy_neither_delays_a_move_nor_costs_a_round(is_known, has_own
             stage.mover._may_move = stage is mover
             stage.averager._spare_keeper._wanted = lambda now: asyncio.sleep(0, [])
             stage.averager.spares._store._copies.clear()
+            if is_known:
+                stage.averager._keeping_spares.cancel()
         if is_known:
             mover.averager.context.colleagues.add([middle.id, other.id])
         await asyncio.sleep(6)
-        for keeper in [other, mover] if has_own_copy else [other]:
+        for stage in [other, mover] if has_own_copy else [other]:
             for index in 0, 1:
-                copy_from(first, keeper, index)
+                copy_from(first, stage, index)
         await asyncio.sleep(6)
         newest = [copy_from(first, middle, index) for index in (0, 1)]
         first.training = False
