@@ -2,6 +2,7 @@
 
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
+from sys import getsizeof
 
 from swarm.data.base.sample import Sample
 from swarm.data.files.listing import is_listing_once, remember
@@ -9,8 +10,8 @@ from swarm.data.sources.file_sections import ReadAll
 from swarm.data.text.cell_values import Note
 from swarm.errors import ConfigError
 
-KEPT_CHARS = 2**25
-ITEM_CHARS = 256
+KEPT_BYTES = 2**25
+ITEM_BYTES = 256
 """What a sample or a remark takes besides its text."""
 
 
@@ -23,7 +24,7 @@ class _Kept:
 
 def read_once(key: Hashable, read: ReadAll, note: Note) -> Iterator[Sample | ConfigError]:
     """`read(note)`. Within `listing_once`, a file that was read to its end is not read again for the same `key`."""
-    kept = remember("samples", lambda: _Kept(KEPT_CHARS if is_listing_once() else 0))
+    kept = remember("samples", lambda: _Kept(KEPT_BYTES if is_listing_once() else 0))
     if key in kept.files:
         for item in kept.files[key]:
             if isinstance(item, str):
@@ -32,12 +33,12 @@ def read_once(key: Hashable, read: ReadAll, note: Note) -> Iterator[Sample | Con
                 yield item
         return
     items: list[Sample | ConfigError | str] = []
-    chars = ITEM_CHARS
+    size = ITEM_BYTES
 
     def keep(item: Sample | ConfigError | str) -> None:
-        nonlocal chars
-        chars += ITEM_CHARS + (len(item.prompt) + len(item.text) if isinstance(item, Sample) else 0)
-        if chars <= kept.room:
+        nonlocal size
+        size += ITEM_BYTES + (getsizeof(item.prompt) + getsizeof(item.text) if isinstance(item, Sample) else 0)
+        if size <= kept.room:
             items.append(item)
         else:
             items.clear()
@@ -47,6 +48,6 @@ def read_once(key: Hashable, read: ReadAll, note: Note) -> Iterator[Sample | Con
     for sample in read(keep):
         keep(sample)
         yield sample
-    if chars <= kept.room:
+    if size <= kept.room:
         kept.files[key] = items
-        kept.room -= chars
+        kept.room -= size

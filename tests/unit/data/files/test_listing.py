@@ -72,7 +72,7 @@ def test_other_columns_and_a_glance_do_not_get_kept_samples(source):
 
 
 def test_only_a_small_text_is_kept(source, monkeypatch):
-    monkeypatch.setattr(kept_samples, "KEPT_CHARS", 50 * kept_samples.ITEM_CHARS)
+    monkeypatch.setattr(kept_samples, "KEPT_BYTES", 60 * kept_samples.ITEM_BYTES)
     opened = counted(monkeypatch, Path, "open")
     with listing_once():
         assert read(source) == read(source)
