@@ -161,7 +161,7 @@ def forecast_run(
             free=free,
             microbatch_tokens=microbatch_tokens,
             step_tokens=step_tokens,
-            steps_ahead=min(plan.steps_ahead for plan in plans),
+            steps_ahead=min(plan.steps_ahead for plan in plans) if len(lines) == 1 else 0,
             crossing_bytes=TCP_OVER_PAYLOAD * (costs.forward_bytes + costs.back_bytes),
         )
         return forecast(stages_with(forecast(stages_with(1)).in_flight))

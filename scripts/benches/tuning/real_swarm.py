@@ -44,6 +44,7 @@ SWARMS: dict[str, list[list[str]]] = {
     **{str(count): [[]] * count for count in range(1, len(NAMES) + 1)},
     "halves": [FIRST_HALF, SECOND_HALF],
     "quarters": QUARTERS,
+    "quarters+1": [*QUARTERS, QUARTERS[1]],
     "2xhalves": 2 * [FIRST_HALF, SECOND_HALF],
     "2xquarters": 2 * QUARTERS,
     "1+half": [[], FIRST_HALF],

@@ -14,6 +14,7 @@ from collections.abc import Callable
 import torch
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.state.scaling import last_parallelism
 from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.pipeline.compute import StageCompute
@@ -27,6 +28,8 @@ OnStep = Callable[[float, int], None]
 STANDBY_POLL_S = 0.25
 """how often a peer without a seat checks whether it has one"""
 ROUND_POLL_S, TURN_POLL_S = 0.01, 0.05
+SEVERAL_ORIGINS = 1.5
+"""From this parallelism of the first fragment on, a pipeline drains. Two origins that ran ahead lost four points"""
 
 
 class StageSteps:
@@ -128,6 +131,11 @@ class AdaptiveSteps(StageSteps):
         if not self._compute.gradients.is_mid_step:
             super().step_due()
 
+    def _steps_ahead(self) -> int:
+        histories = [state.contributor_history for state in self._averager.states() if state.fragment == 0]
+        is_only_origin = all(last_parallelism(history) < SEVERAL_ORIGINS for history in histories)
+        return steps_ahead(self._run) if is_only_origin else 0
+
     def _fills_step(self, fragment: int, tokens: int) -> bool:
         steps, surplus = divmod(self._surplus.get(fragment, 0) + tokens, self._run.train.step_tokens)
         if steps:
@@ -140,7 +148,7 @@ class AdaptiveSteps(StageSteps):
             on_step(loss, tokens)
 
         while True:
-            ahead = await origin.wait_for_steps(steps_ahead(self._run))
+            ahead = await origin.wait_for_steps(self._steps_ahead())
             if until():
                 return
             if not self._averager.may_train():

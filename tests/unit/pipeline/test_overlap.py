@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from simulators.simulated_swarm import play
+from swarm.averaging.state.contributor_history import Entry
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, PhaseConfig, RunConfig, TrainConfig
 from swarm.network.wire.records import PieceLimits
 from swarm.participant.text.training_text import CountedText
@@ -65,7 +66,11 @@ class Stage(chains.Peer):
 
     may_train = take_turn = staticmethod(lambda: True)
     standby = SimpleNamespace(duty="training")
+    history = ()
     must_pause = staticmethod(lambda: False)
+
+    def states(self):
+        return [SimpleNamespace(fragment=self.first, contributor_history=self.history)]
 
     def holders(self):
         return [replace(one, pieces=self.world.peers[one.peer_id].chain.piece_limits) for one in super().holders()]
@@ -157,6 +162,17 @@ def test_a_pipeline_that_drains_has_only_fresh_weights(run, last_limits) -> None
         stages = chain(run, last_limits=last_limits)
         await seconds_of(stages)
         assert [set(stage.ages) for stage in stages] == [{0}] * STAGES
+
+    play(scenario())
+
+
+@pytest.mark.parametrize(("other_tokens", "ages"), [(100, {0}), (20, {0, 1})])
+def test_an_origin_drains_if_another_one_does_a_similar_share_of_the_work(other_tokens, ages) -> None:
+    async def scenario() -> None:
+        stages = chain()
+        stages[0].history = (Entry("a", 3, 100, 100), Entry("z", 3, other_tokens, 100))
+        await seconds_of(stages)
+        assert set(stages[0].ages) == ages
 
     play(scenario())
 
