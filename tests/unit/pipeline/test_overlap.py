@@ -143,7 +143,7 @@ def test_a_stage_keeps_no_more_rows_weights_and_gradients_than_two_microbatches_
 
 @pytest.mark.parametrize(("is_complete", "deadline_s", "passes"), [(False, DRAIN_S, 3), (True, 0.0, 0)])
 def test_a_leaving_stage_finishes_its_microbatches_unless_the_run_is_complete(is_complete, deadline_s, passes) -> None:
-    trainer = Mock(_worked_at=0.0)
+    trainer = Mock(_worked_at=0.0, _drain_s=DRAIN_S)
     trainer._averager.is_complete.return_value = is_complete
     compute = trainer.serving.compute = SimpleNamespace(in_flight=3)
     trainer._work_for_others = lambda: setattr(compute, "in_flight", compute.in_flight - 1)
