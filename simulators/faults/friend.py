@@ -4,7 +4,6 @@ import asyncio
 import math
 import random
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -101,15 +100,6 @@ class Friend(Peer):
         is_later = self.computer.is_later_stage
         presence = self.balance.presence(is_unreadable=is_later and self.rows is not None)
         return status.model_copy(update={"presence": presence, "pace": None if is_later else self.balance.pace()})
-
-    def subscribe(self, *, on_status: Callable[[str, Status], None]) -> None:
-        earlier = self.on_status
-
-        def notify_both(peer_id: str, status: Status) -> None:
-            earlier(peer_id, status)
-            on_status(peer_id, status)
-
-        self.on_status = notify_both
 
     async def _train_forever(self) -> None:
         self._spawn(self.balance.run_forever())

@@ -133,8 +133,8 @@ class Peer(Endpoint):
         """its drift is right only up to a quantisation error, as after a pause in the middle of a round"""
         self.steps = dict.fromkeys(holds, 0)
         self.learns = {index: self._learns(index) for index in holds}
-        self.on_status: Callable[[str, Status], None] = lambda peer_id, status: None
-        self.on_ended: Callable[[str], None] = lambda peer_id: None
+        self._status_listeners: list[Callable[[str, Status], None]] = []
+        self._end_listeners: list[Callable[[str], None]] = []
         self.training = True
         self.boundaries: set[asyncio.Future[Any]] = set()
         self._tokens, self._every_s, self._newcomer = tokens, every_s, newcomer
@@ -383,13 +383,14 @@ class Peer(Endpoint):
         self.heard[peer_id] = (status, self.around.loop.time())
         self._gone.pop(peer_id, None)
         self._lost_at.pop(peer_id, None)
-        self.on_status(peer_id, status)
+        for on_status in self._status_listeners:
+            on_status(peer_id, status)
 
     def subscribe(
         self, *, on_status: Callable[[str, Status], None] | None = None, on_ended: Callable[[str], None] | None = None
     ) -> None:
-        self.on_status = on_status or self.on_status
-        self.on_ended = on_ended or self.on_ended
+        self._status_listeners += [on_status] if on_status is not None else []
+        self._end_listeners += [on_ended] if on_ended is not None else []
 
     def alive(self) -> dict[str, Status]:
         now = self.around.loop.time()
@@ -428,7 +429,8 @@ class Peer(Endpoint):
     async def _confirm_loss(self, peer_id: str, *, was_alive: bool) -> None:
         await self.exchange_status(peer_id)
         if was_alive and not self.is_linked(peer_id):
-            self.on_ended(peer_id)
+            for on_ended in self._end_listeners:
+                on_ended(peer_id)
 
     def maddrs(self, peer_id: str) -> list[str]:
         return ["/ip4/127.0.0.1/tcp/1"]
