@@ -139,7 +139,7 @@ class Averager:
         for index, state in sorted(states.items()):
             is_valid = index not in invalid_starts
             fragment = self._fragments[index] = FragmentAverager(
-                context, index, layouts[index], state, parameters, on_commit=self._on_commit, start_is_valid=is_valid
+                context, index, layouts[index], state, parameters, on_applied=self._end_round, start_is_valid=is_valid
             )
             if index in commits:
                 fragment.applier.history.remember(commits[index], state.version, state.digest)
@@ -451,7 +451,7 @@ class Averager:
         """
         assert index not in self._fragments, f"fragment {index} is held already"
         fragment = self._fragments[index] = FragmentAverager(
-            self.context, index, layout, state, parameters, on_commit=self._on_commit, start_is_valid=trusted
+            self.context, index, layout, state, parameters, on_applied=self._end_round, start_is_valid=trusted
         )
         self._handlers.register()
         self._size_buffers()
@@ -522,13 +522,34 @@ class Averager:
 
     # -- what happens -----------------------------------------------------------------------------------------------
 
-    def _on_commit(self, fragment: FragmentAverager, commit: Commit) -> None:
-        self.context.colleagues.on_commit(self.context.run, fragment.ledger.state)
-        self._latecomers.on_commit(fragment.index)
+    def _end_round(self, fragment: FragmentAverager, commit: Commit, base: GlobalState) -> None:
+        """End the rounds of a version and prepare the next, once `Applier._apply` has applied its commit to `base`."""
+        rounds, proposal = fragment.rounds, commit.proposal
+        fragment.pin_if_split(commit, base)
+        fragment.tidy_snapshots()
+
+        # Learn from the round before leaving it. The reducers of a replayed commit have dropped its inputs.
+        seconds = rounds.member.seconds_in(proposal.id)
+        rounds.last_round_s = seconds or 0.0
+        if seconds is not None:
+            rounds.record_duration(commit, seconds)
+            rounds.measure_absent(commit)
+            rounds.checker.check_random_part(commit)
+
+        # Leave it as an opener, a reducer and a member.
+        rounds.opener.missing = set()
+        rounds.opener.yield_to(proposal.id)
+        rounds.member.reducer.end_version(commit)
+        rounds.member.leave_version(commit)
+
+        # Update what all fragments share.
+        self.context.colleagues.add_contributors(self.context.run, fragment.ledger.state)
+        self._latecomers.restart_served_count(fragment.index)
         has_company = len(commit.signers) > 1 and not self.synchroniser.backlog.behind()
-        self.common_versions.on_commit(self.states(), asyncio.get_running_loop().time(), has_company=has_company)
-        self._scheduler.on_commit(fragment, commit)
-        self.standby.on_commit(fragment.roster_watch, commit)
+        now = asyncio.get_running_loop().time()
+        self.common_versions.choose_due_states(self.states(), now, has_company=has_company)
+        self._scheduler.schedule_next_round(fragment, commit)
+        self.standby.reconsider_duty(fragment.roster_watch, commit)
 
     def _on_status(self, peer_id: str, status: Status) -> None:
         if not self.is_serving:

@@ -64,11 +64,11 @@ class FragmentAverager:
         state: GlobalState,
         parameters: Mapping[str, torch.nn.Parameter],
         *,
-        on_commit: Callable[[FragmentAverager, Commit], None],
+        on_applied: Callable[[FragmentAverager, Commit, GlobalState], None],
         start_is_valid: bool = True,
     ) -> None:
-        """`parameters` are the working weights. `on_commit` is called with each applied commit. `start_is_valid` means
-        that `state` is the run's initial state or a committed version."""
+        """`parameters` are the working weights. `on_applied` gets each applied commit and its base. `start_is_valid`
+        means that `state` is the run's initial state or a committed version."""
         averaging = context.run.averaging
         before_write = partial(context.before_write, index)
         work: Drift | GradientAccumulator
@@ -88,14 +88,13 @@ class FragmentAverager:
             is_large=is_large(state),
             gets_results_pushed=lambda proposal_id: self.rounds.member.gets_results_pushed(proposal_id),
             seconds_in=lambda proposal_id: self.rounds.member.seconds_in(proposal_id),
-            on_applied=self._on_applied,
+            on_applied=partial(on_applied, self),
         )
         self.rounds = FragmentRounds(context, self.applier)
         self.roster_watch = RosterWatch(context, self.applier)
         self.donor = Donor(self.served_states, asyncio.get_running_loop().time, context.saved)
         self.donor.resume(index)
         self._tidying: asyncio.Task[None] | None = None
-        self._on_commit = on_commit
         self._lifecycle = Lifecycle.JOINING
 
     @property
@@ -146,10 +145,8 @@ class FragmentAverager:
         here = last.signers & present
         return (len(lost), max(lost, default="")) > (len(here), max(here, default=""))
 
-    def _on_applied(self, commit: Commit, base: GlobalState) -> None:
+    def pin_if_split(self, commit: Commit, base: GlobalState) -> None:
+        """Keep the base of a commit that may fork the history, so that the other side's commits can be replayed."""
         may_fork = self.is_cut_off(commit.signers, self.applier.history.commit(base.version))
         if may_fork and ALL_WRITES.allows(base.num_bytes) and self.applier.context.precautions.spend(base.num_bytes):
             self.donor.pin(base, SPLIT_S)
-        self.tidy_snapshots()
-        self.rounds.on_commit(commit)
-        self._on_commit(self, commit)

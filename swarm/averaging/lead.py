@@ -29,8 +29,8 @@ class LeadLimit:
         """Record that this peer has no uncommitted work."""
         self._began_at = now
 
-    def on_commit(self, now: float, *, was_alone: bool) -> None:
-        """Record a commit of this peer's work. A round without other members says nothing about the line."""
+    def record_interval(self, now: float, *, was_alone: bool) -> None:
+        """Record the time up to a commit of this peer's work. A round alone says nothing about the line."""
         interval_s = now - self._began_at
         if was_alone:
             interval_s += self._first_interval_s

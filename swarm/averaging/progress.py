@@ -59,8 +59,8 @@ class HolderProgress:
         believed, unused = (known.believed, known.unused) if known is not None else (math.inf, 0)
         self._entries[peer_id] = _Entry(version, digest, pending, tokens_per_s, now, leaving, believed, unused)
 
-    def on_commit(self, commit: Commit, digest: str, *, now: float) -> None:
-        """The members of the round are at its version now, and have fewer tokens pending."""
+    def deduct_contributions(self, commit: Commit, digest: str, *, now: float) -> None:
+        """Move the members of the round to its version, and take what they gave off their pending tokens."""
         proposal = commit.proposal
         for peer_id in proposal.members:
             entry = self._entries.get(peer_id)

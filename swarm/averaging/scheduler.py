@@ -137,17 +137,17 @@ class RoundScheduler:
         for peer_id, status in self._context.directory.alive().items():
             self._heard(fragment, peer_id, status)
 
-    def on_commit(self, fragment: FragmentAverager, commit: Commit) -> None:
+    def schedule_next_round(self, fragment: FragmentAverager, commit: Commit) -> None:
         now = asyncio.get_running_loop().time()
         schedule = self._schedule(fragment)
         schedule.last_commit_at, schedule.due_since = now, None
-        schedule.progress.on_commit(commit, fragment.ledger.state.digest, now=now)
-        self._context.queue.on_commit(fragment.index, began_at=now - fragment.rounds.last_round_s)
+        schedule.progress.deduct_contributions(commit, fragment.ledger.state.digest, now=now)
+        self._context.queue.requeue(fragment.index, began_at=now - fragment.rounds.last_round_s)
         proposal = commit.proposal
         has_passed = fragment.rounds.member.uplinks.passed_version == proposal.version
         # where peers take turns, it is normal to be left out
         if self._me in commit.contributions or has_passed or proposal.crowded or proposal.has_roster:
-            schedule.lead.on_commit(now, was_alone=len(proposal.members) == 1)
+            schedule.lead.record_interval(now, was_alone=len(proposal.members) == 1)
 
     def is_in_round(self, fragment: FragmentAverager) -> bool:
         """Whether this peer is the opener or a member of a round of the fragment."""

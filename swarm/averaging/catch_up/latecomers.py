@@ -47,7 +47,7 @@ class Latecomers:
         seconds = SLOWEST_CHUNK_S * in_chunks(num_bytes)
         self._advances_until = min(max(_now(), self._advances_until) + seconds, _now() + MAX_SILENCE_S)
 
-    def on_commit(self, fragment: int) -> None:
+    def restart_served_count(self, fragment: int) -> None:
         self._served_at_commit[fragment] = self._served_bytes
 
     def is_behind(self, peer_id: str, fragment: int) -> bool:

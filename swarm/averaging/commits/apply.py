@@ -170,11 +170,12 @@ class Applier:
         where no peer gives its result bytes. Then nothing has changed, and a later status leads to the next attempt.
         """
         # shielded: a round may be cancelled, but not between changing the ledger and adding the commit to the history
-        return await shield(self.context.spawn(self._try_apply(commit, began_at, source, backers, makes)))
+        return await shield(self.context.spawn(self._apply(commit, began_at, source, backers, makes)))
 
-    async def _try_apply(
+    async def _apply(
         self, commit: Commit, began_at: float | None, source: str, backers: Collection[str], makes: str | None
     ) -> bool:
+        """The last line of the diagram in round/protocol.py: check, fetch, take the outer step, and end the round."""
         clock = asyncio.get_running_loop().time
         asked_at = clock()
         if began_at is None:
@@ -190,6 +191,8 @@ class Applier:
             if base is None:
                 return False
             replaces = base is not self.ledger.state
+
+            # Compute the new state beside the present one, since it may still be refused.
             encoded, earlier = await self._fetch(base, commit, source)
             async with self.context.applying:
                 wants_shift = self.ledger.has_drift and not replaces
@@ -200,8 +203,10 @@ class Applier:
                 if replaces and not self._prefers(base, Candidate(commit.signers, state.tokens, state.digest)):
                     self._worse = commit.hash
                     return False
+
+                # Move to it.
                 results = {result.hash: data for result, data in zip(commit.results, encoded, strict=True)}
-                await self.results.log.on_commit(commit, results)
+                await self.results.log.keep_for_absent_peers(commit, results)
                 if state.num_replayed_steps:
                     await self.results.log.store_commit(commit, state.digest)
                 kept = await self._install(commit, state, shift, replaces=replaces)
@@ -210,11 +215,13 @@ class Applier:
             self.history.add(commit, state.digest)
             self.roster_before = base.control.roster
         self.last_apply_s = clock() - asked_at
-        self._on_applied(commit, base)
+        self._on_applied(commit, base)  # `Averager._end_round`, unless this is a spare copy
+
+        # Report it.
         seconds = clock() - began_at
         claimed, supported = commit.contributions, commit.supported_tokens
-        recent = {entry.peer_id for entry in state.contributor_history}
-        self.context.work_report.on_commit(self.fragment, state.control.agreement.flagged, claimed, supported, recent)
+        flagged, recent = state.control.agreement.flagged, {entry.peer_id for entry in state.contributor_history}
+        self.context.work_report.report_contributors(self.fragment, flagged, claimed, supported, recent)
         speed = supported.get(self.context.keypair.peer_id, 0) / statistics.median(supported.values())
         self._emit_round(commit, seconds, counted=self._own_share.record(kept, speed=speed))
         return True
@@ -337,7 +344,7 @@ class Applier:
             self.ledger.apply(state, commit.proposal.id, included=bool(kept), kept=taken, shift=shift)
             if abandoned:
                 self.ledger.discard_parts(abandoned)
-            return self._drift_age.on_commit(run, took_part=me in commit.signers, replaces=replaces)
+            return self._drift_age.discard_if_stale(run, took_part=me in commit.signers, replaces=replaces)
 
         await self._change(move)
         return kept

@@ -29,6 +29,6 @@ class Colleagues:
         if is_new:
             self.on_new()
 
-    def on_commit(self, run: RunConfig, state: GlobalState) -> None:
-        """`state` is what the commit has made."""
+    def add_contributors(self, run: RunConfig, state: GlobalState) -> None:
+        """Add the recent contributors of `state` whose work is substantial."""
         self.add(sorted(standing.substantial(run, {one.peer_id: one.tokens for one in state.contributor_history})))

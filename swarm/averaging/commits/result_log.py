@@ -149,8 +149,8 @@ class ResultLog:
                 return None
         return commit, digest
 
-    async def on_commit(self, commit: Commit, results: Mapping[str, Blob]) -> None:
-        """This peer has applied a commit, whose `results` are given by their hashes."""
+    async def keep_for_absent_peers(self, commit: Commit, results: Mapping[str, Blob]) -> None:
+        """Write the results of the previous commit if an absent peer may need them, and hold these, by hash."""
         if self._newest is not None:
             absent = dict.fromkeys(self._newest.signers - commit.signers, self._state_bytes)
             self._wanted_bytes = {

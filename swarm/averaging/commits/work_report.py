@@ -31,7 +31,7 @@ class WorkReport:
         """Whether this peer's own updates do not agree with the others'."""
         return self._me in self._reported[DISAGREES]
 
-    def on_commit(
+    def report_contributors(
         self,
         fragment: int,
         flagged: Collection[str],

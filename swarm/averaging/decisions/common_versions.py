@@ -29,7 +29,7 @@ class CommonVersions:
         self._interval_s = interval_s
         self.due = []
 
-    def on_commit(self, states: Sequence[GlobalState], now: float, *, has_company: bool) -> None:
+    def choose_due_states(self, states: Sequence[GlobalState], now: float, *, has_company: bool) -> None:
         before = self._tokens
         self._tokens = min((state.tokens for state in states), default=0)
         self.has_company = has_company

@@ -106,7 +106,7 @@ class RoundQueue:
         earliest = now - len(self._versions) * slot_s
         self._rested_at = min(max(self._rested_at, earliest), now) + slot_s
 
-    def on_commit(self, fragment: int, *, began_at: float) -> None:
+    def requeue(self, fragment: int, *, began_at: float) -> None:
         # Members join simultaneous rounds in different orders, so these get one time, and then follow their index.
         close = (at for at in self._queued_at.values() if abs(at - began_at) < self._transfer_s / 2)
         self._queued_at[fragment] = next(close, began_at)

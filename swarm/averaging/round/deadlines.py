@@ -117,7 +117,7 @@ class OpenerPatience:
             del self._spent[opener]  # after the pause it has as much time again
         return now < self._pauses.get(opener, (0, 0.0))[1]
 
-    def on_commit(self, opener: str, *, version: int) -> None:
-        """A commit of this opener was applied."""
+    def forgive(self, opener: str, *, version: int) -> None:
+        """End the pause of an opener whose commit was applied, and renew all time budgets up to its version."""
         self._pauses.pop(opener, None)
         self._spent = {peer_id: spent for peer_id, spent in self._spent.items() if spent[0] > version}

@@ -418,10 +418,9 @@ class Member:
             current.until = max(current.until, asyncio.get_running_loop().time() + self._patience_s(proposal))
         self._on_result(proposal, part, contributors, result)
 
-    def on_commit(self, commit: Commit) -> None:
-        """A commit was applied: end the round of its version."""
-        self.reducer.on_commit(commit)
+    def leave_version(self, commit: Commit) -> None:
+        """Leave all rounds up to the version of the applied commit."""
         self._joined = {key: taken for key, taken in self._joined.items() if taken[0] > commit.proposal.version}
         if self._current is not None and self._current.proposal.version <= commit.proposal.version:
             self._leave_current()
-        self._patience.on_commit(commit.proposal.opener, version=commit.proposal.version)
+        self._patience.forgive(commit.proposal.opener, version=commit.proposal.version)

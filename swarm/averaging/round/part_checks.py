@@ -78,8 +78,8 @@ class PartChecker:
         self._me = context.keypair.peer_id
         self._checking: asyncio.Task[None] | None = None
 
-    def on_commit(self, commit: Commit) -> None:
-        """A commit was applied. Call this before `trust` hears of it."""
+    def check_random_part(self, commit: Commit) -> None:
+        """Start to recompute a part of the applied commit, if one is drawn. Call this before `trust` records it."""
         before, proposal = self._applier.ledger.previous, commit.proposal
         is_busy = self._checking is not None and not self._checking.done()
         if is_busy or before is None or self._context.run.averaging.method.is_exact:

@@ -44,7 +44,7 @@ class FragmentRounds:
             usual_push_s=lambda: self.opener.deadlines.push_s(),
         )
         self.opener = Opener(context, applier, self.member)
-        self._checker = PartChecker(context, applier, self.member.reducer.trust)
+        self.checker = PartChecker(context, applier, self.member.reducer.trust)
         self._context = context
         self._me, self._min_round_s = context.keypair.peer_id, context.run.averaging.min_round_s
         self._known = applier.known
@@ -83,24 +83,15 @@ class FragmentRounds:
             used = {proposal.members[m]: tokens for (m, tokens), share in zip(contributors, kept, strict=True) if share}
             self._context.colleagues.add(sorted(standing.substantial(self._context.run, used)))
 
-    def _measure_absent(self, commit: Commit) -> None:
+    def record_duration(self, commit: Commit, seconds: float) -> None:
+        """Adapt the deadlines to a round in which this peer has spent `seconds`."""
+        self.member.stragglers.record_round(seconds)
+        if commit.proposal.has_roster and commit.proposal.opener != self._me:
+            self.opener.deadlines.committed(seconds)  # a seat opens too few rounds to learn from its own
+
+    def measure_absent(self, commit: Commit) -> None:
         """Find out whether members have missed this commit because of their lines, or this peer because of its own."""
         members = commit.proposal.members
         if self._me in commit.signers:
             members = [peer_id for peer_id in members if peer_id not in commit.signers]
         self._context.delays.measure(peer_id for peer_id in members if peer_id in self._known)
-
-    def on_commit(self, commit: Commit) -> None:
-        """A commit was applied: end the rounds of its version."""
-        proposal = commit.proposal
-        seconds = self.member.seconds_in(proposal.id)
-        self.last_round_s = seconds or 0.0
-        if seconds is not None:
-            self.member.stragglers.record_round(seconds)
-            if proposal.has_roster and proposal.opener != self._me:  # a seat opens too few rounds to learn from its own
-                self.opener.deadlines.committed(seconds)
-            self._measure_absent(commit)
-            self._checker.on_commit(commit)  # the reducers of a replayed commit have dropped its inputs
-        self.opener.missing = set()
-        self.opener.yield_to(proposal.id)
-        self.member.on_commit(commit)

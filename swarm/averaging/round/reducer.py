@@ -319,8 +319,8 @@ class PartReducer:
         except NetworkError:
             return  # it fetches the bytes by their hash once it hears of the commit
 
-    def on_commit(self, commit: Commit) -> None:
-        """A commit was applied: keep the feedback of this peer's parts in it, and drop all proposals of its version."""
+    def end_version(self, commit: Commit) -> None:
+        """Keep the feedback of this peer's parts in the applied commit, and drop all proposals of its version."""
         self.trust.record(commit.contributions, version=commit.proposal.version)
         gathered = self._gathered.get(commit.proposal.id)
         if gathered is not None:
@@ -336,7 +336,7 @@ class PartReducer:
                     for span, reduced in made.items()
                     if reduced.left is not None
                 }
-            self.archive.on_commit(commit.proposal.id)
+            self.archive.expire_later(commit.proposal.id)
         for key in [key for key, other in self._gathered.items() if other.proposal.version <= commit.proposal.version]:
             del self._gathered[key]
             if key != commit.proposal.id:

@@ -139,7 +139,7 @@ class WorkArchive:
         self._works = {key: work for key, work in self._works.items() if work.worksheet.proposal_id != proposal_id}
         self._requested &= self._works.keys()
 
-    def on_commit(self, proposal_id: str) -> None:
+    def expire_later(self, proposal_id: str) -> None:
         if any(work.worksheet.proposal_id == proposal_id for work in self._works.values()):
             loop = asyncio.get_running_loop()
             loop.call_later(KEPT_S, self._drop_unrequested, proposal_id)

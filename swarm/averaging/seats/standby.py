@@ -73,10 +73,11 @@ class Standby:
             except Exception:  # a bug here must not end the rounds
                 log.exception("cannot tell whether this peer has a seat")
 
-    def on_commit(self, watch: RosterWatch, commit: Commit) -> None:
+    def reconsider_duty(self, watch: RosterWatch, commit: Commit) -> None:
+        """Decide anew after a commit: by the roster if there is one, and otherwise by the speeds of the members."""
         watch.update_from_state(asyncio.get_running_loop().time(), commit)
         if watch.view is None:
-            self.surplus.on_commit(self._appliers(), commit)
+            self.surplus.measure_round(self._appliers(), commit)
         if watch.view is not None or self.surplus.stands_by:
             self.poll()
 

@@ -121,7 +121,7 @@ class SurplusWatch:
     def stands_by(self) -> bool:
         return self._choice is not None or self.is_returning
 
-    def on_commit(self, appliers: Sequence[Applier], commit: Commit) -> None:
+    def measure_round(self, appliers: Sequence[Applier], commit: Commit) -> None:
         run = self._context.run
         # The last fragment has to share the line with all others from its first round on.
         if commit.proposal.fragment != run.fragments - 1 or len(appliers) < run.fragments:

@@ -118,10 +118,10 @@ def test_training_pauses_while_rounds_fail_and_the_member_is_named(swarm_of):
 def test_a_slow_line_causes_no_pause_however_many_tokens_its_rounds_have():
     lead = LeadLimit(first_interval_s=50.0, now=0.0)
     for now in range(1, 10):
-        lead.on_commit(now, was_alone=True)
+        lead.record_interval(now, was_alone=True)
     for now in range(100, 1000, 100):
         assert not lead.is_exceeded(1000, now)
-        lead.on_commit(now, was_alone=False)
+        lead.record_interval(now, was_alone=False)
     assert lead.is_exceeded(MAX_LEAD_ROUNDS, 1200 + MIN_LEAD_S)
     assert not lead.is_exceeded(MAX_LEAD_ROUNDS - 1, 10_000)
 

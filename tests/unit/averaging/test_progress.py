@@ -49,7 +49,7 @@ def test_a_commit_takes_off_what_it_absorbed(signed_commit: MakeCommit, keys: li
     progress = HolderProgress(tokens_per_round=1000)
     for peer_id, pending in ((a, 130), (b, 70), (c, 30), (outsider, 90)):
         heard(progress, peer_id, pending=pending, speed=10.0, now=0.0)
-    progress.on_commit(commit, NEW, now=1.0)
+    progress.deduct_contributions(commit, NEW, now=1.0)
     assert progress.pending([a, b, c, outsider], now=1.0) == {a: 40.0, b: 80.0, c: 0.0, outsider: 100.0}
     assert sorted(progress.peers_at(NEW, [a, b, c, outsider])) == sorted([a, b, c])
     assert progress.peers_at(BASE, [a, b, c, outsider]) == [outsider], "it was not in that round"
@@ -62,7 +62,7 @@ def test_claimed_progress_is_limited_by_delivered_work(signed_commit: MakeCommit
     progress = HolderProgress(tokens_per_round=1000)
     for peer_id, pending in ((liar, 10**9), (busy, 900), (newcomer, 10**9)):
         heard(progress, peer_id, pending=pending)
-    progress.on_commit(signed_commit(tokens={0: 100, 1: 100}), NEW, now=1.0)  # version 4, members 0, 1 and 2
+    progress.deduct_contributions(signed_commit(tokens={0: 100, 1: 100}), NEW, now=1.0)  # version 4, members 0, 1 and 2
     assert progress.pending([liar, busy, newcomer], now=1.0) == {liar: 100, busy: 800, newcomer: 10**9}
     for now in (2.0, 4.0):
         heard(progress, liar, pending=10**9, version=4, digest=NEW, now=now)
@@ -74,7 +74,7 @@ def test_a_status_from_before_the_commit_is_ignored(signed_commit: MakeCommit, k
     a = keys[0].peer_id
     progress = HolderProgress(tokens_per_round=1000)
     heard(progress, a, pending=100)
-    progress.on_commit(signed_commit(), NEW, now=1.0)
+    progress.deduct_contributions(signed_commit(), NEW, now=1.0)
     heard(progress, a, pending=100, version=3, digest=BASE, now=1.1)
     assert progress.pending([a], now=1.1)[a] == 0 and progress.peers_at(NEW, [a]) == [a]
     heard(progress, a, pending=5, version=4, digest=NEW, now=1.2)
@@ -85,7 +85,7 @@ def test_a_commit_of_another_version_changes_nothing(signed_commit: MakeCommit, 
     a = keys[0].peer_id
     progress = HolderProgress(tokens_per_round=1000)
     heard(progress, a, pending=100, version=9, digest="9" * 64)
-    progress.on_commit(signed_commit(), NEW, now=1.0)
+    progress.deduct_contributions(signed_commit(), NEW, now=1.0)
     assert progress.pending([a], now=1.0) == {a: 100.0} and progress.peers_at("9" * 64, [a]) == [a]
 
 
@@ -127,5 +127,5 @@ def test_an_estimate_never_shrinks_by_itself_and_is_bounded(pending: int, speed:
 def test_pending_tokens_are_never_negative(signed_commit: MakeCommit, keys: list[Keypair], tokens: int) -> None:
     progress = HolderProgress(tokens_per_round=1000)
     heard(progress, keys[0].peer_id, pending=100)
-    progress.on_commit(signed_commit(tokens={0: tokens}), NEW, now=0.0)
+    progress.deduct_contributions(signed_commit(tokens={0: tokens}), NEW, now=0.0)
     assert progress.pending([keys[0].peer_id], now=0.0) == {keys[0].peer_id: max(0.0, 100.0 - tokens)}

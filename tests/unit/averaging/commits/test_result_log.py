@@ -24,7 +24,7 @@ def open_log(folder):
 def apply(log, versions, signers):
     for version in versions:
         commit = SimpleNamespace(proposal=SimpleNamespace(version=version), signers=set(signers))
-        asyncio.run(log.on_commit(commit, dict([result_of(version)])))
+        asyncio.run(log.keep_for_absent_peers(commit, dict([result_of(version)])))
 
 
 def readable(log):

@@ -137,12 +137,12 @@ def test_the_owner_gets_the_name_and_the_command_the_peer_a_warning_and_others_n
     for fragment, flagged in [(0, []), (1, []), (0, [ADA]), (1, [ADA]), (0, [ADA])]:
         assert bool(told_owner) == (flagged == [ADA] and ada.is_flagged)
         for report in (owner, ada, bob):
-            report.on_commit(fragment, flagged, {}, {})
+            report.report_contributors(fragment, flagged, {}, {})
     [warning] = told_owner
     assert "updates of ada (" in warning.text and warning.text.endswith(f"swarm remove {ADA}")
     assert ["this peer" in one.text and "remove" not in one.text for one in told_ada] == [True] and not told_bob
-    owner.on_commit(0, [], {}, {})
-    owner.on_commit(1, [], {}, {})
+    owner.report_contributors(0, [], {}, {})
+    owner.report_contributors(1, [], {}, {})
     assert dataclasses.astuple(told_owner[-1])[-2:] == (warning.topic, True)
 
 
@@ -150,10 +150,10 @@ def test_the_owner_is_told_of_a_wrong_count_that_lasts():
     owner, told = warnings_of(OWNER)
     for supported in [100] * (OVERCOUNTED_ROUNDS - 1) + [1000] + [100] * OVERCOUNTED_ROUNDS:
         assert not told
-        owner.on_commit(0, [], {OWNER: 100, ADA: 1000, IDS[1]: 10}, {OWNER: 100, ADA: supported, IDS[1]: 1})
+        owner.report_contributors(0, [], {OWNER: 100, ADA: 1000, IDS[1]: 10}, {OWNER: 100, ADA: supported, IDS[1]: 1})
     assert told[0].text.startswith("ada (") and told[0].text.endswith(f"swarm remove {ADA}")
     for recent, is_over in [([OWNER, ADA], False), ([OWNER], True)]:
-        owner.on_commit(0, [], {OWNER: 100}, {OWNER: 100}, recent)
+        owner.report_contributors(0, [], {OWNER: 100}, {OWNER: 100}, recent)
         assert told[-1].is_over == is_over
 
 

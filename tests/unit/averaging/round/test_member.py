@@ -420,7 +420,7 @@ def test_proposals_of_versions_that_are_over_are_forgotten(
     async def scenario(world: World) -> None:
         await world.member.take_part(world.proposal())
         assert len(world.member._joined) == 1
-        world.member.on_commit(signed_commit(version=1))
+        world.member.leave_version(signed_commit(version=1))
         assert not world.member._joined and not world.member.in_round()
 
     play(scenario)

@@ -27,7 +27,7 @@ def test_a_pause_is_twice_as_long_each_time_until_the_opener_commits() -> None:
         assert refuses(patience, now + pause_s - 0.1) and not refuses(patience, now + pause_s)
         now += pause_s
     patience.pause("ann", now)
-    patience.on_commit("ann", version=1)
+    patience.forgive("ann", version=1)
     assert not refuses(patience, now)
 
 
@@ -36,6 +36,6 @@ def test_time_counts_for_one_version() -> None:
     patience.left("ann", version=1, after_s=9.0)
     patience.left("ann", version=2, after_s=9.0)
     assert not refuses(patience, 0.0, version=2)
-    patience.on_commit("bob", version=2)
+    patience.forgive("bob", version=2)
     patience.left("ann", version=2, after_s=9.0)
     assert not refuses(patience, 0.0, version=2)

@@ -157,7 +157,8 @@ def test_a_replayed_commit_is_not_checked(make_world):
             await other.stop_training()
         await asyncio.sleep(worksheet.LONGEST_KEPT_S + 100)
         found = checks(peer)
-        peer.averager._fragments[0].rounds.on_commit(history(peer).commit(peer.tip[0]))
+        fragment = peer.averager._fragments[0]
+        peer.averager._end_round(fragment, history(peer).commit(peer.tip[0]), fragment.ledger.previous)
         await asyncio.sleep(60)
         assert not found
 

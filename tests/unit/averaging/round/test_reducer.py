@@ -331,7 +331,7 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
         await push(0, 1)
         assert [contributors for contributors, _ in world.results] == [((0, 100), (1, 100), (2, 100))] * 2
         named = _named(world.results[0][0])
-        world.reducer.on_commit(
+        world.reducer.end_version(
             make_commit(world.keys[0], proposal, named, [result for _, result in world.results], [])
         )
         assert sorted(world.reducer._feedback) == [(0, cut), (cut, layout.num_blocks)]
@@ -379,7 +379,7 @@ def test_tokens_count_as_far_as_earlier_commits_support_them(play: Callable[[Sce
         unsigned = PartResult(hash="0" * 64, signature="0" * 128, worksheet="0" * 64)
         for version in (1, 2, 3):
             proposal = RoundProposal(**{**world.proposal.model_dump(), "version": version})
-            world.reducer.on_commit(make_commit(world.keys[0], proposal, named, [unsigned], []))
+            world.reducer.end_version(make_commit(world.keys[0], proposal, named, [unsigned], []))
         world.proposal = RoundProposal(**{**world.proposal.model_dump(), "version": 4})
         await world.reducer.expect(world.proposal)
         await world.push(0, tokens=20)

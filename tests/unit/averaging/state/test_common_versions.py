@@ -10,7 +10,7 @@ def test_a_peer_that_has_moved_to_a_shorter_history_saves_the_same_versions_as_i
         common, saved = CommonVersions(), []
         common.on_saved(100.0)
         for now, tokens in enumerate([*before, *range(1000, 3000, 10)]):
-            common.on_commit([SimpleNamespace(tokens=tokens)], now, has_company=True)
+            common.choose_due_states([SimpleNamespace(tokens=tokens)], now, has_company=True)
             if common.due and now >= len(before):
                 saved.append(common.due[0].tokens)
             common.on_saved(100.0)

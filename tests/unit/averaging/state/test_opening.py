@@ -40,8 +40,8 @@ def test_a_later_opener_waits_for_those_before_it(changes, wait_s):
 
 def test_the_fragment_that_has_waited_longest_is_the_head_until_it_has_failed_for_too_long():
     queue = RoundQueue()
-    queue.on_commit(0, began_at=5.0)
-    queue.on_commit(1, began_at=2.0)
+    queue.requeue(0, began_at=5.0)
+    queue.requeue(1, began_at=2.0)
     assert queue.head([0, 1], 10.0) == queue.head([0, 1], 10.0 + HEAD_S) == 1
     assert queue.head([0, 1], 11.0 + HEAD_S) == 0
 
@@ -60,7 +60,7 @@ def test_rounds_that_spare_the_line_use_half_of_its_time():
     now = 0.0
     for number in range(100):
         queue.on_round(number % 2, number // 2, transfer_s=10.0, now=now)
-        queue.on_commit(number % 2, began_at=now)
+        queue.requeue(number % 2, began_at=now)
         assert queue.free_at(0, 1000, spares_line=False) < now
         now = queue.free_at(0, 1000, spares_line=True)
     assert now == pytest.approx(2000, rel=0.05)
@@ -69,11 +69,11 @@ def test_rounds_that_spare_the_line_use_half_of_its_time():
 def test_a_fragment_that_was_overtaken_does_not_wait_for_the_rest_after_each_round():
     """A member that does not hold it opens the other fragment after every rest, so it would never get a round."""
     queue = RoundQueue()
-    queue.on_commit(0, began_at=-200.0)
-    queue.on_commit(1, began_at=-100.0)
+    queue.requeue(0, began_at=-200.0)
+    queue.requeue(1, began_at=-100.0)
     for version, now in enumerate([10.0, 20.0, 30.0, 50.0, 70.0], 1):
         queue.on_round(1, version, transfer_s=10.0, now=now)
-        queue.on_commit(1, began_at=now)
+        queue.requeue(1, began_at=now)
     assert queue.free_at(0, 1, spares_line=True) == now + 10 < queue.free_at(1, 6, spares_line=True)
 
 
@@ -84,6 +84,6 @@ def test_members_that_have_joined_simultaneous_rounds_in_different_orders_agree_
         for place, fragment in enumerate(order):
             queue.on_round(fragment, 1, transfer_s=10.0, now=0.1 * place)
         for place, fragment in enumerate(order):
-            queue.on_commit(fragment, began_at=0.1 * place)
+            queue.requeue(fragment, began_at=0.1 * place)
         heads.add(queue.head([0, 1], 30.0))
     assert heads == {0}

@@ -146,7 +146,7 @@ def test_something_that_never_ends(monkeypatch: pytest.MonkeyPatch, what: str) -
 
 
 def test_an_error_that_nobody_asks_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    applied = RoundScheduler.on_commit
+    applied = RoundScheduler.schedule_next_round
 
     def fails(self: RoundScheduler, fragment: Any, commit: Commit) -> None:
         applied(self, fragment, commit)
@@ -155,5 +155,5 @@ def test_an_error_that_nobody_asks_for(monkeypatch: pytest.MonkeyPatch) -> None:
     async def _fail() -> None:
         raise ValueError("a bug")
 
-    monkeypatch.setattr(RoundScheduler, "on_commit", fails)
+    monkeypatch.setattr(RoundScheduler, "schedule_next_round", fails)
     assert "ValueError('a bug')" in outcome_of(CALM).problem

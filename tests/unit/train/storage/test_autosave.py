@@ -230,7 +230,7 @@ def test_holders_that_start_at_different_times_save_the_same_versions(tmp_path):
         for version in range(first, 200):
             peer.now += 3
             peer.books.state = replace(peer.books.state, version=version, tokens=1000 * version)
-            peer.books.common_versions.on_commit(peer.books.states(), peer.now, has_company=True)
+            peer.books.common_versions.choose_due_states(peer.books.states(), peer.now, has_company=True)
             if version % poll_every == 0 and peer.saving.is_due(peer.books):
                 peer.saving.write(peer.store, peer.books, dict, num_fragments=1, is_regular=True)
                 versions.append(peer.newest().states[0].version)
