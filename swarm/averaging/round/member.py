@@ -234,7 +234,7 @@ class Member:
         self._current = None
 
     async def take_part(self, proposal: RoundProposal) -> dict[str, Any]:
-        """Contribute to a proposal. Returns the number of tokens as soon as the drift is copied; its bytes follow.
+        """Contribute to a proposal. Returns the answer to the opener once the drift is encoded; its bytes follow.
 
         A peer contributes once, however often it is asked: a second contribution would differ from the one that the
         reducers have, and the commit would take more off the drift than is in it. Raises PeerRefused if the proposal
@@ -261,29 +261,39 @@ class Member:
         self._context.queue.on_round(self._fragment, proposal.version, transfer_s=transfer_s, now=now)
 
     async def _contribute(self, current: _Current) -> dict[str, Any]:
-        """Returns the answer to the opener, with this peer's signature for the commit."""
-        proposal = current.proposal
-        await self.reducer.expect(proposal)
-        tokens = await self._send_drift(current)
-        endorsed = admission.endorsement(self._context, self._applier.ledger.state, proposal)
-        signature = self._context.keypair.sign(member_message(proposal.id, tokens, endorsed)).hex()
-        return {"tokens": tokens, "signature": signature, "endorsed": endorsed}
+        """A member's column of the diagram in protocol.py: copy the drift, encode and push it, and answer the opener.
 
-    async def _send_drift(self, current: _Current) -> int:
-        """Send this peer's drift to the reducers, and return its tokens."""
+        Raises PeerRefused if the proposal ends before all parts are encoded."""
         proposal, ledger = current.proposal, self._applier.ledger
+        await self.reducer.expect(proposal)
         if ledger.state.control.is_rolled_back_by(proposal.amendment):
             ledger.discard_drift()  # it may not be finite, and the round's average is not used
             self._context.schedule_at_boundary(ledger.write_pending_updates)
             ledger.trained(int(proposal.opener == self._me))  # a commit needs a contributor
         if ledger.pending_tokens == 0 or self._is_final(proposal) or self.uplinks.passes(proposal):
             self._push_all(current, 0, dict.fromkeys(range(len(proposal.parts)), b""))
-            return 0
+            return self._answer(proposal, tokens=0)
+
         try:
-            contribution = await self._read_weights(partial(self._offer_drift, current))
+            at_boundary = ledger.contributes_at_boundary
+            contribution = await self._compute(partial(self._offer_drift, current), at_boundary=at_boundary)
             if self._context.note_contribution is not None:
                 await self._context.note_contribution(self._fragment, contribution.record())
-            await self._encode_and_push(current, contribution)
+
+            # Some parts are encoded while those before them are on their way.
+            run, keep = self._applier.run, self._context.states.lasting.keep
+            make_encoder = cache(partial(ContributionEncoder, run, self._layout, contribution, proposal.bits, keep))
+            waves = policy.waves([part.reducer for part in proposal.parts])
+            at_boundary = at_boundary and not isinstance(contribution.values, torch.Tensor)
+            if at_boundary:  # each wave would wait for a microbatch
+                waves = [[*chain(*waves)]]
+            for wave in waves:
+                if self._current is not current:
+                    raise PeerRefused(OVER)
+                encode = partial(self._encode, proposal, make_encoder, wave, is_last=wave is waves[-1])
+                encoded = await self._compute(encode, at_boundary=at_boundary)
+                if self._current is current:  # another round may have come first
+                    self._push_all(current, contribution.tokens, encoded)
         except NotFinite:
             self._discard_broken_drift()
             raise
@@ -291,13 +301,19 @@ class Member:
             ledger.withdraw(proposal.id)
             raise
         self._was_broken = False
-        return contribution.tokens
+        return self._answer(proposal, tokens=contribution.tokens)
 
-    async def _read_weights[T](self, read: Callable[[], T]) -> T:
-        if self._applier.ledger.contributes_at_boundary:
+    def _answer(self, proposal: RoundProposal, *, tokens: int) -> dict[str, Any]:
+        """The answer to the opener, with this peer's signature for the commit."""
+        endorsed = admission.endorsement(self._context, self._applier.ledger.state, proposal)
+        signature = self._context.keypair.sign(member_message(proposal.id, tokens, endorsed)).hex()
+        return {"tokens": tokens, "signature": signature, "endorsed": endorsed}
+
+    async def _compute[T](self, function: Callable[[], T], *, at_boundary: bool) -> T:
+        if at_boundary:
             with self._context.using_disk():
-                return await self._context.at_boundary(read)
-        return await self._context.compute(read, num_values=self._layout.numel)
+                return await self._context.at_boundary(function)
+        return await self._context.compute(function, num_values=self._layout.numel)
 
     def _discard_broken_drift(self) -> None:
         """A NaN in weights that no text uses leaves the loss finite, but would keep this peer out of every round."""
@@ -312,36 +328,6 @@ class Member:
                 )
             )
 
-    async def _encode_and_push(self, current: _Current, contribution: OfferedContribution) -> None:
-        """Encode some parts while those before them are on their way. Raises PeerRefused where the proposal ends
-        before all of them are encoded."""
-        proposal, ledger = current.proposal, self._applier.ledger
-        keep = self._context.states.lasting.keep
-        make_encoder = cache(
-            partial(ContributionEncoder, self._applier.run, self._layout, contribution, proposal.bits, keep)
-        )
-        waves = policy.waves([part.reducer for part in proposal.parts])
-        is_at_boundary = ledger.contributes_at_boundary and not isinstance(contribution.values, torch.Tensor)
-        if is_at_boundary:  # each wave would wait for a microbatch
-            waves = [[*chain(*waves)]]
-
-        def encode(wave: list[int]) -> dict[int, Blob]:
-            encoder = make_encoder()
-            encoded = {index: encoder.encode(proposal.parts[index].start, proposal.parts[index].end) for index in wave}
-            if wave is waves[-1]:  # once all of it is sent, it may be in a commit at any moment
-                ledger.mark_sent(proposal.id, encoder.sent().decode)
-            return encoded
-
-        for wave in waves:
-            if self._current is not current:
-                raise PeerRefused(OVER)
-            if is_at_boundary:
-                encoded = await self._read_weights(partial(encode, wave))
-            else:
-                encoded = await self._context.compute(partial(encode, wave), num_values=self._layout.numel)
-            if self._current is current:  # another round may have come first
-                self._push_all(current, contribution.tokens, encoded)
-
     def _offer_drift(self, current: _Current) -> OfferedContribution:
         """Raises PeerRefused if the proposal has ended, or if this peer has moved to another version, whose drift does
         not belong to this round."""
@@ -353,6 +339,15 @@ class Member:
 
         limit = self._applier.max_claimed_tokens
         return ledger.contribute(proposal.id, proposal.version, max_tokens=limit, check=check)
+
+    def _encode(
+        self, proposal: RoundProposal, make_encoder: Callable[[], ContributionEncoder], wave: list[int], is_last: bool
+    ) -> dict[int, Blob]:
+        encoder = make_encoder()  # it reads the drift, so it cannot be made on the event loop
+        encoded = {index: encoder.encode(proposal.parts[index].start, proposal.parts[index].end) for index in wave}
+        if is_last:  # once all of it is sent, it may be in a commit at any moment
+            self._applier.ledger.mark_sent(proposal.id, encoder.sent().decode)
+        return encoded
 
     def _push_all(self, current: _Current, tokens: int, encoded: Mapping[int, Blob]) -> None:
         proposal_id = current.proposal.id

@@ -8,6 +8,9 @@
          <------------------------------------------------------ result bytes and their signed hash, to all members
     commit (signed) -------->  apply the outer step to the result bytes, which are here by now
 
+The columns are `Opener._attempt`, `Member._contribute` and `PartReducer`. The last line is `Applier._apply`, after
+which `Averager._end_round` prepares the next round.
+
 Without failures, a round takes four trips over the network. If a member stays silent or has died, the opener asks the
 reducers for a result of the others alone (`reduce`). A contribution is in a commit only if every reducer has its parts
 of it: so it is in exactly one round, or still in its peer's drift (I2). If a reducer fails, the opener tries again
