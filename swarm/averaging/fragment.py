@@ -108,6 +108,14 @@ class FragmentAverager:
             raise RuntimeError(f"fragment {self.index} cannot go from {self._lifecycle.value} to {lifecycle.value}")
         self._lifecycle = lifecycle
 
+    def poll(self, now: float, *, has_peers: bool, is_ending: bool) -> None:
+        """Look for damage, absent voters and slow lines. `is_ending`: this peer has stopped training the fragment."""
+        if has_peers and self.ledger.state.has_damaged_files:  # any read may have found that
+            self.applier.mark_damaged("have changed on disk")
+        self.applier.voters.poll(now)
+        self.rounds.poll()
+        self.rounds.member.uplinks.is_last_chance = is_ending
+
     def served_states(self) -> list[GlobalState]:
         previous = self.ledger.previous
         earlier = self._amendments.earlier_states.get(self.index)

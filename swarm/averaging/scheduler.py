@@ -49,7 +49,7 @@ class _DueRound(NamedTuple):
     """at this peer's version"""
     others: list[str]
     """holders at another version, who are invited too"""
-    min_tokens: int
+    min_tokens: int = 0
     """with fewer, the round is aborted"""
 
 
@@ -87,7 +87,6 @@ class RoundScheduler:
         self._context, self._fragments, self._follower, self._is_leaving = context, fragments, follower, is_leaving
         self._standby = standby
         self._lockstep = context.run.averaging.method.is_lockstep
-        self._min_tokens = self._min_step_tokens if self._lockstep else self._min_round_tokens
         self._schedules: WeakKeyDictionary[FragmentAverager, _Schedule] = WeakKeyDictionary()
         self._woke_at = -math.inf
         self._ready: list[int] | None = None
@@ -104,11 +103,7 @@ class RoundScheduler:
             self._ready = None
             for fragment in list(self._fragments.values()):
                 try:
-                    if statuses and fragment.ledger.state.has_damaged_files:  # any read may have found that
-                        fragment.applier.mark_damaged("have changed on disk")
-                    fragment.applier.voters.poll(loop.time())
-                    fragment.rounds.poll()
-                    fragment.rounds.member.uplinks.is_last_chance = self._is_ending(fragment)
+                    fragment.poll(loop.time(), has_peers=bool(statuses), is_ending=self._is_ending(fragment))
                     if fragment.applier.is_final():
                         self._discard_surplus(fragment)
                     else:
@@ -238,7 +233,7 @@ class RoundScheduler:
             return False
         # a pause before the round is due would never end
         holders, others = self.holders(fragment, statuses)
-        return bool(holders or others) and self._min_tokens(fragment, holders, now) is not None
+        return bool(holders or others) and self._due_by_tokens(fragment, holders, others, now) is not None
 
     def _heard(self, fragment: FragmentAverager, peer_id: str, status: Status) -> None:
         if not len(status.tips) == len(status.pending) == self._context.run.fragments:
@@ -336,8 +331,7 @@ class RoundScheduler:
         is_reconnecting = not holders and now - self._woke_at < RECONNECT_S and not self._is_ending(fragment)
         if is_reconnecting or not self._may_open(fragment, statuses, now):
             return None
-        min_tokens = self._min_tokens(fragment, holders, now)
-        return None if min_tokens is None else _DueRound(holders, others, min_tokens)
+        return self._due_by_tokens(fragment, holders, others, now)
 
     def _head(self, statuses: Mapping[str, Status], now: float) -> int | None:
         """The queued fragment that may open its round now, if any."""
@@ -441,46 +435,51 @@ class RoundScheduler:
             for other in self._fragments.values()
         )
 
-    def _min_round_tokens(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
-        """The minimum number of tokens for the round that is due, or None. In a `local` run any number will do."""
+    def _due_by_tokens(
+        self, fragment: FragmentAverager, holders: list[str], others: list[str], now: float
+    ) -> _DueRound | None:
+        """The round that the holders' tokens call for, if any. Only the step of a `sync` run needs its whole batch."""
+        if not self._lockstep:
+            return _DueRound(holders, others) if self._is_local_round_due(fragment, holders, now) else None
+        state, pending = fragment.ledger.state, self._pending(fragment, holders, now)
+        if sum(pending) <= 0:
+            return None
+        if (self._all_are_whole() and min(pending) > 0) or self._cannot_wait(fragment, holders, now):
+            return _DueRound(holders, others)
+        place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
+        target = policy.target_tokens(fragment.applier.run, **place, staggered=False)
+        if sum(pending) < target:
+            return None
+        if self._all_are_whole():
+            return _DueRound(holders, others)
+        return _DueRound(holders, others, min_tokens=target)
+
+    def _is_local_round_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> bool:
         state, run = fragment.ledger.state, fragment.applier.run
         amendment = self._context.amendments.next_for(state)
         if state.control.is_rolled_back_by(amendment):
-            return 0  # even without tokens, since diverged weights yield none
+            return True  # even without tokens, since diverged weights yield none
         # tokens that the round will not take would make one round due after the other
         left_out = fragment.rounds.member.stragglers.dispensable([self._me, *holders])
         awaited = [peer_id for peer_id in holders if peer_id not in left_out]
         pending = self._pending(fragment, awaited, now)
         if sum(pending) <= 0:
-            return None
+            return False
         if amendment or self._cannot_wait(fragment, holders, now):
-            return 0
+            return True
         members = [self._me, *awaited]
         uplinks = fragment.rounds.member.uplinks
         trainers = [
             peer_id for peer_id, tokens in zip(members, pending, strict=True) if tokens >= run.train.step_tokens
         ]
         if self._schedule(fragment).spares_line and any(map(run.trusts, uplinks.arrived(trainers))):
-            return 0  # rounds may be many minutes apart, and a friend who arrives should see its work count
+            return True  # rounds may be many minutes apart, and a friend who arrives should see its work count
         if passing := uplinks.passing(members):
             pending = [tokens for peer_id, tokens in zip(members, pending, strict=True) if peer_id not in passing]
         if self._schedule(fragment).spares_line and self._follower.serves_friend(fragment):
             pending = [tokens / DOWNLOAD_STRETCH for tokens in pending]
         place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
-        return 0 if method_of(run).pace.is_round_due(pending, **place) else None
-
-    def _min_step_tokens(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
-        """The same in a `sync` run, whose step needs its whole batch: a round with fewer tokens is aborted."""
-        state, pending = fragment.ledger.state, self._pending(fragment, holders, now)
-        if sum(pending) <= 0:
-            return None
-        if (self._all_are_whole() and min(pending) > 0) or self._cannot_wait(fragment, holders, now):
-            return 0
-        place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
-        target = policy.target_tokens(fragment.applier.run, **place, staggered=False)
-        if sum(pending) < target:
-            return None
-        return 0 if self._all_are_whole() else target
+        return method_of(run).pace.is_round_due(pending, **place)
 
     def _pending(self, fragment: FragmentAverager, holders: list[str], now: float) -> list[float]:
         """The uncommitted tokens of this peer, and by estimate of each other holder."""
