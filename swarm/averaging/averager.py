@@ -524,7 +524,7 @@ class Averager:
 
     def _end_round(self, fragment: FragmentAverager, commit: Commit, base: GlobalState) -> None:
         """End the rounds of a version and prepare the next, once `Applier._apply` has applied its commit to `base`."""
-        rounds, proposal = fragment.rounds, commit.proposal
+        rounds, proposal, state = fragment.rounds, commit.proposal, fragment.ledger.state
         fragment.pin_if_split(commit, base)
         fragment.tidy_snapshots()
 
@@ -532,7 +532,9 @@ class Averager:
         seconds = rounds.member.seconds_in(proposal.id)
         rounds.last_round_s = seconds or 0.0
         if seconds is not None:
-            rounds.record_duration(commit, seconds)
+            rounds.member.stragglers.record_round(seconds)
+            if proposal.has_roster and proposal.opener != self.context.keypair.peer_id:
+                rounds.opener.deadlines.committed(seconds)  # a seat opens too few rounds to learn from its own
             rounds.measure_absent(commit)
             rounds.checker.check_random_part(commit)
 
@@ -543,13 +545,20 @@ class Averager:
         rounds.member.leave_version(commit)
 
         # Update what all fragments share.
-        self.context.colleagues.add_contributors(self.context.run, fragment.ledger.state)
+        contributors = {one.peer_id: one.tokens for one in state.contributor_history}
+        self.context.colleagues.add_contributors(self.context.run, contributors)
         self._latecomers.restart_served_count(fragment.index)
         has_company = len(commit.signers) > 1 and not self.synchroniser.backlog.behind()
         now = asyncio.get_running_loop().time()
         self.common_versions.choose_due_states(self.states(), now, has_company=has_company)
-        self._scheduler.schedule_next_round(fragment, commit)
-        self.standby.reconsider_duty(fragment.roster_watch, commit)
+        self._scheduler.schedule_next_round(fragment, commit, now)
+
+        # Decide whether this peer goes on training: by the roster, or else by the members' speeds.
+        fragment.roster_watch.update_from_state(now, commit)
+        if fragment.roster_watch.view is None:
+            self.standby.surplus.measure_round([one.applier for one in self._ready()], commit)
+        if fragment.roster_watch.view is not None or self.standby.surplus.stands_by:
+            self.standby.poll()
 
     def _on_status(self, peer_id: str, status: Status) -> None:
         if not self.is_serving:

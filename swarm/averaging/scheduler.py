@@ -132,8 +132,7 @@ class RoundScheduler:
         for peer_id, status in self._context.directory.alive().items():
             self._heard(fragment, peer_id, status)
 
-    def schedule_next_round(self, fragment: FragmentAverager, commit: Commit) -> None:
-        now = asyncio.get_running_loop().time()
+    def schedule_next_round(self, fragment: FragmentAverager, commit: Commit, now: float) -> None:
         schedule = self._schedule(fragment)
         schedule.last_commit_at, schedule.due_since = now, None
         schedule.progress.deduct_contributions(commit, fragment.ledger.state.digest, now=now)
@@ -271,11 +270,9 @@ class RoundScheduler:
         order = admission.opener_order(fragment.ledger.state, leaders)
         stragglers = fragment.rounds.member.stragglers.among(leaders)
         order.sort(key=lambda peer_id: peer_id in stragglers)
-        if fragment.ledger.state.control.roster is not None:
-            return order
-        return sorted(
-            order, key=lambda peer_id: not fragment.applier.known.may_lead(peer_id)
-        )  # stable: by rank among each
+        if fragment.ledger.state.control.roster is None:
+            order.sort(key=lambda peer_id: not fragment.applier.known.may_lead(peer_id))  # stable: by rank among each
+        return order
 
     def _discard_surplus(self, fragment: FragmentAverager) -> None:
         """A final fragment is still trained until the others are final too. Its working weights return to the global

@@ -305,14 +305,11 @@ class Applier:
         if symptom := await self.context.compute(partial(self._damage.symptom, state), num_values=self.layout.numel):
             self.mark_damaged(symptom)
 
-    def _progress_of(self, commit: Commit, base: GlobalState) -> int:
-        run = self.run_at(base)
-        return sum(outer_step.progress_of_commit(run, commit.counted_tokens(run, base)).values())
-
     def _may_replace(self, other: Commit, base: GlobalState) -> bool:
         """Whether the `other` commit that follows `base` may be better than this peer's newest one. As in
         fork_choice.py, votes undo neither a rollback nor the end of the run."""
-        state, tokens = self.ledger.state, base.tokens + self._progress_of(other, base)
+        state, run = self.ledger.state, self.run_at(base)
+        tokens = base.tokens + sum(outer_step.progress_of_commit(run, other.counted_tokens(run, base)).values())
         changes = other.proposal.amendment.changes if other.proposal.amendment else base.control.changes
         total = finality.total_tokens(self.context.run, self.context.amendments.newest_changes([state]))
         if (changes.rollback_number, tokens >= total) < (state.control.changes.rollback_number, state.tokens >= total):

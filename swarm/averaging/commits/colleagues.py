@@ -4,10 +4,9 @@ After a long split a peer follows only a side on which it knows somebody (long_f
 old, or the run's start, so the list is kept apart from it and saved as soon as it grows.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from swarm.averaging.decisions import standing
-from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 
 MAX_COLLEAGUES = 256
@@ -29,6 +28,6 @@ class Colleagues:
         if is_new:
             self.on_new()
 
-    def add_contributors(self, run: RunConfig, state: GlobalState) -> None:
-        """Add the recent contributors of `state` whose work is substantial."""
-        self.add(sorted(standing.substantial(run, {one.peer_id: one.tokens for one in state.contributor_history})))
+    def add_contributors(self, run: RunConfig, tokens: Mapping[str, int]) -> None:
+        """Add those peers whose `tokens` are substantial."""
+        self.add(sorted(standing.substantial(run, tokens)))

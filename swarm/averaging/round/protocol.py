@@ -22,7 +22,6 @@ for a few rounds (averaging/lead.py).
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, PartResult, RoundProposal
-from swarm.averaging.decisions import standing
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.round.part_checks import PartChecker
@@ -84,13 +83,7 @@ class FragmentRounds:
             # this peer has seen their work, and may miss the commit that would make them its first colleagues
             kept = result.kept or [100] * len(contributors)
             used = {proposal.members[m]: tokens for (m, tokens), share in zip(contributors, kept, strict=True) if share}
-            self._context.colleagues.add(sorted(standing.substantial(self._context.run, used)))
-
-    def record_duration(self, commit: Commit, seconds: float) -> None:
-        """Adapt the deadlines to a round in which this peer has spent `seconds`."""
-        self.member.stragglers.record_round(seconds)
-        if commit.proposal.has_roster and commit.proposal.opener != self._me:
-            self.opener.deadlines.committed(seconds)  # a seat opens too few rounds to learn from its own
+            self._context.colleagues.add_contributors(self._context.run, used)
 
     def measure_absent(self, commit: Commit) -> None:
         """Find out whether members have missed this commit because of their lines, or this peer because of its own."""

@@ -16,9 +16,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import get_args
 
-from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Commit
 from swarm.averaging.round.admission import CHALLENGER_ODDS, MAX_VERSIONS_BEHIND, awake, is_challenger, winning_ticket
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.seats.surplus import SurplusWatch
@@ -73,14 +71,6 @@ class Standby:
             except Exception:  # a bug here must not end the rounds
                 log.exception("cannot tell whether this peer has a seat")
 
-    def reconsider_duty(self, watch: RosterWatch, commit: Commit) -> None:
-        """Decide anew after a commit: by the roster if there is one, and otherwise by the speeds of the members."""
-        watch.update_from_state(asyncio.get_running_loop().time(), commit)
-        if watch.view is None:
-            self.surplus.measure_round(self._appliers(), commit)
-        if watch.view is not None or self.surplus.stands_by:
-            self.poll()
-
     def poll(self) -> None:
         self._looked_at = now = asyncio.get_running_loop().time()
         if self._context.run.averaging.method.is_exact:
@@ -99,16 +89,14 @@ class Standby:
             self.duty = self._decide(views, statuses, now)
             self.tokens = 0 if self.duty == "training" else min(view.tokens(now) for view in views.values())
         else:
-            self.duty = self.surplus.duty(self._appliers(), statuses, total_tokens=self._total_tokens())
+            appliers = [watch.applier for watch in watches]
+            self.duty = self.surplus.duty(appliers, statuses, total_tokens=self._total_tokens())
             self.tokens = self.surplus.swarm_tokens(statuses) if self.duty == "surplus" else 0
         if self.duty == "training" and watches:
             self._trained_until = watches[0].applier.ledger.state.version
         self._link(views, statuses, now)
         if self.duty != before:
             self._on_change()
-
-    def _appliers(self) -> list[Applier]:
-        return [watch.applier for watch in self._watches()]
 
     def _decide(self, views: _Views, statuses: Mapping[str, Status], now: float) -> Duty:
         first = next((view for view in views.values() if not view.is_dissolved), None)

@@ -148,8 +148,8 @@ def test_something_that_never_ends(monkeypatch: pytest.MonkeyPatch, what: str) -
 def test_an_error_that_nobody_asks_for(monkeypatch: pytest.MonkeyPatch) -> None:
     applied = RoundScheduler.schedule_next_round
 
-    def fails(self: RoundScheduler, fragment: Any, commit: Commit) -> None:
-        applied(self, fragment, commit)
+    def fails(self: RoundScheduler, fragment: Any, commit: Commit, now: float) -> None:
+        applied(self, fragment, commit, now)
         self._context.spawn(_fail())
 
     async def _fail() -> None:
