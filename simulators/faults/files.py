@@ -97,9 +97,8 @@ class SimulatedSpares:
     def read(self, fragment: int) -> GlobalState | None:
         return self._copies[fragment][1] if fragment in self._copies else None
 
-    def write(self, state: GlobalState) -> bool:
+    def write(self, state: GlobalState) -> None:
         self._copies[state.fragment] = Manifest.of(state).tip, state.window(0, state.weights.numel())
-        return True
 
     def drop(self, fragment: int) -> None:
         del self._copies[fragment]

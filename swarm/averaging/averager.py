@@ -39,6 +39,8 @@ from swarm.averaging.state.control import RATE_CUT, Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.errors import HomeError
+from swarm.events import Warning
 from swarm.host import operations
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.background_tasks import cancel_and_wait
@@ -486,7 +488,11 @@ class Averager:
         self.synchroniser.unsaved.pop(index, None)
         await self.synchroniser.discard_download(StateShape.of(fragment.ledger.state))
         if self.spares is not None and not self._tips_elsewhere(index):  # no other peer has it
-            await self.spares.write(fragment.ledger.state, fragment.applier.history)
+            try:
+                await self.spares.write(fragment.ledger.state, fragment.applier.history)
+            except HomeError as error:
+                text = f"no other peer holds fragment {index}, and its newest weights were not kept: {error.summary}"
+                self.context.emit(Warning(text))
         self._token_counter.on_released(index, fragment.ledger.state.tokens)
         self._refresh_counts()
         self._tell_all()

@@ -4,7 +4,6 @@ Its status is that of a trainer without fragments, marked `collects`, so the oth
 usual.
 """
 
-import contextlib
 import dataclasses
 import threading
 from collections.abc import Sequence
@@ -15,7 +14,6 @@ from swarm.averaging.spares.serving import MAX_ROOM_BYTES
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
-from swarm.errors import HomeError
 from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
@@ -63,9 +61,9 @@ class Collector:
         self.averager.keep_all_copies({state.fragment: state.tokens for state in states})
 
     def write_checkpoint(self) -> None:
-        """List the copies in a checkpoint, for the mailbox and `swarm runs`. On a full disk the copies suffice."""
+        """List the copies in a checkpoint, for the mailbox and `swarm runs`. Raises HomeError and OSError."""
         store = self._store
-        with self._saving, contextlib.suppress(HomeError, OSError):
+        with self._saving:
             model = newest_model(store, self._wanted, with_copies=True)
             if model.has_copies:
                 stream = model.checkpoint.manifest["stream"] if model.checkpoint else {}

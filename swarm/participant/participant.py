@@ -26,7 +26,7 @@ from swarm.config.loop import own_loop_error
 from swarm.config.peer import TEXT_TIMEOUT_S
 from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.data.shared.manifest import file_sources
-from swarm.errors import ConfigError, SwarmError
+from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.hardware.device import device_name
 from swarm.host.hardware.retention import MINIMAL_RETENTION
@@ -462,7 +462,10 @@ class Participant(BaseParticipant):
     def leave(self) -> None:
         super().leave()
         if self._collector is not None and self.averager is self._collector.averager:
-            self._collector.write_checkpoint()
+            try:
+                self._collector.write_checkpoint()
+            except (HomeError, OSError) as error:
+                self.bus.emit(Warning(f"no checkpoint was written, but exports find the model: {one_line(error)}"))
         for text in self.shared_text, self.text_balance:
             if text is not None and not self.is_complete():
                 text.warn_before_leaving()

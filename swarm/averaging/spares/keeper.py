@@ -33,10 +33,12 @@ from swarm.averaging.state.drift import NoDrift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.errors import NetworkError, StateError
+from swarm.errors import HomeError, NetworkError, StateError
+from swarm.events import Warning
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.spool import MemorySpool
 from swarm.network.wire.records import Status, Tip
+from swarm.units import format_bytes
 
 SPARES_CHECK_S = 5.0
 YOUNG_CHECK_S = 0.5
@@ -202,11 +204,15 @@ class SpareKeeper:
         self._failed.add(index)
         try:
             newer = await self._follow(index) or await self._start(index) or await self._download(index)
-            if newer is not None and await self.copies.write(*newer):
-                self._failed.discard(index)
-                write_s = budget.interval_s(self._store.size_bytes(index), began, all_bytes=all_bytes)
-            elif newer is not None:
+            try:
+                if newer is not None:
+                    await self.copies.write(*newer)
+                    self._failed.discard(index)
+                    write_s = budget.interval_s(self._store.size_bytes(index), began, all_bytes=all_bytes)
+            except HomeError as error:
                 self._full_until = loop.time() + DISK_RETRY_S
+                what = f"a spare copy of fragment {index} ({format_bytes(self._store.size_bytes(index))})"
+                self._context.emit(Warning(f"{what} was not written; training continues: {error.summary}"))
             if index not in self._held():
                 await self._synchroniser.discard_download(self._shape(index))
         except (NetworkError, StateError) as error:

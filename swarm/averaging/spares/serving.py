@@ -36,7 +36,7 @@ class Store(Protocol):
 
     def read(self, fragment: int) -> GlobalState | None: ...
 
-    def write(self, state: GlobalState) -> bool: ...
+    def write(self, state: GlobalState) -> None: ...
 
     def drop(self, fragment: int) -> None: ...
 
@@ -108,12 +108,10 @@ class SpareCopies:
         """None: there is no copy, or it was damaged and is deleted."""
         return await asyncio.to_thread(self._store.read, fragment)
 
-    async def write(self, state: GlobalState, history: CommitHistory) -> bool:
-        """Replace an older copy by this state, to which `history` leads. False: it could not be written."""
-        if not await asyncio.to_thread(self._store.write, state):
-            return False
+    async def write(self, state: GlobalState, history: CommitHistory) -> None:
+        """Replace an older copy by this state, to which `history` leads. Raises HomeError."""
+        await asyncio.to_thread(self._store.write, state)
         self._histories[state.fragment] = history
-        return True
 
     async def drop(self, fragment: int) -> None:
         self._histories.pop(fragment, None)

@@ -2,14 +2,13 @@
 
 Together they take no more disk than the user allows (`--spare-disk`), except that while a copy is replaced,
 the old and the new file are both there for a moment. A damaged copy is deleted with a warning, since other peers have
-copies, too. On a full disk no copy is written, and nothing else fails.
+copies, too.
 """
 
-import contextlib
 from collections.abc import Callable, Mapping
 
 from swarm.averaging.state.global_state import GlobalState, Manifest
-from swarm.errors import HomeError, one_line
+from swarm.errors import DiskFull, HomeError, one_line
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.transaction import numbered_folders
@@ -81,29 +80,31 @@ class SpareDisk:
                     self._drop_damaged(fragment, error)
         return None
 
-    def write(self, state: GlobalState) -> bool:
-        """Write this copy in place of an older one. False: there was no room, and the older one is still there."""
+    def write(self, state: GlobalState) -> None:
+        """Write this copy in place of an older one. Raises HomeError, and then the older one is still there."""
         if not self.has_room_for(state.fragment):
-            return False
+            limit = format_bytes(self._limit_bytes)
+            raise DiskFull(f"spare copies may take only {limit}", do="raise --spare-disk, or free some disk space")
         try:
             objects = garbage.open_objects(self._store)
             with objects.writing([state.digest]):
                 write_state(objects.path(state.digest), state)
                 write_spare(self._store, state)
                 self._tips[state.fragment] = Manifest.of(state).tip
-        except (HomeError, OSError) as error:
-            why = error.summary if isinstance(error, HomeError) else f"{error}"
-            size = format_bytes(self.size_bytes(state.fragment))
-            self._warn(f"a spare copy of fragment {state.fragment} ({size}) was not written; training continues: {why}")
-            return False
-        return True
+        except OSError as error:
+            raise HomeError(f"cannot write to {self._store.folder}", why=str(error)) from None
 
     def keep(self, state: StoredState) -> None:
-        """Make a stored state the copy of its fragment, if there is room. Its file is not copied."""
-        if self._tips.get(state.fragment) != state.tip and self.has_room_for(state.fragment):
-            with contextlib.suppress(HomeError, OSError), garbage.open_objects(self._store).holding([state]):
+        """List a state of a checkpoint as the copy of its fragment, if there is room. The checkpoint still has it if
+        that fails, so a failure is only a warning."""
+        if self._tips.get(state.fragment) == state.tip or not self.has_room_for(state.fragment):
+            return
+        try:
+            with garbage.open_objects(self._store).holding([state]):
                 write_spare(self._store, state)
                 self._tips[state.fragment] = state.tip
+        except (HomeError, OSError) as error:
+            self._warn(f"fragment {state.fragment} of a checkpoint is not kept as a spare copy: {one_line(error)}")
 
     def drop(self, fragment: int) -> None:
         self._tips.pop(fragment, None)

@@ -356,7 +356,7 @@ def test_a_full_disk_for_one_makes_room_for_what_has_fewer_copies(
         world, peers = make_spared(make_run, keys, tmp_path, ((0,), (0,), (0,), (1,)), rooms=[0, 0, 0, 0], seed=10)
         await asyncio.sleep(30)
         keeper = make_peer(world, keys[5], (2,), tmp_path, size)
-        assert copies(keeper)._store.write(peers[0].averager.states()[0])
+        copies(keeper)._store.write(peers[0].averager.states()[0])
         keeper.start()
         await until(lambda: list(spared(world, 1)) == [keeper.id])
         assert list(spared(world, 0)) == []
@@ -420,6 +420,28 @@ def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
     play(scenario())
 
 
+def test_the_last_holder_says_so_if_it_cannot_keep_a_fragment(
+    make_run: MakeRun, keys: list[Keypair], tmp_path: Path
+) -> None:
+    async def scenario() -> None:
+        _, peers = make_spared(make_run, keys, tmp_path, ((0, 1), (2,)), rooms=[0, 0], seed=13)
+        await asyncio.sleep(5)
+        await remove(peers[0], 1)
+        assert "no other peer holds fragment 1, and its newest weights were not kept" in warnings(peers[0])
+
+    play(scenario())
+
+
+def test_a_copy_that_cannot_be_written_is_a_warning(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
+    async def scenario() -> None:
+        (tmp_path / "file").touch()
+        _, peers = make_spared(make_run, keys, tmp_path / "file", ((0, 1), (2,)), seed=13)
+        await until(lambda: "was not written; training continues" in warnings(peers[1]))
+        assert copies(peers[1]).announced() == []
+
+    play(scenario())
+
+
 @pytest.mark.slow
 def test_large_copies_are_renewed_within_the_write_budget(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -428,9 +450,9 @@ def test_large_copies_are_renewed_within_the_write_budget(
     written: list[SpareDisk] = []
     write = SpareDisk.write
 
-    def noting(disk: SpareDisk, state: GlobalState) -> bool:
+    def noting(disk: SpareDisk, state: GlobalState) -> None:
         written.append(disk)
-        return write(disk, state)
+        write(disk, state)
 
     async def scenario() -> None:
         make_spared(make_run, keys, tmp_path, stages=((0, 1), (2,)), seed=1)

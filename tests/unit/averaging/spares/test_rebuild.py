@@ -309,7 +309,7 @@ def test_a_copy_on_anybody_s_disk_is_better_than_a_rebuilt_state(
         await peers[1].kill()
         disk = make_disk(tmp_path)
         disk._numels = {index: layout.numel for index, layout in enumerate(LAYOUTS)}
-        assert disk.write(state)
+        disk.write(state)
         keeper = joining(world, keys[3], (0,), spare_store=disk)
         await keeper.averager.sync_all()
         keeper.start()
@@ -464,7 +464,7 @@ def test_copy_that_lacks_nearly_all_training_does_not_end_the_wait(make_run, key
         await until(lambda: copy == "initial" or peers[1].tip_of(1)[0])
         disk = make_disk(tmp_path)
         disk._numels = {index: layout.numel for index, layout in enumerate(LAYOUTS)}
-        assert disk.write(peers[1].averager.states()[0])
+        disk.write(peers[1].averager.states()[0])
         await asyncio.sleep(60)
         await peers[1].kill()
         await settled(peers)

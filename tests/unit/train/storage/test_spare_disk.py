@@ -1,4 +1,4 @@
-"""Spare copies on a disk: within their room, checked when read, and no trouble to anybody when the disk is full."""
+"""Spare copies on a disk: within their room, checked when read, and whole when the disk is full."""
 
 import resource
 import signal
@@ -9,6 +9,7 @@ import torch
 
 from simulators.forked import Forked
 from swarm.averaging.state.global_state import GlobalState
+from swarm.errors import DiskFull, HomeError
 from swarm.host.store.run_store import RunStore
 from swarm.store import garbage
 from swarm.store.garbage import copies_budget_bytes, spare_budget_bytes
@@ -47,7 +48,9 @@ def copy_of(folder: Path, fragment: int) -> Path:
 def test_copies_come_back_after_a_new_start(tmp_path: Path) -> None:
     disk = make(tmp_path)
     assert disk.tips() == {} and disk.read(0) is None
-    assert disk.write(state(0)) and disk.write(state(2, 5)) and disk.write(state(0, 7))
+    disk.write(state(0))
+    disk.write(state(2, 5))
+    disk.write(state(0, 7))
     for again in (disk, make(tmp_path)):
         assert again.tips() == {0: tip_of(state(0, 7)), 2: tip_of(state(2, 5))}
         read = again.read(0)
@@ -60,34 +63,41 @@ def test_empty_store_creates_no_folder(tmp_path: Path) -> None:
 
 
 def test_without_memory_nothing_is_offered_and_nothing_is_lost(tmp_path: Path) -> None:
-    assert make(tmp_path).write(state(0))
+    make(tmp_path).write(state(0))
     disk = make(tmp_path)
     disk.stop_offering_space()
     assert disk.room_bytes == 0 and disk.tips() == {0: tip_of(state(0))}, "others may lack it"
-    assert disk.write(state(1)), "a fragment that this peer lets go of, and nobody else has"
+    disk.write(state(1))  # a fragment that this peer lets go of, and nobody else has
     assert set(make(tmp_path).tips()) == {0, 1}
 
 
 def test_copy_over_the_limit_is_refused_and_others_stay(tmp_path: Path) -> None:
     warnings: list[str] = []
     disk = make(tmp_path, make(tmp_path).size_bytes(0) + make(tmp_path).size_bytes(1), warnings)
-    assert disk.write(state(0)) and disk.write(state(1))
-    assert not disk.has_room_for(2) and not disk.write(state(2))
-    assert disk.has_room_for(0) and disk.write(state(0, 2)), "in the place of the older one"
+    disk.write(state(0))
+    disk.write(state(1))
+    assert not disk.has_room_for(2) and disk.has_room_for(0), "in the place of the older one"
+    with pytest.raises(DiskFull, match="--spare-disk"):
+        disk.write(state(2))
+    disk.write(state(0, 2))
     assert sum(path.stat().st_size for path in (tmp_path / "objects").iterdir()) <= disk.used_bytes() <= disk.room_bytes
     disk.drop(0)
-    assert disk.write(state(2)) and set(disk.tips()) == {1, 2} and not warnings
+    disk.write(state(2))
+    assert set(disk.tips()) == {1, 2}
+    assert not warnings
 
 
 def test_no_room_means_no_copy(tmp_path: Path) -> None:
     disk = make(tmp_path, 0)
-    assert not disk.has_room_for(1) and not disk.write(state(1)) and not (tmp_path / "spares").exists()
+    with pytest.raises(DiskFull):
+        disk.write(state(1))
+    assert not disk.has_room_for(1) and not (tmp_path / "spares").exists()
 
 
 def test_a_start_with_less_room_lets_go_of_the_copies_with_fewest_tokens(tmp_path: Path) -> None:
     disk = make(tmp_path)
     for copy in (state(0, 5), state(1, 9), state(2, 7)):
-        assert disk.write(copy)
+        disk.write(copy)
     assert set(make(tmp_path, disk.size_bytes(1) + disk.size_bytes(2)).tips()) == {1, 2}
     assert set(make(tmp_path, disk.size_bytes(1)).tips()) == {1}
     assert make(tmp_path, 0).tips() == {} and files(tmp_path) == []
@@ -97,20 +107,22 @@ def test_a_start_with_less_room_lets_go_of_the_copies_with_fewest_tokens(tmp_pat
 def test_damaged_copy_is_dropped_with_a_warning(tmp_path: Path, position: int) -> None:
     warnings: list[str] = []
     disk = make(tmp_path, warnings=warnings)
-    assert disk.write(state(0))
+    disk.write(state(0))
     path = copy_of(tmp_path, 0)
     content = bytearray(path.read_bytes())
     content[position] ^= 4
     path.write_bytes(bytes(content))
     assert disk.read(0) is None and disk.tips() == {} and not path.exists()
     assert len(warnings) == 1 and "spare copy of fragment 0 is damaged and was dropped" in warnings[0]
-    assert disk.write(state(0)) and disk.read(0) is not None
+    disk.write(state(0))
+    assert disk.read(0) is not None
 
 
 @pytest.mark.parametrize("content", [b"", b"nothing", b"\x10" + b"\0" * 7 + b'{"a":1}        '])
 def test_a_start_finds_damage_in_what_files_say_and_leaves_what_is_not_its_own(tmp_path: Path, content: bytes) -> None:
     disk = make(tmp_path)
-    assert disk.write(state(0)) and disk.write(state(1))
+    disk.write(state(0))
+    disk.write(state(1))
     folder = tmp_path / "spares"
     copy_of(tmp_path, 0).write_bytes(content)
     copy_of(tmp_path, 1).with_name(f".{copy_of(tmp_path, 1).name}.abc.tmp").write_bytes(b"half of it")
@@ -123,7 +135,8 @@ def test_a_start_finds_damage_in_what_files_say_and_leaves_what_is_not_its_own(t
 
 def test_a_copy_under_another_s_name_or_of_another_run_is_dropped(tmp_path: Path) -> None:
     disk = make(tmp_path)
-    assert disk.write(state(1)) and disk.write(state(0))
+    disk.write(state(1))
+    disk.write(state(0))
     folder = tmp_path / "spares"
     (folder / "000001").rename(folder / "000002")
     (folder / "000000").rename(folder / "000099")
@@ -133,7 +146,7 @@ def test_a_copy_under_another_s_name_or_of_another_run_is_dropped(tmp_path: Path
 def test_missing_copy_is_a_warning(tmp_path: Path) -> None:
     warnings: list[str] = []
     disk = make(tmp_path, warnings=warnings)
-    assert disk.write(state(0))
+    disk.write(state(0))
     copy_of(tmp_path, 0).unlink()
     assert disk.read(0) is None and disk.tips() == {} and len(warnings) == 1
 
@@ -142,11 +155,10 @@ def on_a_full_disk(arguments: list[str]) -> int:
     """A limit on the size of files does what a full disk does: the write fails half way."""
     signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1500, 1500))
-    said: list[str] = []
-    disk = make(Path(arguments[0]), warnings=said)
-    assert not disk.write(state(0)) and not disk.write(state(1, 9))
-    assert len(said) == 2 and all("was not written; training continues" in text for text in said), said
-    assert "disk is full" in said[0], said
+    disk = make(Path(arguments[0]))
+    for copy in state(0), state(1, 9):
+        with pytest.raises(DiskFull, match="disk is full"):
+            disk.write(copy)
     old = disk.read(1)
     assert old is not None and old.version == 1
     return 7
@@ -154,17 +166,21 @@ def on_a_full_disk(arguments: list[str]) -> int:
 
 @pytest.mark.slow
 def test_a_full_disk_costs_the_new_copy_only(tmp_path: Path) -> None:
-    assert make(tmp_path).write(state(1))
+    make(tmp_path).write(state(1))
     forked = Forked(on_a_full_disk, [str(tmp_path)])
     assert forked.wait(60) == 7, forked.stderr.read()
     assert files(tmp_path) == ["000001"], "no half of a file is left behind"
 
 
-def test_unwritable_folder_is_a_warning(tmp_path: Path) -> None:
+def test_an_unwritable_folder_is_an_error_unless_a_checkpoint_has_the_state(tmp_path: Path) -> None:
     warnings: list[str] = []
     (tmp_path / "spares").write_text("a file")
     disk = make(tmp_path, warnings=warnings)
-    assert not disk.write(state(0)) and "was not written" in warnings[0] and disk.tips() == {}
+    with pytest.raises(HomeError):
+        disk.write(state(0))
+    write_checkpoint(store := RunStore(tmp_path), Checkpoint([state(1)]), num_fragments=3)
+    disk.keep(*newest_model(store, Wanted(3)).states)
+    assert disk.tips() == {} and len(warnings) == 1 and "is not kept as a spare copy" in warnings[0]
 
 
 @pytest.mark.parametrize(("free", "share"), [(50 * 10**9, 5 * 10**9), (10**13, 20 * 10**9), (0, 0)])
@@ -214,6 +230,6 @@ def test_a_stored_state_becomes_a_copy_without_a_second_file(tmp_path: Path) -> 
 
 def test_sizes_are_those_of_the_files_and_no_less(tmp_path: Path) -> None:
     disk = make(tmp_path)
-    assert disk.write(state(0))
+    disk.write(state(0))
     assert 4 * 2 * 512 < copy_of(tmp_path, 0).stat().st_size <= disk.size_bytes(0)
     assert disk.size_bytes(0) == file_bytes(512, 1)
