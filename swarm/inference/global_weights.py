@@ -384,7 +384,7 @@ def _saved(
         noted_files(run, store) or LocalFiles(),
         base,
         is_best,
-        BaseCache(store.folder.parent.parent, writable=False, say=say),
+        BaseCache(store.home, writable=False, say=say),
         progress.missing_tokens,
         card if card is not None and card.digests == [state.digest for state in states] else None,
         progress.is_complete,
@@ -472,7 +472,7 @@ def _outdated_layers(states: Sequence[GlobalState]) -> str:
 def _ask_for_checkpoint(store: RunStore, run: RunConfig) -> bool:
     """Let a running peer save its newest state, since a short run advances far between two checkpoints. Returns
     whether there is such a peer. Raises StateError if it cannot, since the stored model is then not the newest."""
-    home = store.folder.parent.parent
+    home = store.home
     if not status_in_run(home, run.run_id):
         return False
     try:

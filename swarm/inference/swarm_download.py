@@ -3,9 +3,7 @@ after a kill, and which is deleted at the exit once the download is complete, un
 
 import atexit
 import contextlib
-import shutil
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from pathlib import Path
@@ -25,13 +23,12 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.base.received_base import base_layouts, is_received, wire_bytes
 from swarm.observer import Observer
 from swarm.participant.entry.run_folder import resolve_base_folder
+from swarm.store import caches
 from swarm.store.garbage import free_bytes, require_room
 from swarm.store.objects import Objects
 from swarm.store.transfer import LARGE_BYTES
 from swarm.train.holding.model_sharing import ModelReceiver
 
-ABANDONED_S = 7 * 86_400
-"""An interrupted download is deleted after this time"""
 BESIDE_EXPORT = ".swarm-download"
 
 _complete: set[Path] = set()
@@ -116,7 +113,7 @@ def _download_folder(name: str, num_bytes: int, home: Path | None) -> Iterator[P
     folder = _lasting_folder(name, num_bytes, home) if num_bytes >= LARGE_BYTES else None
     if folder is None:
         folder = Path(tempfile.mkdtemp(prefix="swarm-"))
-        atexit.register(shutil.rmtree, folder, ignore_errors=True)
+        atexit.register(caches.drop_download, folder)
     try:
         yield folder
     except OSError as error:
@@ -127,7 +124,7 @@ def _download_folder(name: str, num_bytes: int, home: Path | None) -> Iterator[P
 
 def _remove_if_used(folder: Path) -> None:
     if folder in _complete:
-        shutil.rmtree(folder, ignore_errors=True)
+        caches.drop_download(folder)
     if folder in _complete and folder.parent.name == BESIDE_EXPORT:
         with contextlib.suppress(OSError):  # it has another download
             Path(f"{folder}.lock").unlink()
@@ -137,7 +134,7 @@ def _remove_if_used(folder: Path) -> None:
 def _lasting_folder(name: str, num_bytes: int, home: Path | None) -> Path | None:
     """It is locked until the exit. None if it cannot be created, or if another command is using it."""
     home = (home or default_home()).expanduser()
-    parent = (home / "cache" if home.is_dir() else Path.home() / ".cache" / "swarm") / "from-swarm"
+    parent = home / caches.DOWNLOADS if home.is_dir() else Path.home() / ".cache" / "swarm" / caches.DOWNLOADS.name
     try:
         export = _export.get()
         if export is not None and free_bytes(existing_folder(parent)) + folder_bytes([parent / name]) < num_bytes:
@@ -146,15 +143,8 @@ def _lasting_folder(name: str, num_bytes: int, home: Path | None) -> Path | None
         lock = FileLock(parent / f"{name}.lock", mode=0o600, thread_local=False)
         lock.acquire(blocking=False)
         atexit.register(lock.release)
-        _remove_abandoned(parent)
+        caches.thin_out_downloads(parent)
         (parent / name).mkdir(mode=0o700, exist_ok=True)
     except OSError:  # the lock's timeout is one too
         return None
     return parent / name
-
-
-def _remove_abandoned(parent: Path) -> None:
-    for folder in filter(Path.is_dir, parent.iterdir()):
-        if time.time() - folder.stat().st_mtime > ABANDONED_S:
-            with contextlib.suppress(OSError), FileLock(f"{folder}.lock", mode=0o600, timeout=0):
-                shutil.rmtree(folder)

@@ -6,6 +6,7 @@ objects.py      a folder of objects, and the leases on them
 references.py   checkpoints and spare copies, which list objects
 models.py       which stored model is the newest, and which is the best
 garbage.py      the disk budget, and the only code that deletes stored states
+caches.py       the same for cached bases and unfinished downloads, which give way first
 parcel.py       a checkpoint with its scores, on the way to another peer
 migration.py    moves the weights of earlier releases into the folder of objects
 server.py       answers `refs`, `manifest` and `chunk`

@@ -2,25 +2,26 @@
 
 Three checkpoints a minute apart are no way back from a mistake that is noticed the next morning. So the first
 checkpoint of each of the last ten-minute periods, hours and days is kept as well, within a share of the disk. Periods
-without a checkpoint do not count, so a long pause deletes nothing. If the disk is full, all but the newest give way.
+without a checkpoint do not count, so a long pause deletes nothing. If the disk is full, the cached bases of other
+runs give way (caches.py), and then all checkpoints but the newest.
 """
 
 import contextlib
 import itertools
 import shutil
-import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from filelock import FileLock
 
-from swarm.errors import DiskFull
+from swarm.errors import DiskFull, HomeError
 from swarm.host.files import read_file, remove_file, remove_folder, replace_path
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.spool import DiskSpool
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.transaction import numbered_folders
+from swarm.store import caches
 from swarm.store.migration import migrate
 from swarm.store.objects import STATE_PREFIX, WRITING, Lease, Objects, state_name
 from swarm.store.references import MANIFEST, Reference, State, reference_folders, references, written_at
@@ -36,8 +37,6 @@ NEWEST_KEPT = 2
 KEPT_CHECKPOINTS = 3
 KEPT_HISTORIES = 3
 """The newest, and the two older ones with the most tokens that the other history lacked"""
-ABANDONED_S = 7 * 86_400
-"""A lease that has not been renewed for this long ends"""
 FEWEST_TEXT_BYTES = 20_000_000
 """May be kept whatever the disk limit is, since a peer cannot train without text"""
 MOST_SPARE_BYTES = 20 * 10**9
@@ -128,6 +127,7 @@ def clear_unfinished(store: RunStore) -> None:
             remove_folder(path)
     for path in [*store.objects.glob(".*.tmp"), *store.spares.glob("*/.*.tmp")]:
         remove_file(path)
+    caches.clear_unfinished(store.received)
     objects.release(WRITING)
     objects.sweep()
 
@@ -144,7 +144,9 @@ def drop(store: RunStore, paths: Iterable[Path]) -> None:
 
 
 def drop_oldest(store: RunStore) -> bool:
-    """Delete the oldest checkpoint, unless it is the newest. Returns whether that has worked."""
+    """Delete an unused base, or else the oldest checkpoint, but never the newest. Returns whether one is gone."""
+    if _thin_out_bases(store, 1):
+        return True
     oldest = numbered_folders(store.checkpoints)[:-1][:1]
     drop(store, oldest)
     return any(not path.exists() for path in oldest)
@@ -157,9 +159,10 @@ def thin_out(store: RunStore) -> None:
     budget_bytes = int(DISK_SHARE * (free_bytes(store.folder) + sum(sizes)))
     kept = checkpoints_to_keep([written_at(path) for path in paths], sizes, budget_bytes)
     for lease in RunObjects(store).leases():
-        with contextlib.suppress(FileNotFoundError):
-            if time.time() - (store.objects / lease.name).stat().st_mtime > ABANDONED_S:
-                remove_file(store.objects / lease.name)
+        if caches.is_abandoned(store.objects / lease.name):
+            remove_file(store.objects / lease.name)
+    caches.thin_out_partials(store.received)
+    caches.thin_out_downloads(store.home / caches.DOWNLOADS)
     drop(store, [path for index, path in enumerate(paths) if index not in kept])
 
 
@@ -185,16 +188,19 @@ def thin_out_histories(store: RunStore) -> None:
 
 
 def has_room(store: RunStore, num_bytes: float) -> bool:
-    """Whether that many bytes fit once all checkpoints but the newest are deleted. Raises OSError."""
+    """Whether that many bytes fit once `make_room` has deleted all that it may. Raises OSError."""
     lacking = num_bytes - free_bytes(store.folder)
+    if lacking > 0 and _shares_disk_with_bases(store):
+        lacking -= sum(caches.unused_bases(store.home, _own_bases(store)).values())
     return lacking <= 0 or lacking <= _freed_bytes(store, numbered_folders(store.checkpoints)[:-1])
 
 
 def make_room(store: RunStore, num_bytes: float) -> None:
-    """Delete the oldest checkpoints, but never the newest, until that many bytes are free. Raises OSError.
+    """Delete unused bases and old checkpoints, but never the newest, until that many bytes are free. Raises OSError.
 
     btrfs and ZFS report freed space only seconds later, so the deleted bytes are counted instead."""
     lacking = num_bytes - free_bytes(store.folder)
+    lacking -= _thin_out_bases(store, lacking)
     for path in numbered_folders(store.checkpoints)[:-1]:
         if lacking > 0:
             lacking -= _freed_bytes(store, [path])
@@ -238,6 +244,23 @@ def copies_budget_bytes(asked: int | None, store: RunStore, *, checkpoint_bytes:
 def free_bytes(folder: Path) -> int:
     """Free bytes of the disk that a folder is on, for this user."""
     return shutil.disk_usage(folder).free
+
+
+def _thin_out_bases(store: RunStore, lacking_bytes: float) -> int:
+    if lacking_bytes <= 0 or not _shares_disk_with_bases(store):
+        return 0
+    return caches.thin_out_bases(store.home, _own_bases(store), lacking_bytes)
+
+
+def _shares_disk_with_bases(store: RunStore) -> bool:
+    folder = store.home / caches.BASES
+    return folder.is_dir() and folder.stat().st_dev == store.folder.stat().st_dev
+
+
+def _own_bases(store: RunStore) -> list[str]:
+    with contextlib.suppress(HomeError):
+        return list((store.config.read_dict() or {}).get("base_digests", ()))
+    return []
 
 
 def _digests_in(path: Path) -> set[str]:

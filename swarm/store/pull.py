@@ -208,11 +208,6 @@ async def pull_parcel(
     return adopted
 
 
-def partial_beside(path: Path) -> Path:
-    """Where the chunks of a file wait that is not a state."""
-    return path.with_name(f".{path.name}.partial")
-
-
 def place_file(file: Path, size: int, path: Path, is_right: Callable[[Path], bool]) -> bool:
     """Move a complete download to `path` if it `is_right`, and return that. A wrong one stays, since another sender's
     list shows which of its chunks are wrong. Raises OSError."""

@@ -224,6 +224,10 @@ class RunStore:
     def run_id(self) -> str:
         return self.folder.name
 
+    @property
+    def home(self) -> Path:
+        return self.folder.parent.parent
+
     @classmethod
     def entries(cls) -> list[Entry]:
         return [entry for entry in vars(cls).values() if isinstance(entry, Entry)]

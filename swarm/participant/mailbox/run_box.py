@@ -12,10 +12,11 @@ from swarm.network.mailbox.client import MailboxClient
 from swarm.network.mailbox.store import MAX_INDEX_BYTES, MAX_PIECES
 from swarm.network.wire.keys import Keypair
 from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunSnapshot
+from swarm.store.caches import partial_beside
 from swarm.store.garbage import require_room
 from swarm.store.mailbox import PLAIN_PIECE_BYTES, RemoteFiles, RunCipher, SealedFile, WrongRunKey
 from swarm.store.parcel import MAX_PARCEL_BYTES, DamagedCheckpoint
-from swarm.store.pull import InFile, partial_beside, place_file
+from swarm.store.pull import InFile, place_file
 from swarm.store.transfer import LARGE_BYTES, Patience
 
 DOWNLOADING = "downloading from the mailbox"

@@ -88,7 +88,7 @@ class TextWatch:
         if not changes:
             self._emit(Warning("the text is unchanged", "text changed", is_over=True))
             return
-        home = shlex.quote(str(self._store.folder.parent.parent))
+        home = shlex.quote(str(self._store.home))
         anew = (
             "To start again on it, repeat the start command with --new-data. To continue from this model, run "
             f"`{start_words('export')} ./my-model --home {home}` and start a new run with --model ./my-model"

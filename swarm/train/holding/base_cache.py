@@ -4,7 +4,7 @@
 
 DIGEST is the fragment's base digest, which a run config names and which is checked at each load. SOURCE is a hash of
 what the tensors were made from, by which a new run finds them before it has digests. A file is written whole or not at
-all. Any of them may be deleted at any time.
+all. The collector may delete any of them (store/caches.py).
 """
 
 import contextlib
@@ -20,12 +20,11 @@ from huggingface_hub import hf_hub_download
 from swarm.config import RunConfig
 from swarm.errors import HomeError
 from swarm.model.architecture import is_folder
+from swarm.store import caches
 from swarm.store.garbage import free_bytes
 from swarm.train.storage.tensor_file import write_tensors
 from swarm.units import format_bytes
 
-OTHER_BASES_BYTES = 10_000_000_000
-"""limit for the bases of other runs than the current one; the least recently used files are deleted first"""
 DISK_RESERVE_BYTES = 5_000_000_000
 """free space that the cache leaves, since checkpoints matter more"""
 
@@ -35,17 +34,18 @@ class BaseCache:
 
     def __init__(self, home: Path, *, writable: bool = True, say: Callable[[str], None] = lambda text: None) -> None:
         """`writable`: only for the peer that holds the home folder's lock. `say` gets messages for the user."""
-        self.folder, self._writable, self.say = home.expanduser() / "cache" / "bases", writable, say
+        self._home = home.expanduser()
+        self.folder, self._writable, self.say = self._home / caches.BASES, writable, say
         self._in_use: set[str] = set()
         self._has_failed = False
 
     def find(self, *, digest: str = "*", source: str = "*") -> tuple[Path, str] | None:
         """(file, the digest that it should have) of the fragment with this digest or from this source."""
         file = next(self.folder.glob(f"{digest}-{source}.safetensors"), None)
-        return None if file is None else (file, _digest_of(file))
+        return None if file is None else (file, caches.base_digest_of(file))
 
     def mark_used(self, file: Path) -> None:
-        self._in_use.add(_digest_of(file))
+        self._in_use.add(caches.base_digest_of(file))
         if self._writable:
             with contextlib.suppress(OSError):
                 os.utime(file)
@@ -53,8 +53,7 @@ class BaseCache:
     def discard(self, file: Path, reason: str) -> None:
         self.say(f"{file} is damaged ({reason}); that part of the frozen model is read from its source again")
         if self._writable:
-            with contextlib.suppress(OSError):
-                file.unlink()
+            caches.drop_file(file)
 
     def store(self, tensors: Mapping[str, torch.Tensor], *, digest: str, source: str, keep: Collection[str]) -> None:
         """Write a fragment's tensors, from any device. `keep`: the digests of the current run. A failure is reported
@@ -66,7 +65,7 @@ class BaseCache:
         try:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             if (same := self.find(digest=digest)) is not None:
-                same[0].unlink()
+                caches.drop_file(same[0])
             self._make_room(sum(tensor.nbytes for tensor in tensors.values()))
             write_tensors(file, tensors, {"format": "pt"})
         except (OSError, HomeError) as error:
@@ -75,18 +74,12 @@ class BaseCache:
             self.say(f"the quantised model is not cached, so the next start quantises it again: {reason}")
 
     def _make_room(self, needed_bytes: int) -> None:
-        for leftover in self.folder.glob(".*.tmp"):  # of a peer that was killed while it wrote
-            leftover.unlink()
-        others = [file for file in self.folder.glob("*.safetensors") if _digest_of(file) not in self._in_use]
-        others.sort(key=os.path.getmtime, reverse=True)
-
-        def is_disk_full() -> bool:
-            return free_bytes(self.folder) < needed_bytes + DISK_RESERVE_BYTES
-
-        while others and (sum(map(os.path.getsize, others)) > OTHER_BASES_BYTES or is_disk_full()):
-            others.pop().unlink()
-        if is_disk_full():
+        """Raises HomeError before it deletes a base, if all of them would not make enough room."""
+        caches.clear_unfinished(self.folder)
+        lacking = needed_bytes + DISK_RESERVE_BYTES - free_bytes(self.folder)
+        if lacking > sum(caches.unused_bases(self._home, self._in_use).values()):
             raise HomeError(f"less than {format_bytes(DISK_RESERVE_BYTES)} would stay free in {self.folder}")
+        caches.thin_out_bases(self._home, self._in_use, lacking)
 
 
 def source_key(run: RunConfig, weights_from: str | None, layout: Mapping[str, torch.Tensor]) -> str | None:
@@ -108,7 +101,3 @@ def _version_of(source: str, revision: str | None) -> object:
     folder = Path(source).expanduser().resolve()
     files = {file: file.stat() for pattern in ("*.safetensors", "*.json") for file in folder.glob(pattern)}
     return {str(file): [stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns] for file, stat in files.items()}
-
-
-def _digest_of(file: Path) -> str:
-    return file.name.partition("-")[0]

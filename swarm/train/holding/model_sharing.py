@@ -23,7 +23,7 @@ from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_
 from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerGone, PeerRefused
 from swarm.host import operations
 from swarm.host.blobs import Blob, LazyBytes, open_blob
-from swarm.host.files import atomic_write
+from swarm.host.files import atomic_write, replace_path
 from swarm.host.hardware.device import is_single_threaded
 from swarm.host.safetensors_header import LENGTH_BYTES, Header
 from swarm.host.saved_run import base_file
@@ -33,8 +33,9 @@ from swarm.model.base.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.support.extras import EXTRAS_FILE, extras_digest, pack_extras
 from swarm.network.network import Network
 from swarm.network.transport.link import Link
+from swarm.store.caches import partial_beside
 from swarm.store.garbage import require_room
-from swarm.store.pull import InFile, join_files, partial_beside, place_file, pull_bytes, pull_file, split_files
+from swarm.store.pull import InFile, join_files, place_file, pull_bytes, pull_file, split_files
 from swarm.store.server import NOT_HERE, Shelf
 from swarm.store.transfer import LARGE_BYTES, Patience
 from swarm.train.holding.base_cache import BaseCache
@@ -234,7 +235,7 @@ class ModelReceiver:
         what = f"{part} ({format_bytes(size)})"
         is_from_peer = await self._from_any([path], what, fetch, fragment=fragment or 0)
         if not is_from_peer and path.is_file() and not await asyncio.to_thread(is_right, path):
-            path.unlink()
+            replace_path(path, partial_beside(path))  # a peer then sends only the chunks that differ
             self._say(f"{what} in the mailbox does not match the run's digest")
 
     async def _fetch_tokenizer(self, peer_id: str) -> None:

@@ -1,17 +1,25 @@
 """What keeps an object, and what the migration makes of the files of earlier releases."""
 
+import dataclasses
 import os
 import shutil
 
 import pytest
+import torch
+from filelock import FileLock
 
 from swarm.averaging.state.saved_states import SavedStates
+from swarm.config.lora import LoraConfig
+from swarm.config.run import canonical_json
 from swarm.host.store.run_store import RunStore
-from swarm.store import garbage
-from swarm.store.garbage import ABANDONED_S, open_objects
+from swarm.host.store.transaction import numbered_folders
+from swarm.store import caches, garbage
+from swarm.store.caches import ABANDONED_S, partial_beside
+from swarm.store.garbage import open_objects
 from swarm.store.models import Wanted, model_at
 from swarm.store.objects import partial_name, state_name
 from swarm.store.parcel import keep_checkpoint
+from swarm.train.holding import base_cache
 from swarm.train.storage.state_file import SavedFiles, write_state
 from tests.unit.store.support import file_of, flip_bit, newest_of, object_names
 from tests.unit.store.test_faults import RUN, digests, everything_in, model_after, save, save_spare, write_old_layout
@@ -126,3 +134,78 @@ def test_downloads_and_snapshots_of_an_earlier_release_are_kept(store):
     assert (store.objects / partial_name("1" * 64)).stat().st_size == 100
     assert not any(store.catch_up.iterdir())
     assert {path.name for path in store.folder.iterdir()} <= {entry.name for entry in RunStore.entries()}
+
+
+BASE_BYTES = 10**6
+OWN_BASE = "a" * 32
+
+
+@pytest.fixture
+def crowded(tmp_path, monkeypatch):
+    """A full disk with two checkpoints and four cached bases: the run's own, another run's link, and two unused."""
+    store = RunStore.of(tmp_path, "run")
+    for tokens in 3, 4:
+        save(store, model_after(tokens))
+    model = dataclasses.replace(RUN.model, lora=LoraConfig(rank=2))
+    store.config.write(canonical_json(dataclasses.replace(RUN, model=model, base_digests=[OWN_BASE] * 2)))
+    (tmp_path / caches.BASES).mkdir(parents=True)
+    for used_at, digest in enumerate([OWN_BASE, "linked", "old", "new"]):
+        (file := tmp_path / caches.BASES / f"{digest}-source.safetensors").write_bytes(bytes(BASE_BYTES))
+        os.utime(file, (0, used_at))
+    os.link(tmp_path / caches.BASES / "linked-source.safetensors", tmp_path / "base of another run")
+    for module in garbage, base_cache:
+        monkeypatch.setattr(module, "free_bytes", lambda folder: 0)
+    return store
+
+
+def cached(store):
+    return {caches.base_digest_of(file) for file in (store.home / caches.BASES).iterdir()}
+
+
+@pytest.mark.parametrize(
+    ("num_bytes", "bases", "checkpoints"), [(0, {"old", "new"}, 2), (1, {"new"}, 2), (2 * BASE_BYTES + 1, set(), 1)]
+)
+def test_unused_bases_give_way_before_checkpoints(crowded, num_bytes, bases, checkpoints):
+    assert garbage.has_room(crowded, num_bytes) and not garbage.has_room(crowded, 3 * BASE_BYTES)
+    garbage.make_room(crowded, num_bytes)
+    assert cached(crowded) == {OWN_BASE, "linked", *bases}
+    assert len(numbered_folders(crowded.checkpoints)) == checkpoints
+
+
+def test_unused_bases_give_way_first_under_a_quota(crowded):
+    left = []
+    while garbage.drop_oldest(crowded):
+        left.append((len(cached(crowded)), len(numbered_folders(crowded.checkpoints))))
+    assert left == [(3, 2), (2, 2), (2, 1)]
+
+
+def test_no_base_is_deleted_for_one_that_does_not_fit_anyway(crowded):
+    said = []
+    base_cache.BaseCache(crowded.home, say=said.append).store({"a": torch.ones(1)}, digest="b", source="c", keep=[])
+    assert cached(crowded) == {OWN_BASE, "linked", "old", "new"} and "is not cached" in said[0]
+
+
+def test_chunks_of_a_base_are_collected_once_they_are_needless_or_abandoned(store):
+    store.received.mkdir()
+    (store.received / "linked").touch()
+    (killed := store.received / ".copied.abc.tmp").touch()
+    partials = {name: partial_beside(store.received / name) for name in ("linked", "abandoned", "under way")}
+    for file in partials.values():
+        file.touch()
+    os.utime(partials["abandoned"], (0, 0))
+    save(store, model_after(4))
+    assert [name for name, file in partials.items() if file.exists()] == ["under way"] and killed.exists()
+    garbage.clear_unfinished(store)
+    assert not killed.exists() and (store.received / "linked").exists()
+
+
+def test_a_peer_collects_the_abandoned_downloads_of_commands(tmp_path):
+    parent = tmp_path / caches.DOWNLOADS
+    for name in "abandoned", "locked", "written":
+        (parent / name).mkdir(parents=True)
+        (parent / name / "partial").touch()
+        for path in [parent / name] if name == "written" else [parent / name, parent / name / "partial"]:
+            os.utime(path, (0, 0))
+    with FileLock(parent / "locked.lock"):
+        save(RunStore.of(tmp_path, "run"), model_after(1))
+    assert {folder.name for folder in parent.glob("*/")} == {"locked", "written"}

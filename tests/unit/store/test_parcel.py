@@ -24,12 +24,12 @@ from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.mailbox.snapshot import RunSnapshot, StateProgress
 from swarm.participant.result import delivery
 from swarm.store import garbage
+from swarm.store.caches import partial_beside
 from swarm.store.chunks import CHUNK_BYTES
 from swarm.store.garbage import open_objects
 from swarm.store.mailbox import RunCipher
 from swarm.store.models import stored_progress
 from swarm.store.parcel import DamagedCheckpoint, adopt, listed_objects, object_blobs, pack
-from swarm.store.pull import partial_beside
 from tests.systems import posix_only
 from tests.unit.store.support import file_of, flip_bit, newest_of, object_names, write_weights
 

@@ -15,7 +15,7 @@ from swarm.host.saved_run import base_file
 from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_exchange import TEXT, TextFetcher, TextShelf
 from swarm.store import chunks, pull, server
-from swarm.store.pull import partial_beside
+from swarm.store.caches import partial_beside
 from swarm.store.server import Server
 from swarm.train.holding.kept_model import has_base_digest
 from swarm.train.holding.model_sharing import MODEL, ModelReceiver, ModelShelf, tensors_of
