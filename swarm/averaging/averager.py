@@ -129,7 +129,7 @@ class Averager:
             context,
             self._fragments,
             is_serving=lambda: self.is_serving,
-            spares=lambda: self.spares,  # the server of a result replaces them
+            spares=lambda: self.spares,
             latecomers=self._latecomers,
             backlog=sync.backlog,
         )

@@ -24,6 +24,7 @@ from typing import Any
 from swarm.averaging.averager import Averager
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.context import Context
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.roster import is_owner
@@ -55,6 +56,7 @@ from swarm.participant.phase import PeerPhase
 from swarm.participant.reports.contributor_book import ContributorBook
 from swarm.participant.reports.late_members import LateMemberWarning
 from swarm.participant.reports.report import ProgressReporter, outdated_model_warning
+from swarm.participant.reports.status_fields import round_fields, state_fields
 from swarm.participant.result.handover import Handover
 from swarm.participant.result.result_server import ResultServer
 from swarm.participant.result.retirement import Retirement
@@ -93,7 +95,8 @@ class BaseParticipant(ABC):
         self.handover: Handover | None = None
         """Set from the phase AGREEING on"""
         self.averager: Averager | None = None
-        """None at a rendezvous peer"""
+        """None at a rendezvous peer, and once the peer serves a result"""
+        self._result_server: ResultServer | None = None
         self.trainer: TrainingMeter | None = None
         self.company: CompanyKeeper | None = None
         """None unless it has weights to train"""
@@ -190,7 +193,7 @@ class BaseParticipant(ABC):
         """Serve the stored result instead of training. Returns False if there is none that still holds."""
         self.handover = self._retirement.resume(self.context(), self._install)
         if self.handover is None:
-            self.averager = None
+            self._result_server = None
             return False
         self._advance(PeerPhase.AGREEING)
         return True
@@ -240,11 +243,20 @@ class BaseParticipant(ABC):
             self.run, self.keypair, *links, self.boundary, self.bus.emit, retention, trusted, server=self.entry.server
         )
 
-    def _install(self, averager: Averager) -> None:
-        """Make this the peer's averager, and bring it the owner's newest changes."""
-        self.averager = averager
-        self._amendments = AmendmentKeeper(self.entry.store, averager)
-        self.network.run(averager.amendment_exchange.ask_some())
+    @property
+    def run_view(self) -> RunView | None:
+        """None at a peer that has no weights. Any thread may read it."""
+        averager = self.averager  # first, since it is removed after the server is installed
+        return self._result_server or averager
+
+    def _install(self, view: Averager | ResultServer) -> None:
+        """Make this the peer's `run_view`, and bring it the owner's newest changes."""
+        if isinstance(view, ResultServer):
+            self._result_server = view
+        else:
+            self.averager = view
+        self._amendments = AmendmentKeeper(self.entry.store, view)
+        self.network.run(view.amendment_exchange.ask_some())
         self.network.run(self._amendments.refresh())
 
     def start_averaging(self) -> None:
@@ -272,7 +284,11 @@ class BaseParticipant(ABC):
     def status(self) -> Status:
         """The status that this peer sends to others."""
         averager, trainer, connection = self.averager, self.trainer, self.entry.connection
-        spares = averager.spares if averager is not None and averager.is_serving else None
+        fields: dict[str, Any] = {"rebuilds": self.config.rebuild}
+        if (server := self._result_server) is not None:
+            fields = state_fields(server) | {"duty": server.duty}
+        elif averager is not None:
+            fields = state_fields(averager) | round_fields(averager)
         return Status(
             run_id=self.run.run_id,
             name=self.name,
@@ -281,27 +297,13 @@ class BaseParticipant(ABC):
             collects=self.collects,
             maddrs=connection.dialable_maddrs()[:MAX_OWN_MADDRS],
             reach=connection.reachability.reach,
-            tips=averager.tips() if averager else [],
-            pending=averager.pending() if averager else [],
-            spares=spares.announced() if spares else [],
-            spare_room_bytes=spares.room_bytes if spares else 0,
             tokens=trainer.tokens if trainer else 0,
             tokens_per_s=trainer.tokens_per_s if trainer and self._is_training() else 0.0,
             loss=trainer.loss if trainer else None,
-            leaving=self.phase >= PeerPhase.LEAVING or isinstance(averager, ResultServer),
+            leaving=self.phase >= PeerPhase.LEAVING or server is not None,
             company=self.company.company.peers if self.company else {},
-            is_returning=averager is not None and bool(averager.context.awaited_company),
-            is_stuck=averager is not None and averager.is_stuck,
-            vacancies=averager.last_holders.vacancies if averager else [],
-            rebuilds=averager.last_holders.rebuilds if averager else self.config.rebuild,
-            stalled=averager is not None and averager.is_stalled,
-            upload_rate=averager.context.upload_meter.bytes_per_s if averager else 0,
-            abstains=averager.abstains() if averager else [],
-            caught=averager.context.reputation.caught() if averager else [],
-            duty=averager.standby.duty if averager else "training",
-            notices=averager.standby.notices if averager else [],
-            flops=averager.context.flops if averager else 0.0,
             release=VERSION,
+            **fields,
             **self._more_status(),
         )
 
@@ -323,19 +325,19 @@ class BaseParticipant(ABC):
         tokens = self.swarm_tokens()
         if self.config.until_tokens is not None and tokens >= self.config.until_tokens:
             return f"the swarm has trained {tokens} tokens"
-        if self.averager is not None and self.averager.is_complete():
-            how = "was stopped by its owner" if self.averager.changes().is_stopped else "is complete"
+        if (view := self.run_view) is not None and view.is_complete():
+            how = "was stopped by its owner" if view.changes().is_stopped else "is complete"
             return f"the run {how}: {tokens} tokens"
         return None
 
     def is_complete(self) -> bool:
         """Whether the run has all its tokens, or was stopped. Never for a rendezvous peer, which stays."""
-        return self.averager is not None and self.averager.is_complete()
+        return (view := self.run_view) is not None and view.is_complete()
 
     def swarm_tokens(self) -> int:
         """Tokens that the whole swarm has trained, as far as this peer knows."""
-        if self.averager is not None:
-            return self.averager.swarm_tokens()
+        if (view := self.run_view) is not None:
+            return view.swarm_tokens()
         return min(attested_tokens(self.network.directory.alive().values()).values(), default=0)
 
     def phase_tokens(self) -> int:
@@ -344,7 +346,7 @@ class BaseParticipant(ABC):
 
     def contributors(self) -> tuple[Credit, Mapping[str, str]]:
         """Who has trained how much of the model, and the names that they chose, by peer id. Any thread may call it."""
-        return self._contributors.poll(self.averager, self.alive_statuses)
+        return self._contributors.poll(self.run_view, self.alive_statuses)
 
     def diagnostics(self) -> dict[str, Any]:
         """Diagnostics for the user's commands that are not in any event. Any thread may call it."""
@@ -368,7 +370,7 @@ class BaseParticipant(ABC):
             except Exception:  # what follows matters more than a line on the screen
                 log.exception("cannot apply the owner's changes or report progress")
             self._contributors.note_names(self.alive_statuses)
-            self.network.submit(self._contributors.refresh(self.averager))
+            self.network.submit(self._contributors.refresh(self.run_view))
             await asyncio.to_thread(save_changes, self.entry.store, self.network.membership)
 
     async def _save_regularly(self) -> None:
@@ -431,8 +433,8 @@ class BaseParticipant(ABC):
     def _admit_contributors(self) -> None:
         """Catching up can bring contributors that the stored run did not know, and who have no key yet."""
         keys = self.network.membership.keys
-        if self.averager is not None and keys.is_required:
-            keys.contributors = keys.contributors.union(*(state.credit for state in self.averager.states()))
+        if (view := self.run_view) is not None and keys.is_required:
+            keys.contributors = keys.contributors.union(*(state.credit for state in view.states()))
 
     def _emit_progress(self) -> None:
         own, others = self.status(), self.network.directory.alive()
@@ -444,7 +446,7 @@ class BaseParticipant(ABC):
         """Save the global state as it is now, and after a stop also the work that it lacks. Raises HomeError, as on a
         full disk, and StateError if the state is damaged."""
         averager = self.averager
-        self._contributors.save(averager, self.alive_statuses)
+        self._contributors.save(self.run_view, self.alive_statuses)
         if averager is None or self.phase >= PeerPhase.AGREEING or not self._writes_checkpoints():
             return
         if self.phase is not PeerPhase.STOPPED or self.trainer is None:
@@ -551,7 +553,8 @@ class BaseParticipant(ABC):
             self.handover = self._retirement.retire(self.averager)
         if self.handover is not None:
             self._advance(PeerPhase.AGREEING)
-            self.averager = self.handover.server
+            self._result_server = self.handover.server
+            self.averager = None
         return self.handover
 
     def keep_serving(self) -> None:
@@ -564,17 +567,17 @@ class BaseParticipant(ABC):
             self._stop_training()
             if self.trainer is not None and not self.is_saved:
                 self.try_checkpoint()  # after an error this is what resumes
-            if (averager := self.averager) is not None:
+            if (view := self.run_view) is not None:
                 with contextlib.suppress(Exception):
-                    self.network.run(averager.stop(), timeout_s=10)
-                if (amendment := averager.context.amendments.newest) is not None:  # it may have just arrived
+                    self.network.run(view.stop(), timeout_s=10)
+                if (amendment := view.context.amendments.newest) is not None:  # it may have just arrived
                     with contextlib.suppress(HomeError, OSError):
                         save_if_newer(self.entry.store, amendment)
                 if self.phase is PeerPhase.STOPPED and self.trainer is not None:
                     self.try_checkpoint()  # a commit may have arrived since the last one
                 if self.company is not None:
                     self.company.save()
-                self.averager = None
+                self.averager = self._result_server = None
             self.network.stop()
             self._advance(PeerPhase.CLOSED)
             save_changes(self.entry.store, self.network.membership)

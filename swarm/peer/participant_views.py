@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:  # these import torch
     from swarm.averaging.averager import Averager
+    from swarm.averaging.run_view import RunView
     from swarm.averaging.state.credit import Credit
     from swarm.config import RunConfig
     from swarm.network.network import Network
@@ -38,6 +39,9 @@ class ResultHolder(StateHolder, Protocol):
 
     handover: Handover | None
     alive_statuses: dict[str, Status]
+
+    @property
+    def run_view(self) -> RunView | None: ...
 
     def contributors(self) -> tuple[Credit, Mapping[str, str]]: ...
 

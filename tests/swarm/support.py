@@ -167,8 +167,8 @@ class InProcessPeer:
         return [with_key(maddr, network.membership.keys.printed) for maddr in network.maddrs]
 
     def tips(self) -> list[tuple[int, str]]:
-        assert self.participant.averager is not None
-        return [(state.version, state.digest) for state in self.participant.averager.states()]
+        assert self.participant.run_view is not None
+        return [(state.version, state.digest) for state in self.participant.run_view.states()]
 
     def close(self) -> None:
         self._closing.close()

@@ -66,7 +66,7 @@ def test_two_peers_end_with_equal_models(seed, folder):
                 owner.train(2 * STEPS)
             waiting.result()
     assert first.position == STEPS and first.digest == second.digest
-    assert len(first._peer.participant.rounds.states()[0].credit) == 2
+    assert len(first._peer.participant.outcome.states()[0].credit) == 2
     torch.testing.assert_close(owner.layers.state_dict(), friend.layers.state_dict(), rtol=0, atol=0)
     assert owner.loss() < untrained / 2
 

@@ -14,6 +14,7 @@ from swarm.api.loop.local_parameters import LocalParameters, check_shared
 from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY, check_same_model, new_run, stored_run
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.averager import Averager
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.result_size import size_limit, size_of
 from swarm.config import PeerConfig, RunConfig
@@ -70,6 +71,8 @@ def _is_copy(value: object, parameter: torch.Tensor) -> bool:
 class LoopParticipant(BaseParticipant):
     rounds: Averager
     """the averager, also after `close`"""
+    outcome: RunView
+    """`rounds`, or after `take_result` the server of the result"""
 
     def __init__(
         self,
@@ -112,9 +115,9 @@ class LoopParticipant(BaseParticipant):
         return self._tensors.fragments
 
     def take_result(self) -> None:
-        """Make `rounds` report the agreed result, which may be another peer's."""
+        """Make `outcome` report the agreed result, which may be another peer's."""
         if self.handover is not None and not self.handover.agreement().missing_fragments:
-            self.rounds = self.handover.server
+            self.outcome = self.handover.server
 
     def _load(self, choice: RunChoice) -> None:
         tensors, states = self._tensors, self._starts
@@ -136,7 +139,7 @@ class LoopParticipant(BaseParticipant):
         weights = LocalWeights(tensors.fragments, tensors.parameters, states, valid)
         self.restore(weights, spare_disk=0, retention=FULL_RETENTION)
         assert self.averager is not None
-        self.rounds = self.averager
+        self.rounds = self.outcome = self.averager
         self.try_checkpoint()  # the initial weights may be on no other disk
         self._begin_training(self.meter)
         self.rounds.context.watch_writes(self._before_write)
@@ -288,7 +291,7 @@ class LoopParticipant(BaseParticipant):
     def is_alone(self) -> bool:
         """Whether no other peer trains the model, or has ever done so."""
         me = {self.network.peer_id}
-        return not self.others_train() and all(state.credit.keys() <= me for state in self.rounds.states())
+        return not self.others_train() and all(state.credit.keys() <= me for state in self.outcome.states())
 
 
 @contextlib.contextmanager

@@ -238,14 +238,15 @@ class LoopPeer:
 
     @property
     def digest(self) -> str:
-        return hashlib.sha256("".join(state.digest for state in self.participant.rounds.states()).encode()).hexdigest()
+        states = self.participant.outcome.states()
+        return hashlib.sha256("".join(state.digest for state in states).encode()).hexdigest()
 
     @property
     def position(self) -> int:
         """How far the swarm is, in this script's `steps`."""
-        rounds = self.participant.rounds
+        view = self.participant.outcome
         with self.participant.locked():
-            return min(self._steps, rounds.estimated_tokens() * self._steps // rounds.total_tokens())
+            return min(self._steps, view.estimated_tokens() * self._steps // view.total_tokens())
 
     def invite(self, uses: int) -> str:
         until = time.time() + 7 * DURATIONS["d"]
@@ -351,12 +352,12 @@ class LoopPeer:
             self._bus.emit(Left("the run is complete" if participant.is_complete() else TOLD_TO_STOP))
         finally:
             self.close()
-        if is_complete := participant.rounds.is_complete():
+        if is_complete := participant.outcome.is_complete():
             _COMPLETED.add(participant.run.run_id)
         if is_complete or not (was_edited and participant.is_alone()):  # early stopping may have loaded better weights
-            self._tensors.load(participant.rounds.states())
+            self._tensors.load(participant.outcome.states())
         if not is_complete:
-            self._messages.left(participant.rounds)
+            self._messages.left(participant.outcome)
 
     def _waits_for_others(self) -> bool:
         return self.participant.others_train() and not self._must_leave()

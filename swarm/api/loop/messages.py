@@ -2,7 +2,7 @@
 
 import sys
 
-from swarm.averaging.averager import Averager
+from swarm.averaging.run_view import RunView
 from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError
 from swarm.events import Activity, Check, Event, Operations, Ready, Round, Warning
@@ -51,8 +51,8 @@ class Messages:
     def not_saved(self, problem: str) -> None:
         self._warn(f"the last checkpoint was not written: {problem}")
 
-    def left(self, averager: Averager) -> None:
-        steps = f"{averager.swarm_tokens():,} of {averager.total_tokens():,} steps"
+    def left(self, view: RunView) -> None:
+        steps = f"{view.swarm_tokens():,} of {view.total_tokens():,} steps"
         self._say(f"left the run with its weights after {steps}; the same script resumes it")
 
     def complete(self, *, absent: list[str]) -> None:

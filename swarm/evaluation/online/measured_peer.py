@@ -6,6 +6,7 @@ from typing import Protocol
 import torch
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.credit import Credit
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.rewards.reward import RewardSource
@@ -25,8 +26,10 @@ class TimedPeer(Protocol):
 
     run: RunConfig
     bus: Bus
-    averager: Averager | None
     trainer: Trainer | None
+
+    @property
+    def run_view(self) -> RunView | None: ...
 
 
 class MeasuredPeer(TimedPeer, Protocol):
@@ -36,6 +39,7 @@ class MeasuredPeer(TimedPeer, Protocol):
     home: Home
     entry: SwarmEntry
     boundary: Boundary
+    averager: Averager | None
 
     @property
     def phase(self) -> PeerPhase: ...

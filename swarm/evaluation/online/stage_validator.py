@@ -104,8 +104,8 @@ class StageValidator:
         return min(first, key=lambda peer_id: (peer_id != owner, peer_id), default=None)
 
     def _newest_rollback(self) -> int:
-        averager = self._peer.averager
-        return averager.changes().rollback_number if averager is not None else 0
+        view = self._peer.run_view
+        return view.changes().rollback_number if view is not None else 0
 
     @functools.cached_property
     def _held_out(self) -> ValidationSet:

@@ -50,8 +50,8 @@ class TimeBudget:
     @property
     def total_tokens(self) -> int:
         """The length of the run, which its owner can change."""
-        averager = self._peer.averager
-        return averager.total_tokens() if averager is not None else self._peer.run.train.total_tokens
+        view = self._peer.run_view
+        return view.total_tokens() if view is not None else self._peer.run.train.total_tokens
 
     @property
     def loss_s(self) -> float:

@@ -187,12 +187,12 @@ class Validator:
         self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
 
     def _snapshot(self) -> _Snapshot:
-        assert self._peer.averager is not None
-        return _Snapshot(self._peer.averager.states(), round(time.time(), 1))
+        assert self._peer.run_view is not None
+        return _Snapshot(self._peer.run_view.states(), round(time.time(), 1))
 
     def _is_rolled_back(self, snapshot: _Snapshot) -> bool:
-        assert self._peer.averager is not None
-        newest = self._peer.averager.changes().rollback_number
+        assert self._peer.run_view is not None
+        newest = self._peer.run_view.changes().rollback_number
         return any(state.control.changes.rollback_number < newest for state in snapshot.states)
 
     def _milestone_of(self, snapshot: _Snapshot) -> int:

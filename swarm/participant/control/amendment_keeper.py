@@ -3,7 +3,7 @@
 import asyncio
 import math
 
-from swarm.averaging.averager import Averager
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import NO_CHANGES, SAME_SCHEDULE, Amendment
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
@@ -18,10 +18,10 @@ LOAD_AGAIN_S = 10.0
 class AmendmentKeeper:
     """On the network's event loop."""
 
-    def __init__(self, store: RunStore, averager: Averager) -> None:
+    def __init__(self, store: RunStore, view: RunView) -> None:
         self._store = store
-        self._averager = averager
-        self._context = averager.context
+        self._view = view
+        self._context = view.context
         self._announced = NO_CHANGES
         self._problem = ""
         self._reported_rollback = 0
@@ -33,7 +33,7 @@ class AmendmentKeeper:
         try:
             stored = await asyncio.to_thread(load_amendment, self._store)
             if stored is not None:
-                self._averager.amendment_exchange.take(stored)
+                self._view.amendment_exchange.take(stored)
             newest = known.newest
             if newest is not None and newest.changes != self._announced:
                 if (change := newest.changes.describe(self._announced)) != SAME_SCHEDULE or not newest.texts:
@@ -53,7 +53,7 @@ class AmendmentKeeper:
 
         They are needed again if this peer moves to a history that was not rolled back, as after a partition."""
         run, known = self._context.run, self._context.amendments
-        wanted = [state for state in self._averager.states() if known.missing_digest(state)]
+        wanted = [state for state in self._view.states() if known.missing_digest(state)]
         if not wanted or (now := asyncio.get_running_loop().time()) < self._load_at:
             return
         self._load_at = now + LOAD_AGAIN_S

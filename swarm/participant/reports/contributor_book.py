@@ -9,13 +9,13 @@ import json
 import time
 from collections.abc import Collection, Mapping
 
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.credit import Credit
 from swarm.errors import HomeError
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
 from swarm.store.parcel import MAX_KEPT_NAMES
-lazy from swarm.averaging.averager import Averager
 lazy from swarm.averaging.catch_up.ask_credit import SwarmCredit
 lazy from swarm.network.network import Network
 
@@ -36,35 +36,35 @@ class ContributorBook:
         """the credit of the held fragments, which outlasts the averager of a peer that has left"""
         self._looked_at = float("-inf")
 
-    def poll(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, Mapping[str, str]]:
+    def poll(self, view: RunView | None, statuses: Mapping[str, Status]) -> tuple[Credit, Mapping[str, str]]:
         """Who has trained how much of the model, as far as this peer knows, and the names of contributors by their peer
         id. Any thread may call it."""
         self._looked_at = time.monotonic()
-        return self._update(averager, statuses)
+        return self._update(view, statuses)
 
     def note_names(self, statuses: Mapping[str, Status]) -> None:
         """Remember the names of present peers, since one can contribute and leave between two calls of `save`."""
         self._met = learnt_names(self._met, statuses, statuses)
 
-    async def refresh(self, averager: Averager | None) -> None:
+    async def refresh(self, view: RunView | None) -> None:
         """Ask others about the fragments that this peer does not hold, while the page is being viewed. In a small
         swarm, also save new names at once, since `swarm remove` looks them up."""
         if len(self._met) <= SMALL_SWARM and not self._met.items() <= self._saved.items():
-            await asyncio.to_thread(self.save, averager, {})
+            await asyncio.to_thread(self.save, view, {})
         if time.monotonic() - self._looked_at < LOOKED_S:
-            await self._credit.refresh(_own_credit(averager))
+            await self._credit.refresh(_own_credit(view))
 
-    def save(self, averager: Averager | None, statuses: Mapping[str, Status]) -> None:
+    def save(self, view: RunView | None, statuses: Mapping[str, Status]) -> None:
         """Write the names that are new. On a full disk it is tried again the next time."""
-        _, names = self._update(averager, statuses)
+        _, names = self._update(view, statuses)
         if names != self._saved:
             with contextlib.suppress(HomeError):
                 self._file.write(json.dumps(names, indent=1).encode())
                 self._saved = names
 
-    def _update(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, dict[str, str]]:
-        if averager is not None:
-            self._own = _own_credit(averager)
+    def _update(self, view: RunView | None, statuses: Mapping[str, Status]) -> tuple[Credit, dict[str, str]]:
+        if view is not None:
+            self._own = _own_credit(view)
         credit = self._credit.of_model(self._own)
         is_small = len(self._met) <= SMALL_SWARM  # a friend may earn all their credit while this peer is away
         met = {peer_id: name for peer_id, name in self._met.items() if is_small or peer_id in credit}
@@ -91,5 +91,5 @@ def read_names(store: RunStore) -> dict[str, str]:
     return {peer_id: name for peer_id, name in found.items() if isinstance(name, str)}
 
 
-def _own_credit(averager: Averager | None) -> dict[int, Credit]:
-    return {state.fragment: state.credit for state in averager.states()} if averager is not None else {}
+def _own_credit(view: RunView | None) -> dict[int, Credit]:
+    return {state.fragment: state.credit for state in view.states()} if view is not None else {}

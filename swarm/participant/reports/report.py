@@ -9,6 +9,7 @@ import psutil
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.methods import method_of
+from swarm.averaging.run_view import RunView
 from swarm.averaging.spares.last_holders import UNKNOWN_HOLDER
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.traffic import DailyTraffic, daily_round_bytes
@@ -37,6 +38,9 @@ class ReportedPeer(Protocol):
     trainer: TrainingMeter | None
     blocks: list[tuple[int, int]]
 
+    @property
+    def run_view(self) -> RunView | None: ...
+
     def swarm_tokens(self) -> int: ...
 
 
@@ -63,16 +67,17 @@ class ProgressReporter:
         run = peer.run
         trainer = peer.trainer
         averager = peer.averager
+        view = peer.run_view
         statuses = {peer.network.peer_id: own, **others}
-        if self._data_parallel is None and own.serving == [0, run.fragments] and averager is not None:
+        if self._data_parallel is None and own.serving == [0, run.fragments] and view is not None:
             self._data_parallel = DataParallelTraffic(
-                sum(state.weights.numel() for state in averager.states()),
+                sum(state.weights.numel() for state in view.states()),
                 run.train.step_tokens,
             )
-        missing = missing_fragments(run.fragments, averager.held(), others) if averager is not None else []
+        missing = missing_fragments(run.fragments, view.held(), others) if view is not None else []
         if progress := progress_event(peer, others.values(), self._data_parallel):
             progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), peer.blocks))
-            amended = run if averager is None else averager.changes().applied_to(run)
+            amended = run if view is None else view.changes().applied_to(run)
             daily_bytes = self._traffic.measured(progress.bytes_sent, is_alone=not others, now=time.monotonic())
             if daily_bytes is None and averager is not None and own.held():
                 speed = own.tokens_per_s * run.fragments / len(own.held())
@@ -80,7 +85,7 @@ class ProgressReporter:
             progress = dataclasses.replace(progress, daily_bytes=daily_bytes or 0)
             is_waiting = averager is not None and (averager.must_pause() or averager.context.lacks_text(()))
             is_stuck = bool(missing) or is_waiting
-            believed = believed_statuses(run, averager.states() if averager else [], others)
+            believed = believed_statuses(run, view.states() if view else [], others)
             yield with_outlook(progress, [own, *believed], amended, is_stuck=is_stuck)
         names = new_names(statuses.items(), self._names)
         if names:
@@ -204,6 +209,7 @@ def progress_event(
     """None until a loss is known. A peer that reads no data reports the mean loss of the others."""
     trainer = peer.trainer
     averager = peer.averager
+    view = peer.run_view
     endpoint = peer.network.endpoint
     loss = trainer.loss if trainer else None
     if loss is None:
@@ -220,8 +226,8 @@ def progress_event(
         loss=round(loss, 4),
         tokens_per_s=round((trainer.tokens_per_s if trainer else 0.0) + sum(s.tokens_per_s for s in others), 1),
         peers=len(others) + 1,
-        versions=[s.version for s in averager.states()] if averager else [],
-        fragments=averager.held() if averager else [],
+        versions=[s.version for s in view.states()] if view else [],
+        fragments=view.held() if view else [],
         names=sorted(status.name for status in others)[:MAX_PROGRESS_NAMES],
         bytes_sent=endpoint.bytes_sent,
         bytes_received=endpoint.bytes_received,

@@ -6,13 +6,19 @@ To other peers it looks like a holder that is leaving, so they catch up with it 
 import asyncio
 from collections.abc import Sequence
 
-from swarm.averaging.averager import Averager
+from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.catch_up.donor import Donor
+from swarm.averaging.catch_up.latecomers import Latecomers
+from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
+from swarm.averaging.decisions import finality
+from swarm.averaging.handlers import RequestHandlers
 from swarm.averaging.spares.serving import SpareCopies
+from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
-from swarm.network.wire.records import Spare
+from swarm.network.wire.background_tasks import cancel_and_wait
+from swarm.network.wire.records import Duty, Tip
 from swarm.train.storage.checkpoint import Checkpoint
 
 
@@ -29,13 +35,6 @@ class _ServedStates(SpareCopies):
             self._histories[state.fragment].remember(final.commits.get(state.fragment, ()), state.version, state.digest)
             self._histories[state.fragment].saw(state.version, state.digest)
 
-    @property
-    def room_bytes(self) -> int:
-        return 0
-
-    def announced(self) -> list[Spare]:
-        return []
-
     def has(self, fragment: int) -> bool:
         return fragment in self._states
 
@@ -46,25 +45,53 @@ class _ServedStates(SpareCopies):
         return Donor(lambda: self._states[fragment], asyncio.get_running_loop().time)
 
 
-class ResultServer(Averager):
-    """Its request handlers replace those of an earlier averager."""
+class ResultServer:
+    """A `RunView`. Its request handlers replace those of an earlier averager."""
+
+    def __init__(self, context: Context, final: Checkpoint, best: Sequence[GlobalState]) -> None:
+        """On the network's event loop."""
+        self.context = context
+        self.duty: Duty = "training"
+        """As in the peer's status"""
+        self._is_serving = True
+        self.serve(final, best)
+        synchroniser = Synchroniser(context, appliers=list)
+        self.amendment_exchange = AmendmentExchange(context, synchroniser, states=list)
+        handlers = RequestHandlers(
+            context,
+            fragments={},
+            is_serving=lambda: self._is_serving,
+            spares=lambda: self._served,
+            latecomers=Latecomers(),
+            backlog=synchroniser.backlog,
+        )
+        handlers.register()
+        context.own_tips = self.tips
+        context.watch_rounds(list)
+        context.states.resize([])  # frees the buffers of rounds
 
     @classmethod
     async def create(cls, context: Context, final: Checkpoint, best: Sequence[GlobalState]) -> ResultServer:
-        server = cls(context, {}, {}, {})
-        server.serve(final, best)
-        server.leaving = server.is_serving = True
-        return server
+        return cls(context, final, best)
 
     def serve(self, final: Checkpoint, best: Sequence[GlobalState]) -> None:
-        self._final, self.spares = final.states, _ServedStates(final, best)
-        self.standby.duty = "training"  # a surplus peer has got the model
+        self._final = final.states
+        self._served = _ServedStates(final, best)
+        self.duty = "training"  # a surplus peer has got the model
+
+    async def stop(self) -> None:
+        self._is_serving = False
+        await cancel_and_wait(list(self.context.tasks))
 
     def states(self) -> list[GlobalState]:
         return self._final
 
     def held(self) -> list[int]:
         return [state.fragment for state in self._final]
+
+    def tips(self) -> list[Tip | None]:
+        held = {one.fragment: Tip(version=one.version, digest=one.digest, tokens=one.tokens) for one in self._final}
+        return [held.get(index) for index in range(self.context.run.fragments)] if self._is_serving and held else []
 
     def pending(self) -> list[int]:
         return [0] * len(self.tips())
@@ -73,8 +100,17 @@ class ResultServer(Averager):
         """After an early stop, or its votes would take a friend who has trained further back to its versions (F5)."""
         return [state.fragment for state in self._final if state.tokens < self.total_tokens()]
 
+    def changes(self) -> Changes:
+        return self.context.amendments.newest_changes(self._final)
+
+    def total_tokens(self) -> int:
+        return finality.total_tokens(self.context.run, self.changes())
+
+    def swarm_tokens(self) -> int:
+        return min((state.tokens for state in self._final), default=0)
+
+    def estimated_tokens(self) -> int:
+        return self.swarm_tokens()
+
     def is_complete(self) -> bool:
         return True
-
-    def _followed_states(self) -> list[GlobalState]:
-        return []

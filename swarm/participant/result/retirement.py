@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.host.store.run_store import RunStore
@@ -14,6 +15,7 @@ from swarm.participant.reports.report import missing_fragments
 from swarm.participant.result.handover import Handover, resumable_result
 from swarm.participant.result.own_result import propose_result
 from swarm.participant.result.result_exchange import ResultExchange
+from swarm.participant.result.result_server import ResultServer
 from swarm.participant.result.stored_weights import StoredWeights
 from swarm.store.garbage import spare_budget_bytes
 from swarm.train.storage.result_file import RunResult
@@ -43,7 +45,7 @@ class Retirement:
         """Accept results from now on, so that one is known even if its peer leaves before this one has finished."""
         self._exchange.serve()
 
-    def resume(self, context: Context, follow: Callable[[Averager], None]) -> Handover | None:
+    def resume(self, context: Context, follow: Callable[[ResultServer], None]) -> Handover | None:
         """Serve the stored result of a complete run, unless other peers know that its owner has continued it.
         `follow` installs a server, and asks the other peers for amendments."""
         result = resumable_result(self._run, self._store)
@@ -75,28 +77,28 @@ class Retirement:
             result = result.model_copy(update={"signature": stored.signature})
         handover = self._serve(result, averager.context)
         if is_surplus:
-            handover.server.standby.duty = "surplus"
+            handover.server.duty = "surplus"
         return handover
 
     @functools.cached_property
     def _weights(self) -> StoredWeights:
         return StoredWeights(self._run, self._store, self._fragments)
 
-    def _final_states(self, averager: Averager) -> list[GlobalState]:
+    def _final_states(self, view: RunView) -> list[GlobalState]:
         """The held states. The owner adds its spare copies of the fragments whose holders have left."""
         run = self._run
-        states = averager.states()
-        changes = averager.changes()
+        states = view.states()
+        changes = view.changes()
         if len(states) == run.fragments or not self._is_owner:
             return states
-        missing = missing_fragments(run.fragments, averager.held(), self._network.directory.alive())
+        missing = missing_fragments(run.fragments, view.held(), self._network.directory.alive())
         spares = [
             spare
             for spare in self._weights.spares()
             if spare.fragment in missing
             and (spare.tokens or not any(state.tokens for state in states))  # initial weights do not fit trained ones
             and spare.control.changes.rollback_number == changes.rollback_number
-            and (changes.is_stopped or spare.tokens >= averager.total_tokens())
+            and (changes.is_stopped or spare.tokens >= view.total_tokens())
         ]
         return sorted([*states, *spares], key=lambda state: state.fragment)
 

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from swarm.averaging.averager import Averager
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import NO_CHANGES, RunText, sign_amendment
 from swarm.averaging.texts.listing import list_texts
 from swarm.averaging.texts.plan import TextPlan, default_limit, replan, tokens_per_epoch
@@ -17,11 +17,11 @@ from swarm.train.storage.amendment_file import amendment_lock, load_amendment, n
 class TextLister:
     """On the network's event loop."""
 
-    def __init__(self, averager: Averager, store: RunStore, is_removed: Callable[[str], bool]) -> None:
-        self._averager = averager
-        self._context = averager.context
-        self._run = averager.context.run
-        self._owner = averager.context.keypair.peer_id
+    def __init__(self, view: RunView, store: RunStore, is_removed: Callable[[str], bool]) -> None:
+        self._view = view
+        self._context = view.context
+        self._run = view.context.run
+        self._owner = view.context.keypair.peer_id
         self._store = store
         self._is_removed = is_removed
         self._owner_tokens = 0
@@ -33,14 +33,14 @@ class TextLister:
         whose keys are `overdue` are suspended until a peer reads them again."""
         newest = self._context.amendments.newest
         listed = newest.texts if newest is not None else []
-        total = self._averager.total_tokens()
+        total = self._view.total_tokens()
         if self._run.share_text and not listed:
             listed = [RunText(holder="", name="", tokens=tokens_per_epoch(self._run, total), num_bytes=0)]
         texts = _with_suspensions(self._declared(listed, statuses), views, overdue)
         if texts == listed or not any(text.counted_tokens for text in texts):
             return
         if self._needs_plan(listed, texts):
-            texts, total = replan(self._run, TextPlan(listed, total), texts, tokens=self._averager.estimated_tokens())
+            texts, total = replan(self._run, TextPlan(listed, total), texts, tokens=self._view.estimated_tokens())
         self._sign(texts, total)
 
     def _declared(self, listed: list[RunText], statuses: Mapping[str, Status]) -> list[RunText]:
@@ -65,11 +65,11 @@ class TextLister:
             stored = load_amendment(self._store)
             if stored is not None and self._context.amendments.take(stored):
                 return  # `swarm run` was faster
-            if before is None and total == self._averager.total_tokens():  # no round needs to contain this one
+            if before is None and total == self._view.total_tokens():  # no round needs to contain this one
                 amendment = sign_amendment(keypair, self._run, NO_CHANGES, [], texts)
             else:
                 amendment = next_amendment(keypair, self._run, before, total_tokens=total, texts=texts)
-            self._averager.amendment_exchange.take(amendment)
+            self._view.amendment_exchange.take(amendment)
             with contextlib.suppress(HomeError):  # the amendment keeper tries again, and reports a full disk
                 save_amendment(self._store, amendment)
 

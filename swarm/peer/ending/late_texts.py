@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
-from swarm.averaging.averager import Averager
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import MAX_TEXTS, RunText
 from swarm.averaging.texts.listing import TextPeer, text_of
 from swarm.errors import HomeError
@@ -61,7 +61,7 @@ class LateTexts:
             self._bus.emit(Activity("waiting", "for the owner's peer to take your text"))
             while self.is_own_late and time.monotonic() < deadline and not should_stop():
                 time.sleep(OFFER_POLL_S)
-                self._network.run(self._averager.amendment_exchange.ask_some())
+                self._network.run(self._view.amendment_exchange.ask_some())
 
     def take(self) -> None:
         """At the owner, continue the run for the texts of newcomers, or say why it does not."""
@@ -98,7 +98,7 @@ class LateTexts:
         if self.is_own_late:
             advice = f"It continues for your text if you run `{command}` while the owner's peer runs with --stay."
             return ["Your text was not trained on, because the run had ended.", self._obstacle() or advice]
-        if not self._is_owner or self._averager.changes().is_stopped:
+        if not self._is_owner or self._view.changes().is_stopped:
             return []
         readers = {*self._participant.contributors()[0], *(text.holder for text in self._texts())}
         names = missing_friends(self._store, self._network.membership, readers, [text.name for text in self._texts()])
@@ -110,12 +110,12 @@ class LateTexts:
         return [f"The model has not learned the text of {names}, whom you have invited.", self._obstacle() or advice]
 
     @property
-    def _averager(self) -> Averager:
-        assert self._participant.averager is not None
-        return self._participant.averager
+    def _view(self) -> RunView:
+        assert self._participant.run_view is not None
+        return self._participant.run_view
 
     def _texts(self) -> list[RunText]:
-        newest = self._averager.context.amendments.newest
+        newest = self._view.context.amendments.newest
         return newest.texts if newest is not None else []
 
     def _is_late(self, peer_id: str, status: Status) -> bool:
@@ -127,14 +127,14 @@ class LateTexts:
         """Why the run does not continue by itself, and what the owner can do. Empty if it does."""
         if len(self._texts()) >= MAX_TEXTS:
             return f"A run takes at most {MAX_TEXTS} texts."
-        if self._run.train.epochs and not self._averager.changes().is_stopped:
+        if self._run.train.epochs and not self._view.changes().is_stopped:
             return ""
-        length = max(2 * self._averager.swarm_tokens(), self._averager.total_tokens())
+        length = max(2 * self._view.swarm_tokens(), self._view.total_tokens())
         command = f"{start_words('run')} set --total-tokens {length}"
         if self._is_owner:
             return f"To continue the run, type `{command}{home_option(self._home)}`."
         return f"The owner can continue it with `{command}`; then start this peer again."
 
     async def _list(self, statuses: Mapping[str, Status]) -> None:
-        TextLister(self._averager, self._store, self._network.membership.is_removed).update(statuses)
-        await self._averager.amendment_exchange.ask_some()  # before this peer leaves to start again
+        TextLister(self._view, self._store, self._network.membership.is_removed).update(statuses)
+        await self._view.amendment_exchange.ask_some()  # before this peer leaves to start again

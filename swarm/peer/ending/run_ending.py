@@ -268,10 +268,10 @@ class RunEnding(PeerEffects):
     def _summary(self, notes: list[str], card: Scorecard | None = None) -> Complete:
         peer = self._peer
         network = peer.network
-        assert peer.averager is not None
-        is_whole = len(peer.averager.held()) == peer.run.fragments
+        assert peer.run_view is not None
+        is_whole = len(peer.run_view.held()) == peer.run.fragments
         maddrs = [] if is_whole else [*network.maddrs[:1], *network.rendezvous.own_maddrs(located=True)]
-        tokens = peer.averager.swarm_tokens()
+        tokens = peer.run_view.swarm_tokens()
         stays = self._config.stay
         if is_whole and missing_base_fragments(peer.entry):
             notes = [*notes, "This peer lacks a part of the frozen base: export with --adapter or --base FOLDER."]

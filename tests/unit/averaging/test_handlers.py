@@ -13,6 +13,7 @@ from simulators.faults.endpoint import Caller
 from simulators.simulated_swarm import Peer, play
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.fragment import Lifecycle
+from swarm.averaging.run_view import RunView
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire.keys import Keypair
@@ -69,6 +70,29 @@ def test_the_final_states_of_a_result_are_served(run_scenario: Callable[[Scenari
         await ResultServer.create(peers[0].averager.context, Checkpoint([state]), [])
         _, hashes = await ask(peers[0], "manifest", {"fragment": 0, "digest": state.digest})
         assert hashes == state.chunk_hashes
+
+    run_scenario(scenario)
+
+
+def test_the_server_of_a_result_reports_its_states_and_takes_part_in_no_round(
+    run_scenario: Callable[[Scenario], None],
+) -> None:
+    def report(view: RunView) -> list[object]:
+        return [view.held(), view.tips(), view.changes(), view.total_tokens(), view.swarm_tokens()]
+
+    async def scenario(peers: list[Peer]) -> None:
+        averager = peers[0].averager
+        before = report(averager)
+        await averager.stop()
+        server = await ResultServer.create(averager.context, Checkpoint(averager.states()), [])
+        assert report(server) == before and averager.context.own_tips() == before[1]
+        assert server.is_complete() and server.abstains() == [0] and server.pending() == [0, 0, 0]
+        with pytest.raises(PeerRefused, match="does not hold fragment 0"):
+            await ask(peers[0], "abort", {"fragment": 0, "id": "x"})
+        await server.stop()
+        assert server.tips() == []
+        with pytest.raises(PeerRefused):
+            await ask(peers[0], "manifest", {"fragment": 0})
 
     run_scenario(scenario)
 

@@ -94,7 +94,7 @@ def test_a_measurement_in_stages_that_a_rollback_interrupts_is_not_reported(tmp_
     validator = StageValidator(peer, SimpleNamespace(tokens=0), TimeBudget(peer))
 
     def loss(row, between):
-        peer.averager.changes = lambda: SimpleNamespace(rollback_number=1)
+        peer.run_view.changes = lambda: SimpleNamespace(rollback_number=1)
         return 3.0
 
     validator._loss = loss

@@ -187,7 +187,7 @@ class Peer:
         self.plan = planner_of(self.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, 2), "")
         self.tensors, self.alive_statuses = tensors_of(weights.held), dict.fromkeys(range(others + 1))
         self.changes = NO_CHANGES
-        self.averager = SimpleNamespace(
+        self.averager = self.run_view = SimpleNamespace(
             states=lambda: self._states, total_tokens=lambda: self.run.train.total_tokens, changes=lambda: self.changes
         )
         self.network = SimpleNamespace(

@@ -1,0 +1,35 @@
+"""The fields of a peer's `Status` that describe its weights and its rounds."""
+
+from typing import Any
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.run_view import RunView
+
+
+def state_fields(view: RunView) -> dict[str, Any]:
+    """Those of every peer that has weights."""
+    context = view.context
+    return {
+        "tips": view.tips(),
+        "pending": view.pending(),
+        "abstains": view.abstains(),
+        "is_returning": bool(context.awaited_company),
+        "upload_rate": context.upload_meter.bytes_per_s,
+        "caught": context.reputation.caught(),
+        "flops": context.flops,
+    }
+
+
+def round_fields(averager: Averager) -> dict[str, Any]:
+    """Those of a peer that takes part in rounds."""
+    spares = averager.spares if averager.is_serving else None
+    return {
+        "spares": spares.announced() if spares else [],
+        "spare_room_bytes": spares.room_bytes if spares else 0,
+        "is_stuck": averager.is_stuck,
+        "vacancies": averager.last_holders.vacancies,
+        "rebuilds": averager.last_holders.rebuilds,
+        "stalled": averager.is_stalled,
+        "duty": averager.standby.duty,
+        "notices": averager.standby.notices,
+    }
