@@ -88,7 +88,7 @@ def fetch_model(
     with _download_folder(f"{run.run_id}-base", num_bytes, home) as temporary:
         folder = resolve_base_folder(run, RunStore(temporary), base)
         if folder is not None and is_received(folder):
-            receiver = ModelReceiver(run, observer.network, Path(folder), say=say)
+            receiver = ModelReceiver(run, observer.network, Path(folder), say=say, home=home and home.expanduser())
             observer.network.run(receiver.fetch(range(run.fragments if with_base else 0)))
     return folder
 

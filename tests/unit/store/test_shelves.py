@@ -3,16 +3,20 @@
 import asyncio
 import dataclasses
 import hashlib
+import shutil
 from collections import Counter
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 
+from swarm.config.run import canonical_json
 from swarm.data.shared.chunk_store import write_chunk
 from swarm.errors import PeerRefused
 from swarm.host.saved_run import base_file
 from swarm.host.store.run_store import RunStore
+from swarm.inference.swarm_download import fetch_model
 from swarm.participant.text.text_exchange import TEXT, TextFetcher, TextShelf
 from swarm.store import chunks, pull, server
 from swarm.store.caches import partial_beside
@@ -21,6 +25,7 @@ from swarm.train.holding.kept_model import has_base_digest
 from swarm.train.holding.model_sharing import MODEL, ModelReceiver, ModelShelf, tensors_of
 from tests.unit.data.shared.support import share_numbered
 from tests.unit.inference.support import adapted, make_run
+from tests.unit.store.support import flip_bit
 
 
 class Swarm:
@@ -101,6 +106,36 @@ def test_a_byte_that_is_damaged_at_one_sender_costs_one_chunk(starter, tmp_path)
     assert any("does not match" in text for text in receive(run, swarm, tmp_path / "eve"))
     assert swarm.calls["bob", "chunk"] > 1 and swarm.calls["ada", "chunk"] == 1
     assert not partial_beside(base_file(tmp_path / "eve", 1)).exists()
+
+
+def test_a_wrong_byte_in_the_mailbox_costs_one_chunk(starter, tmp_path):
+    async def from_mailbox(files, what):
+        for file in files:
+            if (original := tmp_path / "bob" / file.name).exists():
+                shutil.copy(original, file)
+        if files == [base_file(tmp_path, 1)]:
+            flip_bit(files[0])
+
+    run, tensors, folder = starter
+    intact = shelf_of(run, tensors, folder / "model")
+    receive(run, Swarm(MODEL, ada=intact), tmp_path / "bob")
+    said = []
+    asyncio.run(ModelReceiver(run, Swarm(MODEL), tmp_path, say=said.append, stored=from_mailbox).fetch([0, 1]))
+    assert "in the mailbox does not match" in said[-1] and not base_file(tmp_path, 1).exists()
+    receive(run, swarm := Swarm(MODEL, ada=intact), tmp_path)
+    assert swarm.calls["ada", "chunk"] == 1
+
+
+def test_a_command_does_not_download_a_base_that_its_home_folder_has(starter, tmp_path):
+    run, tensors, folder = starter
+    swarm = Swarm(MODEL, ada=shelf_of(run, tensors, folder / "model"))
+    store = RunStore.of(tmp_path, run.run_id)
+    store.folder.mkdir(parents=True)
+    store.config.write(canonical_json(run))
+    receive(run, swarm, store.received)
+    swarm.run = asyncio.run
+    found = fetch_model(SimpleNamespace(run=run, network=swarm), None, with_base=True, say=print, home=tmp_path)
+    assert all(base_file(Path(found), index).samefile(base_file(store.received, index)) for index in (0, 1))
 
 
 def test_the_digest_of_a_base_that_the_run_does_not_share_gives_no_access(starter):
