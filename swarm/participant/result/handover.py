@@ -82,7 +82,7 @@ class Handover:
         self._began = time.monotonic()
         self._progress_at = self._began
         self._exchange.own = self.result
-        with contextlib.suppress(HomeError):  # on a full disk, exports fall back on the checkpoints
+        with self._warning_of_full_disk():  # exports then fall back on the checkpoints
             save_result(self._store, self.result)
 
     def agreement(self) -> Agreement:
