@@ -66,6 +66,9 @@ class RunObjects(Objects):
                 self.path(state.digest).stat()
             yield
 
+    def release_abandoned(self) -> None:
+        self._end([lease for lease in self.leases() if caches.is_abandoned(self.store.objects / lease.name)])
+
     def in_use(self) -> set[str]:
         """The digests that other peers may ask for. A left history may have been discarded for what it had learned."""
         store = self.store
@@ -153,17 +156,16 @@ def drop_oldest(store: RunStore) -> bool:
 
 
 def thin_out(store: RunStore) -> None:
-    """Delete the checkpoints that are not to be kept, and abandoned downloads. Raises OSError."""
+    """Delete the checkpoints that are not to be kept, and the abandoned downloads of all runs. Raises OSError."""
     paths = numbered_folders(store.checkpoints)
     sizes = [checkpoint_bytes(store, path) for path in paths]
     budget_bytes = int(DISK_SHARE * (free_bytes(store.folder) + sum(sizes)))
     kept = checkpoints_to_keep([written_at(path) for path in paths], sizes, budget_bytes)
-    for lease in RunObjects(store).leases():
-        if caches.is_abandoned(store.objects / lease.name):
-            remove_file(store.objects / lease.name)
-    caches.thin_out_partials(store.received)
-    caches.thin_out_downloads(store.home / caches.DOWNLOADS)
     drop(store, [path for index, path in enumerate(paths) if index not in kept])
+    caches.thin_out_downloads(store.home / caches.DOWNLOADS)
+    for run in {store, *RunStore.all_in(store.home)}:  # a run that has ended writes no more checkpoints
+        caches.thin_out_partials(run.received)
+        RunObjects(run).release_abandoned()
 
 
 def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_bytes: int) -> set[int]:

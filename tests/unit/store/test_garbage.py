@@ -199,6 +199,17 @@ def test_chunks_of_a_base_are_collected_once_they_are_needless_or_abandoned(stor
     assert not killed.exists() and (store.received / "linked").exists()
 
 
+def test_the_abandoned_download_of_a_run_that_has_ended_is_collected(tmp_path):
+    save(ended := RunStore.of(tmp_path, "ended"), model_after(3))
+    ended.config.write(canonical_json(RUN))
+    before = object_names(ended.folder)
+    open_objects(ended).lease("result", ["0" * 64])
+    (ended.objects / partial_name("0" * 64)).write_bytes(b"half")
+    os.utime(*ended.objects.glob("lease-*"), (0, 0))
+    save(RunStore.of(tmp_path, "next"), model_after(1))
+    assert object_names(ended.folder) == before
+
+
 def test_a_peer_collects_the_abandoned_downloads_of_commands(tmp_path):
     parent = tmp_path / caches.DOWNLOADS
     for name in "abandoned", "locked", "written":
