@@ -2,11 +2,11 @@
 
 from typing import Protocol
 
-lazy from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
-lazy from swarm.averaging.commits.context import Context
-lazy from swarm.averaging.state.control import Changes
-lazy from swarm.averaging.state.global_state import GlobalState
-lazy from swarm.network.wire.records import Tip
+from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
+from swarm.averaging.commits.context import Context
+from swarm.averaging.state.control import Changes
+from swarm.averaging.state.global_state import GlobalState
+from swarm.network.wire.records import Tip
 
 
 class RunView(Protocol):

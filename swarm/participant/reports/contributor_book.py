@@ -9,7 +9,6 @@ import json
 import time
 from collections.abc import Collection, Mapping
 
-from swarm.averaging.run_view import RunView
 from swarm.averaging.state.credit import Credit
 from swarm.errors import HomeError
 from swarm.host.store.run_store import RunStore
@@ -17,6 +16,7 @@ from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
 from swarm.store.parcel import MAX_KEPT_NAMES
 lazy from swarm.averaging.catch_up.ask_credit import SwarmCredit
+lazy from swarm.averaging.run_view import RunView
 lazy from swarm.network.network import Network
 
 SMALL_SWARM = 64
