@@ -37,7 +37,7 @@ class Trainer(TrainingMeter):
 
 class Links:
     bytes_sent, bytes_received = 11, 22
-    answered_bytes = Counter(chunk=4, base=3, result=2)
+    answered_bytes = Counter(chunk=4, manifest=3, result=2)
 
 
 def told(trainer: Any, *others: Status, data_parallel: Any = None) -> Any:
