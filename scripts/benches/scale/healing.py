@@ -1,19 +1,22 @@
 """Kills the only holder of some layers again and again, and measures the time until tokens flow.
 
-    PYTHONPATH=scripts python -m benches.scale.healing [--kills 10] [--vanish] [--run FILE]
+    PYTHONPATH=scripts python -m benches.scale.healing [--kills 10] [--vanish] [--paced] [--run FILE]
 
 Real peers with room for a third of the model each train the demo's model with six layers. Before each kill a fourth
 peer joins through one of the others. Every second kill comes three seconds after it has its layers, and the others
 once its work is in a round. The victim is a first, a middle or a last stage in turn, unless the newcomer holds all of
 its layers. With `--vanish`, the victim and its daemon are frozen instead, so that their connections stay open.
+With `--paced`, the model has a width of 32, nothing is validated and each microbatch waits 0.3 s, for a busy machine.
 
 Tokens flow when every survivor reports more of them than before the last missing layer was loaded. Peers report once
 a second, which is included. A round is lost if the successor goes on from an older version than a survivor had.
 """
 
 import argparse
+import asyncio
 import contextlib
 import json
+import os
 import random
 import statistics
 import sys
@@ -23,10 +26,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import yaml
 
+from simulators import forked
 from swarm.config import load_run
 from swarm.host.presets import run_file
 from swarm.host.program import quiet_libraries
@@ -36,13 +41,38 @@ from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
 LAYERS, STAGES = 6, 3
 JUST_JOINED_S = 3.0
 PATIENCE_S = 300.0
+PACE_S = 0.3
 
 
-def write_run(folder: Path) -> Path:
+def run_paced_peer(arguments: list[str]) -> int:
+    from swarm.data.base.text_stream import next_batch_async
+    from swarm.train.loop import serving, stage_steps, trainer
+
+    async def next_batch_later(*arguments: Any) -> Any:
+        await asyncio.sleep(PACE_S)
+        return await next_batch_async(*arguments)
+
+    with (
+        mock.patch.object(serving, "next_batch_async", next_batch_later),
+        mock.patch.object(stage_steps, "next_batch_async", next_batch_later),
+        mock.patch.object(trainer, "NICENESS", os.nice(0)),  # or other programs would starve the training thread
+    ):
+        return forked.peer([*arguments, "--no-validation"])
+
+
+class PacedSwarm(LocalSwarm):
+    def _launch(self, arguments: list[str]) -> Any:
+        return forked.Forked(run_paced_peer, arguments)
+
+
+def write_run(folder: Path, *, is_small: bool) -> Path:
     run = yaml.safe_load(run_file(None).read_text(encoding="utf-8"))
     run["model"]["config"]["n_layer"] = run["fragments"] = LAYERS
     run["train"]["total_tokens"] = 100_000_000
-    run["averaging"]["tokens_per_round"] = 8_000
+    run["averaging"]["tokens_per_round"] = 2_000 if is_small else 8_000
+    if is_small:
+        run["model"]["config"].update(n_embd=32, n_head=2, rotary_dim=8)
+        run["train"].update(sequence_length=32, optimizer="adamw", learning_rate=0.002)
     (folder / "run.yaml").write_text(yaml.safe_dump(run), encoding="utf-8")
     return folder / "run.yaml"
 
@@ -181,13 +211,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--vanish", action="store_true", help="freeze the victim instead of killing it")
+    parser.add_argument("--paced", action="store_true", help="use about a third of a core")
     parser.add_argument("--run", type=Path, help="another run file, with three or more fragments and no near end")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args(argv)
     quiet_libraries(False)
     results = []
-    with tempfile.TemporaryDirectory() as folder, LocalSwarm(Path(folder)) as swarm:
-        options.run = options.run or write_run(Path(folder))
+    swarm_class = PacedSwarm if options.paced else LocalSwarm
+    with tempfile.TemporaryDirectory() as folder, swarm_class(Path(folder)) as swarm:
+        options.run = options.run or write_run(Path(folder), is_small=options.paced)
         kills = Kills(swarm, options)
         with kills.observer:
             for number in range(options.kills):
