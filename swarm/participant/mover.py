@@ -34,7 +34,7 @@ from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Span, StageClaim
 from swarm.participant.reports.stage_map import Blocks, format_stage
 from swarm.placement.absences import Absences
-from swarm.placement.placement import PlacementAction, PlacementState, decide
+from swarm.placement.placement import MAX_GAIN, PlacementAction, PlacementState, decide
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, PlacedPeer, PlacementSnapshot, StageSpan
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
 from swarm.train.holding.base_placement import stream_layers
@@ -169,7 +169,7 @@ class Mover:
         claim = self.claim
         if claim is None:
             return None
-        gain = min(1e9, max(0.0, claim.gain))  # infinite where the swarm cannot train at all yet
+        gain = min(MAX_GAIN, max(0.0, claim.gain))
         return StageClaim(stage=list(claim.stage), gain=gain, heals=claim.heals)
 
     # ---------------------------------------------------------------------------------------------------------------

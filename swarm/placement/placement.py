@@ -72,6 +72,8 @@ MIN_GAIN = 1.0
 """A move must gain the swarm at least this many times the speed of the peer that moves. That is not much: in an
 unbalanced swarm one more peer at the bottleneck lets many others work. Lower limits (0.3 and 0.6) give up to twice as
 many moves and no more speed"""
+MAX_GAIN = 1e9
+"""The most that a status can claim. A gain is infinite where the swarm cannot train at all yet"""
 MIN_EXTENSION_SPEEDUP, EXTENSION_TOLERANCE = 1.25, 0.95
 """A stage is extended if that speeds up the swarm by the first factor, and only until it has this share of the best"""
 LOAD_GAIN_PER_S = 0.5 / 1800
@@ -169,6 +171,8 @@ def _pursue(
     snapshot: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, claim: Claim, *, now_s: float, claim_s: float
 ) -> Decision:
     """Claim the move, carry it out after `claim_s`, or yield to a peer that claims a larger gain."""
+    if memory.claim is not None and (memory.claim.stage, memory.claim.heals) == (claim.stage, claim.heals):
+        claim = memory.claim  # all must compare the same gains, or two peers could each find their own the larger
     seen_s, mine = dict(memory.ahead), _rank(me.peer_id, claim)
     ahead = tuple(
         (peer_id, seen_s.get(peer_id, now_s))
@@ -179,10 +183,10 @@ def _pursue(
     movers = 1 if claim.heals else 1 + len(snapshot) // PEERS_PER_MOVER
     if sum(now_s - since_s < PATIENCE_S for _, since_s in ahead) >= movers:
         return Decision(PlacementAction.STAY, replace(memory, claim=None))
-    if memory.claim is None or memory.claim.stage != claim.stage or memory.claim.heals != claim.heals:
+    if claim != memory.claim:
         return Decision(PlacementAction.CLAIM, replace(memory, claim=claim, claimed_at_s=now_s), claim)
     if now_s - memory.claimed_at_s < claim_s:
-        return Decision(PlacementAction.CLAIM, replace(memory, claim=claim), claim)
+        return Decision(PlacementAction.CLAIM, memory, claim)
     return Decision(PlacementAction.GO, PlacementState(moved_at_s=now_s, looked_at_s=now_s), claim)
 
 
@@ -297,7 +301,7 @@ def _stage(options: Ints, index: int) -> StageSpan:
 
 
 def _rank(peer_id: str, claim: Claim) -> tuple[bool, float, bytes]:
-    return claim.heals, claim.gain, _hash(peer_id)
+    return claim.heals, min(claim.gain, MAX_GAIN), _hash(peer_id)
 
 
 def _hash(text: str) -> bytes:

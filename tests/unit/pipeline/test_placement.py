@@ -1,5 +1,6 @@
 """Where newcomers go, when peers move, and that they do it one at a time, with snapshots that differ."""
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
@@ -14,6 +15,7 @@ from swarm.placement.placement import (
     HEAL_S,
     LOST_HEAL_S,
     MAX_DECISION_INTERVAL_S,
+    MAX_GAIN,
     PATIENCE_S,
     PEERS_PER_MOVER,
     REST_S,
@@ -278,6 +280,16 @@ def test_a_claim_is_short_if_the_holder_has_ended_and_the_move_costs_no_text(los
         decision = decide(snapshot(*CROWDED), me, memory, now_s=now_s, load_s=10.0, absences=absences)
         memory = decision.memory
     assert decision.act is (PlacementAction.GO if goes else PlacementAction.CLAIM)
+
+
+@pytest.mark.parametrize("gain", [1e-3, 1.0, math.inf])
+def test_of_two_peers_that_have_claimed_a_gap_one_goes_although_their_gains_have_changed(gain):
+    """Each has announced `gain`, which a status limits, and computes another one from newer speeds."""
+    claim = Claim((4, 8), gain, heals=True)
+    peers = [replace(peer, claim=replace(claim, gain=min(gain, MAX_GAIN))) for peer in CROWDED[:2]]
+    memory = PlacementState(claim=claim, claimed_at_s=LATE_S)
+    acts = {asked(snapshot(*peers), peer, memory, LATE_S + HEAL_S).act for peer in peers}
+    assert acts == {PlacementAction.GO, PlacementAction.STAY}
 
 
 def test_a_gap_is_more_than_any_gain() -> None:
