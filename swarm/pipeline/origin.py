@@ -58,6 +58,8 @@ LONG_STEP_S = 10.0
 """A new number is tried for two steps, or for one that takes this long"""
 RETRY_STEPS = 20
 """One in this many steps tries a neighbouring number again, since peers and their speeds change"""
+KEPT_PATHS = 32
+"""A stage counts as shared unless this many pieces in a row have passed the same peers"""
 AVERAGED_STEPS = 4
 """Steps that overlap end at irregular intervals, so this many make one timing"""
 CHANGED_SPEED = 1.5
@@ -164,6 +166,7 @@ class Origin:
         self._unjudged: set[int] = set()
         """numbers of the microbatches under way"""
         self._tuner, self._step, self._stages = PieceTuner(), 0, 1
+        self._paths: deque[tuple[str, ...]] = deque(maxlen=KEPT_PATHS)
         self._timings: list[float] = []
         self._ended_at = -math.inf
         self._ended_count: int | None = None
@@ -196,9 +199,9 @@ class Origin:
 
     async def wait_for_steps(self, ahead: int) -> int:
         """Wait until a step may begin, beside up to `ahead` unfinished ones. Returns that number, or 0 if a stage
-        cannot overlap steps."""
+        cannot overlap steps, or if several peers share one."""
         limits = self._handler.common_piece_limits()
-        ahead = ahead if limits is not None and limits.overlaps else 0
+        ahead = ahead if limits is not None and limits.overlaps and len(set(self._paths)) <= 1 else 0
         while self._steps and (len(self._steps) > ahead or self._steps[0].done()):
             await self._steps[0]
             self._steps.popleft()
@@ -297,6 +300,7 @@ class Origin:
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
         if answer.finite:
             self._stages, self._needs_rounding = len(answer.path), answer.needs_rounding
+            self._paths.append(tuple(hop.peer_id for hop in answer.path))
             if self.codec_check:
                 self.codec_check.record_path(answer.path)
             self.in_flight_limit.adapt(answer.crowded, number=number, following=self._last_number + 1)

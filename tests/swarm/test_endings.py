@@ -17,7 +17,6 @@ from swarm.host import operations
 from swarm.inference.global_weights import from_home
 from swarm.peer.supervision import shutdown_deadline
 from swarm.pipeline.span import SpanCompute
-from swarm.train.holding.plan.microbatches import FEWEST_OVERLAPPED_STEPS
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.paused import PausedState
 from tests.cheap_peers import cheap_peer
@@ -91,11 +90,10 @@ def peer_with_a_slow_shutdown(arguments):
     return cheap_peer(arguments)
 
 
-def start_stages(swarm, folder, mains, *, averaging=QUICK, **train):
+def start_stages(swarm, folder, mains):
     """Starts one peer for each of `mains`, with one layer each."""
-    train = {"total_tokens": TOTAL_TOKENS, "final_learning_rate": 0, **train}
-    model = {"config": GPTJ | {"n_layer": len(mains)}}
-    run = write_run(folder, model=model, fragments=len(mains), train=train, averaging=averaging)
+    model, train = {"config": GPTJ | {"n_layer": len(mains)}}, {"total_tokens": TOTAL_TOKENS, "final_learning_rate": 0}
+    run = write_run(folder, model=model, fragments=len(mains), train=train, averaging=QUICK)
     arguments = ["--new-swarm", "--run", str(run)]
     for index, main in enumerate(mains):
         swarm._launch = functools.partial(forked.Forked, main)
@@ -111,17 +109,6 @@ def test_four_stages_end_with_the_same_model(tmp_path, last):
         peers = start_stages(swarm, tmp_path, [*[cheap_peer] * 3, last])
         wait_for_exit(swarm, *peers)
     assert len({tuple(digests(peer)) for peer in peers}) == 1 and exported(peers[0]).tokens >= TOTAL_TOKENS
-
-
-def test_stages_whose_steps_overlap_end_with_equal_credit(tmp_path):
-    steps, step_tokens = FEWEST_OVERLAPPED_STEPS, 32
-    train = {"batch_sequences": 1, "total_tokens": steps * step_tokens}
-    with Swarm(tmp_path) as swarm:
-        peers = start_stages(swarm, tmp_path, [cheap_peer] * 3, averaging=QUICK | {"adaptive": True}, **train)
-        wait_for_exit(swarm, *peers)
-    assert len({tuple(digests(peer)) for peer in peers}) == 1 and exported(peers[0]).tokens >= steps * step_tokens
-    credit = [3 * peer.last("progress", "tokens") / step_tokens for peer in peers]
-    assert min(credit) > steps - 1 and max(credit) - min(credit) < 2.5, "at most two steps were in flight at the end"
 
 
 def test_the_owner_gets_the_fragment_of_a_stage_that_never_proposes_a_result(tmp_path):

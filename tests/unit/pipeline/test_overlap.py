@@ -14,7 +14,7 @@ import torch
 
 from simulators.simulated_swarm import play
 from swarm.averaging.state.contributor_history import Entry
-from swarm.config import AveragingConfig, DataConfig, ModelConfig, PhaseConfig, RunConfig, TrainConfig
+from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PhaseConfig, RunConfig, TrainConfig
 from swarm.network.wire.records import PieceLimits
 from swarm.participant.text.training_text import CountedText
 from swarm.train.holding.plan.memory_planner import planner_of
@@ -32,10 +32,11 @@ LIMITS = PieceLimits(count=32, tokens=8 * LENGTH, overlaps=True)
 LLAMA = {"model_type": "llama", "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": STAGES}
 
 
-def run_of(*, steps=250, rows=1, **averaging) -> RunConfig:
+def run_of(*, steps=250, rows=1, lora=True, **averaging) -> RunConfig:
+    adapters = LoraConfig(rank=2, base="fp32") if lora else None
     return RunConfig(
         name="overlap",
-        model=ModelConfig(config={**LLAMA, "num_attention_heads": 2, "vocab_size": 260}),
+        model=ModelConfig(config={**LLAMA, "num_attention_heads": 2, "vocab_size": 260}, lora=adapters),
         data=DataConfig(files=["text.txt"]),
         train=TrainConfig(sequence_length=LENGTH, batch_sequences=rows, total_tokens=steps * rows * LENGTH),
         averaging=AveragingConfig(**{"adaptive": True, **averaging}),
@@ -177,6 +178,16 @@ def test_an_origin_drains_if_another_one_does_a_similar_share_of_the_work(other_
     play(scenario())
 
 
+def test_an_origin_drains_once_two_peers_share_a_stage() -> None:
+    async def scenario() -> None:
+        first, *_ = chain()
+        Stage(first.world, "d", 1, run=run_of())
+        await first.train()
+        assert set(first.ages[: -4 * PIECES]) == {0, 1} and set(first.ages[-4 * PIECES :]) == {0}
+
+    play(scenario())
+
+
 def test_a_stage_that_cannot_overlap_waits_for_the_verdict_whatever_the_origin_asks() -> None:
     async def scenario() -> None:
         first, middle, last = chain(last_limits=None)
@@ -217,7 +228,9 @@ def test_the_tuner_gets_the_mean_time_of_steps_whose_neighbours_were_cut_alike()
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("seed", some(range(6), always=3))
-def test_each_token_counts_once_although_holders_die_and_freeze(seed) -> None:
+def test_each_token_counts_once_although_holders_die_and_freeze(seed, monkeypatch) -> None:
+    monkeypatch.setattr("swarm.pipeline.origin.KEPT_PATHS", 1)  # so that steps overlap at each failure
+
     async def scenario() -> None:
         rng, run = random.Random(seed), run_of()
         stages = chain(run, seed=seed, twice=0.1)
@@ -258,17 +271,19 @@ def test_a_step_that_is_not_finite_in_the_first_stage_counts_nowhere() -> None:
         (run_of(rows=8), 1, 8),
         (run_of(steps=249), 0, 1),
         (run_of(steps=249, rows=8), 0, 4),
-        (run_of(long_run=True), 0, 1),
+        (run_of(long_run=True, lora=False), 0, 1),
+        (run_of(lora=False), 0, 1),
         (run_of(adaptive=False), 0, 32),
     ],
 )
-def test_only_a_fine_tune_with_enough_steps_runs_ahead(run, ahead, in_flight) -> None:
+def test_only_a_fine_tune_of_adapters_with_enough_steps_runs_ahead(run, ahead, in_flight) -> None:
     assert (steps_ahead(run), own_in_flight(run, 32)) == (ahead, in_flight)
 
 
 def test_preferences_drain() -> None:
     run = run_of()
-    pairs = SimpleNamespace(averaging=run.averaging, train=run.train, objective=PhaseConfig(objective="dpo").spec)
+    objective = PhaseConfig(objective="dpo").spec
+    pairs = SimpleNamespace(model=run.model, averaging=run.averaging, train=run.train, objective=objective)
     assert steps_ahead(pairs) == 0
 
 
