@@ -56,6 +56,7 @@ def voters(alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = Tr
         trusted=trusted,
         run=RUN,
         colleagues=(),
+        awaited_company=(),
         reputation=SimpleNamespace(is_caught=caught.__contains__),
         amendments=KnownAmendments(RUN),
     )

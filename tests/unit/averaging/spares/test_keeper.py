@@ -4,7 +4,6 @@ holder goes on. Real files, real rounds, a made-up network and clock.
 
 import asyncio
 import itertools
-from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
@@ -419,12 +418,13 @@ def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
 def test_large_copies_are_renewed_within_the_write_budget(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Copies that count as 1.25 MB each use up 4 GB a day if one is written every 27 s."""
-    written: list[SpareDisk] = []
+    """Copies that count as 1.25 MB each use up 4 GB a day if one is written every 27 s. Besides, a copy is renewed
+    when the training of its only holder has doubled."""
+    written: dict[int, list[int]] = {0: [], 1: [], 2: []}
     write = SpareDisk.write
 
     def noting(disk: SpareDisk, state: GlobalState) -> bool:
-        written.append(disk)
+        written[state.fragment].append(state.version)
         return write(disk, state)
 
     async def scenario() -> None:
@@ -435,7 +435,8 @@ def test_large_copies_are_renewed_within_the_write_budget(
     monkeypatch.setattr(SpareDisk, "size_bytes", lambda disk, fragment: 1_250_000)
     monkeypatch.setattr(WriteBudget, "for_spares", lambda now: WriteBudget(now, 4e9, early_bytes=0))
     play(scenario())
-    assert sorted(Counter(written).values()) == [3, 4], "one copy thrice, and two copies twice"
+    assert written[0] == written[1] == [0, 1, 2, 4, 8], "two copies on one disk have to wait for 54 s"
+    assert written[2] == [0, 1, 2, 4, 7]
 
 
 def test_copy_of_a_fragment_with_one_holder_never_lacks_most_of_its_training(make_run, keys, tmp_path, monkeypatch):
