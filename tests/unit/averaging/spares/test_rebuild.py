@@ -402,7 +402,9 @@ def test_only_one_left_waits_before_it_takes_the_lost_layers_itself(make_run, ke
         task = asyncio.create_task(again.averager.sync_all())
         await asyncio.sleep(3 * rebuild.LOST_AFTER_S)
         assert not task.done() and AWAITED in words(again)
-        task.cancel()
+        again.averager.last_holders.rebuilds = True
+        await asyncio.wait_for(task, 5 * rebuild.LOST_AFTER_S)
+        assert again.averager.rebuilt == [1]
 
     play(scenario())
 
