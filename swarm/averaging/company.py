@@ -164,9 +164,12 @@ class Company:
 
     def _is_level_with(self, status: Status) -> bool:
         """Whether work that this peer began now would count in that one's history. False while that peer is joining."""
+        return bool(status.held()) and not self._lacks_work_of(status)
+
+    def _lacks_work_of(self, status: Status) -> bool:
         tips = status.held()
         states = [state for state in self._averager.states() if state.fragment in tips]
-        return bool(tips) and not any(self._is_behind(state, tips[state.fragment]) for state in states)
+        return any(self._is_behind(state, tips[state.fragment]) for state in states)
 
     def _is_behind(self, state: GlobalState, tip: Tip) -> bool:
         """A peer that still has a vote must lack nothing, or its next round could undo the commits that it lacks."""
@@ -195,7 +198,9 @@ class Company:
         ]
         strangers = self.strangers_ahead = self._strangers_ahead(trainers)
         holders = {peer_id: needed[peer_id] for peer_id in self._later_holders(statuses) if peer_id in needed}
-        is_newest = not (absent or unready) or (self._has_met_trainer(statuses) and not holders)
+        # A peer without a vote may train before it has caught up. Together with it, this one could outvote a third.
+        is_behind = any(self._lacks_work_of(status) for peer_id, status in trainers.items() if peer_id in needed)
+        is_newest = not (absent or unready) or (self._has_met_trainer(statuses) and not (holders or is_behind))
         if (is_newest and not strangers) or self._rolls_back():
             self.release()
             return
