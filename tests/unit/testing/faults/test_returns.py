@@ -16,7 +16,14 @@ def problem_of(seed):
 
 
 @pytest.mark.parametrize(
-    "seed", [68, 164, 183, 48], ids=["two return long before the last", "a stranger has taken over", "a twin left later"]
+    "seed",
+    [68, 164, 183, 48],
+    ids=[
+        "two return long before the last",
+        "a stranger has taken over",
+        "a peer without a vote is behind",
+        "a twin left later",
+    ],
 )
 def test_invariants_hold(seed):
     assert not problem_of(seed), f"see it with: scripts/faults.py --returns --seed {seed}"
