@@ -91,7 +91,7 @@ def test_pages_without_their_links_show_numbers(browser, tmp_path):
         tab.goto(page.url.removesuffix("secret"))
         expect(tab.locator("#scores")).to_have_text("5.000held-out loss")
         expect(tab.locator("#newest")).to_contain_text("fragment 0")
-        expect(tab.locator("#now")).to_contain_text("25 % done Only numbers")
+        expect(tab.locator("#now")).to_contain_text("25 % done Only numbers", use_inner_text=True)
         assert not {"amber", "Diagnosis", "undefined", "Invite", "Pause"} & set(
             tab.locator("body").inner_text().split()
         )
