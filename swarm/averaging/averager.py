@@ -13,8 +13,8 @@ import torch
 
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.catch_up.departure import KeepHistory
+from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.latecomers import Latecomers
-from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import SwarmTokenCounter
 from swarm.averaging.commits import result_fetcher
@@ -39,6 +39,8 @@ from swarm.averaging.state.control import RATE_CUT, Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.errors import HomeError
+from swarm.events import Warning
 from swarm.host import operations
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.background_tasks import cancel_and_wait
@@ -127,7 +129,7 @@ class Averager:
             context,
             self._fragments,
             is_serving=lambda: self.is_serving,
-            spares=lambda: self.spares,  # the server of a result replaces them
+            spares=lambda: self.spares,
             latecomers=self._latecomers,
             backlog=sync.backlog,
         )
@@ -139,7 +141,7 @@ class Averager:
         for index, state in sorted(states.items()):
             is_valid = index not in invalid_starts
             fragment = self._fragments[index] = FragmentAverager(
-                context, index, layouts[index], state, parameters, on_commit=self._on_commit, start_is_valid=is_valid
+                context, index, layouts[index], state, parameters, on_applied=self._end_round, start_is_valid=is_valid
             )
             if index in commits:
                 fragment.applier.history.remember(commits[index], state.version, state.digest)
@@ -202,6 +204,13 @@ class Averager:
         if self._rebuilder is not None:
             self.last_holders.poll()
             self.context.spawn(self.last_holders.poll_forever())
+
+    def keep_all_copies(self, tokens: Mapping[int, int]) -> None:
+        """Copy every fragment, and not only the assigned ones. `tokens`: of the copies that this peer has already."""
+        assert self._spare_keeper is not None
+        self._spare_keeper.keeps_all = True
+        for index, count in tokens.items():
+            self._token_counter.on_released(index, count)
 
     def _renew_spares(self) -> None:
         """Thousands of dormant peers that followed commits for their spare copies would fill the lines of the seats."""
@@ -453,7 +462,7 @@ class Averager:
         """
         assert index not in self._fragments, f"fragment {index} is held already"
         fragment = self._fragments[index] = FragmentAverager(
-            self.context, index, layout, state, parameters, on_commit=self._on_commit, start_is_valid=trusted
+            self.context, index, layout, state, parameters, on_applied=self._end_round, start_is_valid=trusted
         )
         self._handlers.register()
         self._size_buffers()
@@ -488,7 +497,11 @@ class Averager:
         self.synchroniser.unsaved.pop(index, None)
         await self.synchroniser.discard_download(StateShape.of(fragment.ledger.state))
         if self.spares is not None and not self._tips_elsewhere(index):  # no other peer has it
-            await self.spares.write(fragment.ledger.state, fragment.applier.history)
+            try:
+                await self.spares.write(fragment.ledger.state, fragment.applier.history)
+            except HomeError as error:
+                text = f"no other peer holds fragment {index}, and its newest weights were not kept: {error.summary}"
+                self.context.emit(Warning(text))
         self._token_counter.on_released(index, fragment.ledger.state.tokens)
         self._refresh_counts()
         self._tell_all()
@@ -524,13 +537,43 @@ class Averager:
 
     # -- what happens -----------------------------------------------------------------------------------------------
 
-    def _on_commit(self, fragment: FragmentAverager, commit: Commit) -> None:
-        self.context.colleagues.on_commit(self.context.run, fragment.ledger.state)
-        self._latecomers.on_commit(fragment.index)
+    def _end_round(self, fragment: FragmentAverager, commit: Commit, base: GlobalState) -> None:
+        """End the rounds of a version and prepare the next, once `Applier._apply` has applied its commit to `base`."""
+        rounds, proposal, state = fragment.rounds, commit.proposal, fragment.ledger.state
+        fragment.pin_if_split(commit, base)
+        fragment.tidy_snapshots()
+
+        # Learn from the round before leaving it. The reducers of a replayed commit have dropped its inputs.
+        seconds = rounds.member.seconds_in(proposal.id)
+        rounds.last_round_s = seconds or 0.0
+        if seconds is not None:
+            rounds.member.stragglers.record_round(seconds)
+            if proposal.has_roster and proposal.opener != self.context.keypair.peer_id:
+                rounds.opener.deadlines.committed(seconds)  # a seat opens too few rounds to learn from its own
+            rounds.measure_absent(commit)
+            rounds.checker.check_random_part(commit)
+
+        # Leave it as an opener, a reducer and a member.
+        rounds.opener.missing = set()
+        rounds.opener.yield_to(proposal.id)
+        rounds.member.reducer.end_version(commit)
+        rounds.member.leave_version(commit)
+
+        # Update what all fragments share.
+        contributors = {one.peer_id: one.tokens for one in state.contributor_history}
+        self.context.colleagues.add_contributors(self.context.run, contributors)
+        self._latecomers.restart_served_count(fragment.index)
         has_company = len(commit.signers) > 1 and not self.synchroniser.backlog.behind()
-        self.common_versions.on_commit(self.states(), asyncio.get_running_loop().time(), has_company=has_company)
-        self._scheduler.on_commit(fragment, commit)
-        self.standby.on_commit(fragment.roster_watch, commit)
+        now = asyncio.get_running_loop().time()
+        self.common_versions.choose_due_states(self.states(), now, has_company=has_company)
+        self._scheduler.schedule_next_round(fragment, commit, now)
+
+        # Decide whether this peer goes on training: by the roster, or else by the members' speeds.
+        fragment.roster_watch.update_from_state(now, commit)
+        if fragment.roster_watch.view is None:
+            self.standby.surplus.measure_round([one.applier for one in self._ready()], commit)
+        if fragment.roster_watch.view is not None or self.standby.surplus.stands_by:
+            self.standby.poll()
 
     def _on_status(self, peer_id: str, status: Status) -> None:
         if not self.is_serving:

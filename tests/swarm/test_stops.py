@@ -12,7 +12,9 @@ import psutil
 import pytest
 
 from simulators import forked
+from swarm.host.store.transaction import numbered_folders
 from swarm.participant import base
+from swarm.store import garbage
 from swarm.train.loop import trainer
 from swarm.train.storage import autosave, checkpoint
 from swarm.train.storage.paused import PausedState
@@ -103,10 +105,10 @@ def test_a_peer_that_has_left_does_not_keep_saving_the_rounds_of_others(tmp_path
         peer = leaver.participant
         peer.start()
         peer.leave()
-        saved, tips = checkpoint.all_checkpoints(peer.entry.store.checkpoints), leaver.tips()
+        saved, tips = numbered_folders(peer.entry.store.checkpoints), leaver.tips()
         wait_until(lambda: leaver.tips() != tips, timeout_s=60, what="another round")
         leaver.close()
-        assert checkpoint.all_checkpoints(peer.entry.store.checkpoints) == saved
+        assert numbered_folders(peer.entry.store.checkpoints) == saved
 
 
 def test_a_peer_whose_daemon_has_ended_keeps_its_work_for_a_round_with_its_friend(tmp_path, monkeypatch):
@@ -168,7 +170,7 @@ def test_a_lone_peer_does_not_train_what_it_cannot_save(tmp_path, monkeypatch):
             return any(event.kind == "activity" and "free some disk space" in event.text for event in lone.events)
 
         with monkeypatch.context() as patch:
-            patch.setattr(autosave.state_file, "free_bytes", lambda folder: -(10**12))
+            patch.setattr(garbage, "free_bytes", lambda folder: -(10**12))
             peer.start()
             wait_until(waits, timeout_s=60, what="the pause")
             assert peer.averager.must_pause()

@@ -8,6 +8,9 @@
          <------------------------------------------------------ result bytes and their signed hash, to all members
     commit (signed) -------->  apply the outer step to the result bytes, which are here by now
 
+The columns are `Opener._attempt`, `Member._contribute` and `PartReducer`. The last line is `Applier._apply`, after
+which `Averager._end_round` prepares the next round.
+
 Without failures, a round takes four trips over the network. If a member stays silent or has died, the opener asks the
 reducers for a result of the others alone (`reduce`). A contribution is in a commit only if every reducer has its parts
 of it: so it is in exactly one round, or still in its peer's drift (I2). If a reducer fails, the opener tries again
@@ -19,7 +22,6 @@ for a few rounds (averaging/lead.py).
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, PartResult, RoundProposal
-from swarm.averaging.decisions import standing
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.round.part_checks import PartChecker
@@ -44,7 +46,7 @@ class FragmentRounds:
             usual_push_s=lambda: self.opener.deadlines.push_s(),
         )
         self.opener = Opener(context, applier, self.member)
-        self._checker = PartChecker(context, applier, self.member.reducer.trust)
+        self.checker = PartChecker(context, applier, self.member.reducer.trust)
         self._context = context
         self._me, self._min_round_s = context.keypair.peer_id, context.run.averaging.min_round_s
         self._known = applier.known
@@ -81,26 +83,11 @@ class FragmentRounds:
             # this peer has seen their work, and may miss the commit that would make them its first colleagues
             kept = result.kept or [100] * len(contributors)
             used = {proposal.members[m]: tokens for (m, tokens), share in zip(contributors, kept, strict=True) if share}
-            self._context.colleagues.add(sorted(standing.substantial(self._context.run, used)))
+            self._context.colleagues.add_contributors(self._context.run, used)
 
-    def _measure_absent(self, commit: Commit) -> None:
+    def measure_absent(self, commit: Commit) -> None:
         """Find out whether members have missed this commit because of their lines, or this peer because of its own."""
         members = commit.proposal.members
         if self._me in commit.signers:
             members = [peer_id for peer_id in members if peer_id not in commit.signers]
         self._context.delays.measure(peer_id for peer_id in members if peer_id in self._known)
-
-    def on_commit(self, commit: Commit) -> None:
-        """A commit was applied: end the rounds of its version."""
-        proposal = commit.proposal
-        seconds = self.member.seconds_in(proposal.id)
-        self.last_round_s = seconds or 0.0
-        if seconds is not None:
-            self.member.stragglers.record_round(seconds)
-            if proposal.has_roster and proposal.opener != self._me:  # a seat opens too few rounds to learn from its own
-                self.opener.deadlines.committed(seconds)
-            self._measure_absent(commit)
-            self._checker.on_commit(commit)  # the reducers of a replayed commit have dropped its inputs
-        self.opener.missing = set()
-        self.opener.yield_to(proposal.id)
-        self.member.on_commit(commit)

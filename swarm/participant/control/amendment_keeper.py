@@ -3,13 +3,14 @@
 import asyncio
 import math
 
-from swarm.averaging.averager import Averager
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import NO_CHANGES, SAME_SCHEDULE, Amendment
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
 from swarm.host.store.run_store import RunStore
-from swarm.train.storage import checkpoint
+from swarm.store.models import Wanted, model_at
 from swarm.train.storage.amendment_file import kept_states, load_amendment, save_if_newer
+from swarm.train.storage.state_file import StateReader
 
 LOAD_AGAIN_S = 10.0
 
@@ -17,10 +18,10 @@ LOAD_AGAIN_S = 10.0
 class AmendmentKeeper:
     """On the network's event loop."""
 
-    def __init__(self, store: RunStore, averager: Averager) -> None:
+    def __init__(self, store: RunStore, view: RunView) -> None:
         self._store = store
-        self._averager = averager
-        self._context = averager.context
+        self._view = view
+        self._context = view.context
         self._announced = NO_CHANGES
         self._problem = ""
         self._reported_rollback = 0
@@ -32,7 +33,7 @@ class AmendmentKeeper:
         try:
             stored = await asyncio.to_thread(load_amendment, self._store)
             if stored is not None:
-                self._averager.amendment_exchange.take(stored)
+                self._view.amendment_exchange.take(stored)
             newest = known.newest
             if newest is not None and newest.changes != self._announced:
                 if (change := newest.changes.describe(self._announced)) != SAME_SCHEDULE or not newest.texts:
@@ -52,7 +53,7 @@ class AmendmentKeeper:
 
         They are needed again if this peer moves to a history that was not rolled back, as after a partition."""
         run, known = self._context.run, self._context.amendments
-        wanted = [state for state in self._averager.states() if known.missing_digest(state)]
+        wanted = [state for state in self._view.states() if known.missing_digest(state)]
         if not wanted or (now := asyncio.get_running_loop().time()) < self._load_at:
             return
         self._load_at = now + LOAD_AGAIN_S
@@ -61,15 +62,10 @@ class AmendmentKeeper:
             if (path := paths.get(amendment.rollback_digests[state.fragment])) is None:
                 self._report_missing(amendment)
                 continue
-            saved = await asyncio.to_thread(
-                checkpoint.load,
-                path,
-                numels={state.fragment: state.weights.numel()},
-                num_fragments=run.fragments,
-                num_buffers=len(state.buffers),
-                store=self._context.states,
-            )
-            known.earlier_states |= {one.fragment: one for one in saved.states}
+            reader = StateReader({state.fragment: state.weights.numel()}, len(state.buffers), self._context.states)
+            only = Wanted(run.fragments, [state.fragment], verify=reader.read)
+            model = await asyncio.to_thread(model_at, self._store, path, only)
+            known.earlier_states |= {one.fragment: one for one in reader.states(model)}
 
     def _report_missing(self, amendment: Amendment) -> None:
         access = self._context.run.access

@@ -37,12 +37,12 @@ class Trainer(TrainingMeter):
 
 class Links:
     bytes_sent, bytes_received = 11, 22
-    answered_bytes = Counter(chunk=4, base=3, result=2)
+    answered_bytes = Counter(chunk=4, manifest=3, result=2)
 
 
 def told(trainer: Any, *others: Status, data_parallel: Any = None) -> Any:
     network = SimpleNamespace(endpoint=Links())
-    node: Any = SimpleNamespace(trainer=trainer, averager=None, network=network, swarm_tokens=lambda: 9)
+    node: Any = SimpleNamespace(trainer=trainer, averager=None, run_view=None, network=network, swarm_tokens=lambda: 9)
     return report.progress_event(node, others, data_parallel)
 
 

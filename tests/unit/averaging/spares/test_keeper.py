@@ -4,7 +4,6 @@ holder goes on. Real files, real rounds, a made-up network and clock.
 
 import asyncio
 import itertools
-from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
@@ -20,8 +19,10 @@ from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.events import Warning
 from swarm.host.hardware.write_budget import WriteBudget
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
+from swarm.store.references import spare_state
 from swarm.train.storage.spare_disk import SpareDisk
 from tests.unit.averaging.partial import LAYOUTS, alive, check_truth, fragment_of, make_world, tip_in, until
 from tests.unit.averaging.test_changing_fragments import add, remove
@@ -41,7 +42,10 @@ def small_pieces(no_threads: None, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def make_disk(folder: Path, room_bytes: int = AMPLE) -> SpareDisk:
     return SpareDisk(
-        folder, room_bytes=room_bytes, numels={i: layout.numel for i, layout in enumerate(LAYOUTS)}, num_buffers=1
+        RunStore(folder),
+        room_bytes=room_bytes,
+        numels={i: layout.numel for i, layout in enumerate(LAYOUTS)},
+        num_buffers=1,
     )
 
 
@@ -351,7 +355,7 @@ def test_a_full_disk_for_one_makes_room_for_what_has_fewer_copies(
         world, peers = make_spared(make_run, keys, tmp_path, ((0,), (0,), (0,), (1,)), rooms=[0, 0, 0, 0], seed=10)
         await asyncio.sleep(30)
         keeper = make_peer(world, keys[5], (2,), tmp_path, size)
-        assert copies(keeper)._store.write(peers[0].averager.states()[0])
+        copies(keeper)._store.write(peers[0].averager.states()[0])
         keeper.start()
         await until(lambda: list(spared(world, 1)) == [keeper.id])
         assert list(spared(world, 0)) == []
@@ -368,7 +372,7 @@ def test_a_damaged_copy_is_neither_served_nor_kept_and_is_made_anew(
         keeper = world.peers[next(iter(spared(world, 1)))]
         store = copies(keeper)._store
         assert isinstance(store, SpareDisk)
-        path = store._path(1)
+        path = spare_state(store._store, 1).path
         data = bytearray(path.read_bytes())
         data[-9] ^= 1
         path.write_bytes(bytes(data))
@@ -415,17 +419,40 @@ def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
     play(scenario())
 
 
+def test_the_last_holder_says_so_if_it_cannot_keep_a_fragment(
+    make_run: MakeRun, keys: list[Keypair], tmp_path: Path
+) -> None:
+    async def scenario() -> None:
+        _, peers = make_spared(make_run, keys, tmp_path, ((0, 1), (2,)), rooms=[0, 0], seed=13)
+        await asyncio.sleep(5)
+        await remove(peers[0], 1)
+        assert "no other peer holds fragment 1, and its newest weights were not kept" in warnings(peers[0])
+
+    play(scenario())
+
+
+def test_a_copy_that_cannot_be_written_is_a_warning(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
+    async def scenario() -> None:
+        (tmp_path / "file").touch()
+        _, peers = make_spared(make_run, keys, tmp_path / "file", ((0, 1), (2,)), seed=13)
+        await until(lambda: "was not written; training continues" in warnings(peers[1]))
+        assert copies(peers[1]).announced() == []
+
+    play(scenario())
+
+
 @pytest.mark.slow
 def test_large_copies_are_renewed_within_the_write_budget(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Copies that count as 1.25 MB each use up 4 GB a day if one is written every 27 s."""
-    written: list[SpareDisk] = []
+    """Copies that count as 1.25 MB each use up 4 GB a day if one is written every 27 s. Besides, a copy is renewed
+    when the training of its only holder has doubled."""
+    written: dict[int, list[int]] = {0: [], 1: [], 2: []}
     write = SpareDisk.write
 
-    def noting(disk: SpareDisk, state: GlobalState) -> bool:
-        written.append(disk)
-        return write(disk, state)
+    def noting(disk: SpareDisk, state: GlobalState) -> None:
+        written[state.fragment].append(state.version)
+        write(disk, state)
 
     async def scenario() -> None:
         make_spared(make_run, keys, tmp_path, stages=((0, 1), (2,)), seed=1)
@@ -435,7 +462,8 @@ def test_large_copies_are_renewed_within_the_write_budget(
     monkeypatch.setattr(SpareDisk, "size_bytes", lambda disk, fragment: 1_250_000)
     monkeypatch.setattr(WriteBudget, "for_spares", lambda now: WriteBudget(now, 4e9, early_bytes=0))
     play(scenario())
-    assert sorted(Counter(written).values()) == [3, 4], "one copy thrice, and two copies twice"
+    assert written[0] == written[1] == [0, 1, 2, 4, 8], "two copies on one disk have to wait for 54 s"
+    assert written[2] == [0, 1, 2, 4, 7]
 
 
 def test_copy_of_a_fragment_with_one_holder_never_lacks_most_of_its_training(make_run, keys, tmp_path, monkeypatch):

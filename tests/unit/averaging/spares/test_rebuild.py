@@ -309,7 +309,7 @@ def test_a_copy_on_anybody_s_disk_is_better_than_a_rebuilt_state(
         await peers[1].kill()
         disk = make_disk(tmp_path)
         disk._numels = {index: layout.numel for index, layout in enumerate(LAYOUTS)}
-        assert disk.write(state)
+        disk.write(state)
         keeper = joining(world, keys[3], (0,), spare_store=disk)
         await keeper.averager.sync_all()
         keeper.start()
@@ -402,7 +402,9 @@ def test_only_one_left_waits_before_it_takes_the_lost_layers_itself(make_run, ke
         task = asyncio.create_task(again.averager.sync_all())
         await asyncio.sleep(3 * rebuild.LOST_AFTER_S)
         assert not task.done() and AWAITED in words(again)
-        task.cancel()
+        again.averager.last_holders.rebuilds = True
+        await asyncio.wait_for(task, 5 * rebuild.LOST_AFTER_S)
+        assert again.averager.rebuilt == [1]
 
     play(scenario())
 
@@ -464,7 +466,7 @@ def test_copy_that_lacks_nearly_all_training_does_not_end_the_wait(make_run, key
         await until(lambda: copy == "initial" or peers[1].tip_of(1)[0])
         disk = make_disk(tmp_path)
         disk._numels = {index: layout.numel for index, layout in enumerate(LAYOUTS)}
-        assert disk.write(peers[1].averager.states()[0])
+        disk.write(peers[1].averager.states()[0])
         await asyncio.sleep(60)
         await peers[1].kill()
         await settled(peers)
