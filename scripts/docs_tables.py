@@ -116,17 +116,25 @@ def run_file_page() -> Iterator[str]:
 def commands_page() -> Iterator[str]:
     yield "# Commands"
     yield "`swarm COMMAND --help` shows the same options, with examples."
+    of_start = set(_option_rows(command_module("start").make_parser()._actions))
     for command, summary in COMMANDS.items():
         parser = make_peer_parser() if command == "peer" else command_module(command).make_parser()
         yield f"## swarm {command}"
         yield " ".join(filter(None, [f"{_prose(summary)}.", parser.epilog]))
-        # only `swarm peer` has enough options to need its groups
-        groups = [(one.title, one._group_actions) for one in parser._action_groups[2:]] if command == "peer" else []
-        for title, actions in groups or [(None, parser._actions)]:
-            if title:
-                yield f"### {_prose(title)}"
-            shown = [one for one in actions if one.dest != "help" and one.help != argparse.SUPPRESS]
-            yield _table(("option", "meaning"), [(f"`{_usage(one)}`", _prose(one.help or "")) for one in shown])
+        if command != "peer":
+            yield _table(("option", "meaning"), _option_rows(parser._actions))
+            continue
+        for group in parser._action_groups[2:]:  # only `swarm peer` has enough options to need its groups
+            yield f"### {_prose(group.title or '')}"
+            rows = _option_rows(group._group_actions)
+            yield _table(("option", "meaning"), [row for row in rows if row not in of_start])
+            if repeated := [usage for usage, meaning in rows if (usage, meaning) in of_start]:
+                yield f"As for [`swarm start`](#swarm-start): {', '.join(repeated)}."
+
+
+def _option_rows(actions: Iterable[argparse.Action]) -> list[tuple[str, str]]:
+    shown = [one for one in actions if one.dest != "help" and one.help != argparse.SUPPRESS]
+    return [(f"`{_usage(one)}`", _prose(one.help or "")) for one in shown]
 
 
 def _usage(action: argparse.Action) -> str:

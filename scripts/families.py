@@ -365,33 +365,36 @@ def page(results: dict[str, Any]) -> str:
     """The page of the manual."""
     failed = {name: trials.split() for name, trials in sorted(results["failed"].items())}
     listed = [name for name, trials in failed.items() if not {UNTRIED, "full"} & set(trials)]
-    families_of = {
-        model: (values["model_type"], values.get("text_config", values)["model_type"])
+    family_of = {
+        model: values["model_type"]
         for model, values in published_configs.PUBLISHED.items()
         if model in results["published"]
     }
 
-    def row(name: str) -> str:
+    def outcome(name: str) -> str:
         is_packed = results["support"][name] == "packed" and name not in PUBLISHED
         cells = {trial: "no" if trial in failed[name] else "yes" for trial in TRIALS}
         if cells["chats"] == "yes" and not is_packed:
             cells["chats"] = "unpacked"
-        models = ", ".join(model for model, types in families_of.items() if name in types)
-        return f"| `{name}` | {' | '.join(cells.values())} | {'yes' if is_packed else 'no'} | {models} |"
+        return " | ".join([*cells.values(), "yes" if is_packed else "no"])
 
     def published_row(model: str) -> str:
         cells = ("no" if trial in results["published"][model].split() else "yes" for trial in PUBLISHED_TRIALS)
         trained = "all weights" if model in published_configs.TRAINED_IN_FULL else "LoRA"
-        return f"| {model} | `{families_of[model][0]}` | {' | '.join(cells)} | {trained} |"
+        return f"| {model} | `{family_of[model]}` | {' | '.join(cells)} | {trained} |"
 
     def named(trial: str) -> str:
         return ", ".join(f"`{name}`" for name, trials in failed.items() if trial in trials) or "none"
 
-    rows, complete = "\n".join(map(row, listed)), sum(not failed[name] for name in listed)
-    published_rows = "\n".join(map(published_row, families_of))
+    by_outcome: dict[str, list[str]] = {}
+    for name in listed:
+        by_outcome.setdefault(outcome(name), []).append(f"`{name}`")
+    rows = "\n".join(f"| {', '.join(by_outcome[cells])} | {cells} |" for cells in sorted(by_outcome, reverse=True))
+    complete = sum(not failed[name] for name in listed)
+    published_rows = "\n".join(map(published_row, family_of))
     return f"""# Model families
 
-`scripts/families.py` writes this page.
+Look up your model by the `model_type` in its `config.json`. `scripts/families.py` writes this page.
 
 ## Published configs
 
@@ -423,14 +426,13 @@ The script tries the {len(failed)} causal language models of transformers \
 | stages | Two stages, each read by itself, give the logits and the loss of the whole model |
 | export | A peer without the model's folder exports the untrained run, with the logits and all values of its base |
 | prefixes | The tokens of a prompt can see each other, which the objectives `prefix`, `ul2` and `ul2r` need |
-| published | The configs of this family that were tried above, with real peers |
 
 A config can need more than its family's tiny one. With convolutional or linear-attention layers, or with a sliding
 window shorter than a row, texts are unpacked and prefixes are refused. So each new run begins with a
 [trial step](../run-config.md#pretrained-models-and-lora) of its own architecture.
 
-| `model_type` | full | LoRA | chats | stages | export | prefixes | published |
-|---|---|---|---|---|---|---|---|
+| `model_type` | full | LoRA | chats | stages | export | prefixes |
+|---|---|---|---|---|---|---|
 {rows}
 
 These fail the trial of full training: {named("full")}.

@@ -118,9 +118,11 @@ def test_every_page_that_the_code_names_exists():
     assert {link for link in named if not leads_somewhere(link, README)} == set()
 
 
-def test_the_readme_links_to_every_page():
-    linked = {ROOT / link.partition("#")[0] for link in LINK.findall(TEXTS[README])}
-    assert set(ROOT.glob("docs/**/*.md")) - linked == set()
+def test_the_index_links_to_every_page():
+    index = ROOT / "docs" / "README.md"
+    linked = {index.parent / link.partition("#")[0] for link in LINK.findall(TEXTS[index])}
+    assert set(ROOT.glob("docs/**/*.md")) - linked == {index}
+    assert "docs/README.md" in LINK.findall(TEXTS[README])
 
 
 def test_the_fine_tune_of_the_readme_is_that_of_the_tutorial():
@@ -129,16 +131,22 @@ def test_the_fine_tune_of_the_readme_is_that_of_the_tutorial():
     def lines(page):
         return {line for kind in ("sh", "bash") for text in blocks(kind, [page]) for line in text.splitlines()}
 
-    example = BLOCK.search(TEXTS[README].partition("## Fine-tune with friends")[2])[2]
-    commands = set(example.replace("scripts/start", "swarm start").splitlines())
+    example = BLOCK.search(TEXTS[README].partition("## Fine-tune with a friend")[2])[2]
+    commands = set(example.splitlines())
     assert commands and commands <= lines(ROOT / "docs" / "getting-started.md")
 
 
 def test_the_first_screen_of_the_readme_describes_the_system_and_has_two_commands():
     first_screen = "\n".join(TEXTS[README].splitlines()[:24])
     assert all(term in first_screen for term in ("DHT", "pipeline stages", "all-reduce"))
-    _, (_, commands) = BLOCK.findall(first_screen)
+    assert max(map(len, first_screen.splitlines())) <= 80 and "pip install" in first_screen
+    [(_, commands)] = BLOCK.findall(first_screen)
     assert shlex.split(commands, comments=True) == ["scripts/quickstart", "scripts/test"]
+
+
+def test_the_loop_of_the_readme_is_that_of_the_manual():
+    [loop] = blocks("python", [README])
+    assert loop in blocks("python", [ROOT / "docs" / "own-loop.md"])[0]
 
 
 def test_the_api_page_shows_the_example_that_is_tested():
