@@ -127,9 +127,10 @@ def commands_page() -> Iterator[str]:
         for group in parser._action_groups[2:]:  # only `swarm peer` has enough options to need its groups
             yield f"### {_prose(group.title or '')}"
             rows = _option_rows(group._group_actions)
-            yield _table(("option", "meaning"), [row for row in rows if row not in of_start])
-            if repeated := [usage for usage, meaning in rows if (usage, meaning) in of_start]:
-                yield f"As for [`swarm start`](#swarm-start): {', '.join(repeated)}."
+            repeated = [row for row in rows if row in of_start and "--model" in (group.title or "")]
+            yield _table(("option", "meaning"), [row for row in rows if row not in repeated])
+            if repeated:
+                yield f"[`swarm start`](#swarm-start) describes the others: {', '.join(row[0] for row in repeated)}."
 
 
 def _option_rows(actions: Iterable[argparse.Action]) -> list[tuple[str, str]]:
