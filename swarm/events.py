@@ -246,7 +246,7 @@ class Validation(Event):
 
 @dataclass(frozen=True)
 class MemberScore(Event):
-    """At the owner of a private run: a member's newest validation on that member's own text."""
+    """A member's newest validation on that member's own text. Only the owner of a private run gets it."""
 
     kind: ClassVar[str] = "member_score"
     peer_id: str

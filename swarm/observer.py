@@ -76,7 +76,12 @@ class SwarmSize:
 
 
 class Observer:
-    """Connected to a swarm from construction to `close`; a context manager."""
+    """Reads a live swarm without training. It is a context manager, and is connected from construction to `close`.
+
+    `home`: folder of a peer whose ticket or key lets the observer in, if the addresses have no key.
+
+    The constructor raises ConfigError (no address), JoinError (no answer, no run, several runs, not invited) and
+    NetworkError."""
 
     def __init__(
         self,
@@ -86,9 +91,6 @@ class Observer:
         join_timeout_s: float = 20.0,
         home: Path | None = None,
     ) -> None:
-        """`home`: folder of a peer whose ticket or key lets the observer in, if the addresses have no key.
-
-        Raises ConfigError (no address), JoinError (no answer, no run, several runs, not invited) and NetworkError."""
         key, initial_peers = key_in(initial_peers), list(map(without_key, initial_peers))
         self._initial: defaultdict[str, list[str]] = defaultdict(list)
         for maddr in initial_peers:
@@ -127,7 +129,8 @@ class Observer:
 
     @property
     def network(self) -> Network:
-        """For requests other than statuses and states, as swarm/inference/swarm_model.py makes them."""
+        """The observer's network, for requests other than statuses and states, as swarm/inference/swarm_model.py makes
+        them."""
         return self._network
 
     # -- who is there -----------------------------------------------------------------------------------------------

@@ -26,7 +26,8 @@ _NUMBER = re.compile(r"\s*([0-9][0-9_]*(?:\.[0-9]+)?(?:[eE][+]?[0-9]{1,2})?)\s*(
 
 
 def parse_bytes(text: str) -> int:
-    """ "6GB" -> 6000000000, "512 MiB" -> 536870912, "100" -> 100. Raises ValueError with the known units."""
+    """Parse a size. "6GB" -> 6000000000, "512 MiB" -> 536870912, "100" -> 100. Raises ValueError with the known
+    units."""
     return _parse(text, _BYTE_UNITS, what="a size", example="6GB or 512MiB")
 
 
@@ -42,13 +43,14 @@ def parse_rate(text: str) -> int:
 
 
 def parse_count(text: str) -> int:
-    """ "20M" -> 20000000, "1.5k" -> 1500, "-3" -> -3 (the caller decides whether a negative count makes sense)."""
+    """Parse a count. "20M" -> 20000000, "1.5k" -> 1500, "-3" -> -3 (the caller decides whether a negative count makes
+    sense)."""
     sign = -1 if text.strip().startswith("-") else 1
     return sign * _parse(text.strip().removeprefix("-"), _COUNT_UNITS, what="a count", example="500000 or 20M")
 
 
 def parse_number(text: str) -> float:
-    """ "2e-4" -> 0.0002. Raises ValueError."""
+    """Parse a number. "2e-4" -> 0.0002. Raises ValueError."""
     try:
         return float(text)
     except ValueError:
@@ -62,7 +64,8 @@ def parse_duration(text: str) -> float:
 
 
 def parse_quantity(value: object, units: Mapping[str, float], *, example: str) -> float:
-    """ "100mbit" -> 1e8 with RATE_UNITS, "20ms" -> 0.02 with TIME_UNITS; 0 needs no unit. Raises ValueError."""
+    """Parse a number with a unit. "100mbit" -> 1e8 with RATE_UNITS, "20ms" -> 0.02 with TIME_UNITS; 0 needs no unit.
+    Raises ValueError."""
     match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) ?([a-z%]*)", str(value).strip().lower())
     number = float(match[1]) if match else math.nan
     if match and match[2] in units:
@@ -73,17 +76,17 @@ def parse_quantity(value: object, units: Mapping[str, float], *, example: str) -
 
 
 def format_bytes(num_bytes: float) -> str:
-    """1234567 -> "1.2 MB"."""
+    """Format a size. 1234567 -> "1.2 MB"."""
     return _scale(num_bytes, ["B", "kB", "MB", "GB", "TB", "PB"], space=" ")
 
 
 def format_count(count: float) -> str:
-    """8100 -> "8.1k", 1200000 -> "1.2M", 14 -> "14"."""
+    """Format a count. 8100 -> "8.1k", 1200000 -> "1.2M", 14 -> "14"."""
     return _scale(count, ["", "k", "M", "B", "T"], space="")
 
 
 def format_ratio(ratio: float) -> str:
-    """2.96 -> "3", 0.254 -> "0.25", 1432.1 -> "1,432"."""
+    """Format a ratio. 2.96 -> "3", 0.254 -> "0.25", 1432.1 -> "1,432"."""
     return f"{ratio:,.0f}" if ratio >= 10 else f"{float(f'{ratio:.2g}'):f}".rstrip("0").rstrip(".")
 
 
@@ -93,7 +96,7 @@ def format_share(share: float, rows: int) -> str:
 
 
 def format_seconds(seconds: float) -> str:
-    """70 -> "1:10", 3670 -> "1:01:10"; "?" for an unknown time."""
+    """Format a duration. 70 -> "1:10", 3670 -> "1:01:10"; "?" for an unknown time."""
     if not math.isfinite(seconds):
         return "?"
     sign, rest = ("-" if seconds <= -0.5 else ""), round(abs(seconds))
@@ -116,7 +119,7 @@ def format_layers(blocks: Iterable[int]) -> str:
 
 
 def format_ranges(noun: str, numbers: Iterable[int]) -> str:
-    """("row", [2, 3, 6]) -> "rows 2-3, 6"."""
+    """Format numbers as ranges. ("row", [2, 3, 6]) -> "rows 2-3, 6"."""
     unique = set(numbers)
     if not unique:
         return f"no {noun}s"
@@ -127,7 +130,8 @@ def format_ranges(noun: str, numbers: Iterable[int]) -> str:
 
 
 def format_names(names: Iterable[str], *, most: int = 3) -> str:
-    """["bob", "ada"] -> "ada and bob". Other peers choose their names, so these are made `printable`."""
+    """Join names in a list. ["bob", "ada"] -> "ada and bob". Other peers choose their names, so these are made
+    `printable`."""
     shown = sorted(printable(name) or "a peer" for name in names)
     if len(shown) > most:
         shown[most:] = [f"{len(shown) - most:,} more"]
@@ -135,7 +139,7 @@ def format_names(names: Iterable[str], *, most: int = 3) -> str:
 
 
 def printable(text: str, *, max_chars: int = 500) -> str:
-    """`text` on one line, safe to show in a terminal.
+    """Put `text` on one line, and make it safe to show in a terminal.
 
     Names and warnings are chosen by other peers, and an escape sequence in them could change the user's screen or
     clipboard.

@@ -46,11 +46,11 @@ class TrainerCallback(transformers.TrainerCallback):
 
     @property
     def digest(self) -> str:
-        """As `swarm.Optimizer.digest`."""
+        """SHA-256 of the swarm's newest weights, as `swarm.Optimizer.digest`."""
         return self._started().digest
 
     def invite(self, uses: int = 1) -> str:
-        """As `swarm.Optimizer.invite`."""
+        """Return an invitation for `uses` people, as `swarm.Optimizer.invite` does."""
         return self._started().invite(uses)
 
     def on_train_begin(

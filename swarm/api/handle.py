@@ -74,10 +74,11 @@ class ProgressBar:
 class PeerHandle:
     """A peer that this program has started. As a context manager, it finishes the peer on exit.
 
-    `export`, `model` and `tokenizer` also work after the peer has ended. Methods raise `SwarmError`."""
+    `export`, `model` and `tokenizer` also work after the peer has ended. Methods raise `SwarmError`.
+
+    To get one, call `swarm.start` or `swarm.join`."""
 
     def __init__(self, process: PeerProcess, *, progress: bool = True) -> None:
-        """Use `swarm.start` or `swarm.join`."""
         self._process, self._shows_progress, self._next_shown = process, progress, 0
         self._is_complete = False
         self._tokenizer: PreTrainedTokenizerBase | None = None

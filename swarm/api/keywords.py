@@ -101,7 +101,7 @@ def lora_arguments(lora: Any) -> list[str]:
 
 
 def in_python_terms(error: ConfigError) -> ConfigError:
-    """The same error with keyword arguments in place of options."""
+    """A copy of the error that names keyword arguments in place of options."""
 
     def translated(text: str) -> str:
         text = text.replace("see swarm peer --help", "see help(swarm.start)").removeprefix("argument ")

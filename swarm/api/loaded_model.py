@@ -16,8 +16,8 @@ _READ_BYTES = 2**24
 
 
 def store_model(model: Any, tokenizer: Any, home: str) -> Path:
-    """The folder is named by its content, so the same weights resume the same run. `tokenizer`: by default the one from
-    where the model was loaded. Raises ConfigError and HomeError."""
+    """Save a loaded model in the home folder. The folder is named by its content, so the same weights resume the same
+    run. `tokenizer`: by default the one from where the model was loaded. Raises ConfigError and HomeError."""
     _check_model(model)
     origin = str(model.name_or_path)
     tokenizer = _tokenizer_of(origin) if tokenizer is None else tokenizer

@@ -38,7 +38,8 @@ _EVENT_TYPES = {cls.kind: cls for cls in vars(events).values() if isinstance(cls
 
 
 class PeerProcess:
-    """Thread-safe. The peer finishes cleanly when this program ends, even if it is killed."""
+    """Runs a peer in a child process, and collects its events. Thread-safe. The peer finishes cleanly when this program
+    ends, even if it is killed."""
 
     def __init__(self, config: PeerConfig) -> None:
         self.home = Path(config.home).expanduser().absolute()

@@ -70,10 +70,11 @@ class Averager:
         blocks_at: Callable[[], str] | None = None,
         open_start: OpenStart | None = None,
     ) -> None:
-        """`layouts` has all fragments of the run and `states` those held, by index; `parameters` are their working
-        weights, by the names in the layouts. `commits`: what the method of that name returned before a restart.
-        `invalid_starts`: fragments whose state is not the run's, and must be downloaded first. `spare_store` keeps
-        copies of the other fragments. Lost fragments are rebuilt if `specs` and `blocks_at` are given (`Rebuilder`)."""
+        """Prepare the rounds of the held fragments. `layouts` has all fragments of the run and `states` those held, by
+        index; `parameters` are their working weights, by the names in the layouts. `commits`: what the method of that
+        name returned before a restart. `invalid_starts`: fragments whose state is not the run's, and must be downloaded
+        first. `spare_store` keeps copies of the other fragments. Lost fragments are rebuilt if `specs` and `blocks_at`
+        are given (`Rebuilder`)."""
         self.context = context
         self.leaving = False
         self.is_serving = False
@@ -186,7 +187,8 @@ class Averager:
             await applier.adopt(copy)
 
     def can_add(self, index: int) -> bool:
-        """False if this peer would take the fragment from none of its holders, or if the swarm waits for one."""
+        """Whether this peer can begin to hold the fragment. False if this peer would take the fragment from none of its
+        holders, or if the swarm waits for one."""
         is_refused = self._tips_elsewhere(index) and self.synchroniser.sources.has_only_unknown_holders(index)
         return not is_refused and index not in self.last_holders.awaited
 
@@ -305,7 +307,8 @@ class Averager:
         return max(self._token_counter.swarm_tokens(own), self.standby.tokens)  # waiting neighbours have old states
 
     def may_train(self) -> bool:
-        """False while the run has no seat for this peer, or while it waits for its `awaited_state`."""
+        """Whether this peer may train. False while the run has no seat for this peer, or while it waits for its
+        `awaited_state`."""
         return self.standby.duty == "training" and not self.awaited_state()
 
     def awaited_state(self) -> str:

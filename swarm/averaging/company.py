@@ -42,10 +42,11 @@ class CompanyRecord:
 
 
 class Company:
-    """For one peer, on the network's event loop."""
+    """Tracks the peers that could go on without this one. It runs on the network's event loop.
+
+    Create it once the averager has its states, and before it starts."""
 
     def __init__(self, averager: Averager, record: CompanyRecord, is_removed: Callable[[str], bool]) -> None:
-        """Create it once the averager has its states, and before it starts."""
         self._averager = averager
         self._context = averager.context
         self._me = self._context.keypair.peer_id
@@ -78,7 +79,7 @@ class Company:
         return CompanyRecord(dict(list(peers.items())[:MAX_COMPANY]), self.missed)
 
     def further_peers(self, saved_versions: Mapping[int, int]) -> Names:
-        """Those that have left with later versions than these, or may make one in their last round."""
+        """The peers that have left with later versions than these, or may make one in their last round."""
         further: Names = {}
         for peer_id, status in self._last_to_leave.items():
             last_rounds = 1 if peer_id in self._finishing else 0
@@ -103,7 +104,7 @@ class Company:
     def poll(
         self, now: float, *, is_leaving: bool = False, is_cut_off: bool = False, has_mailbox: bool = False
     ) -> None:
-        """Call it several times a second, with a clock that goes on during sleep.
+        """Update the company from the statuses. Call it several times a second, with a clock that goes on during sleep.
 
         `is_leaving` is as in this peer's status. `is_cut_off`: it cannot hear others, by a fault of its own.
         `has_mailbox`: the next start will learn from a mailbox who has trained last."""

@@ -73,7 +73,7 @@ class Follower:
             task.add_done_callback(lambda done: following.discard(is_known))
 
     async def follow_or_exclude(self, fragment: FragmentAverager, peer_id: str) -> None:
-        """A peer answered that it is not at the base of a round. Follow it, or do not invite it for a while."""
+        """Handle a peer's answer that it is not at the base of a round. Follow it, or do not invite it for a while."""
         state = fragment.ledger.state
         try:
             moved = await self._catch_up(fragment, peer_id) or await self._download_state(fragment, peer_id)

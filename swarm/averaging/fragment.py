@@ -54,7 +54,10 @@ TRANSITIONS = {
 
 
 class FragmentAverager:
-    """The ledger and rounds of one fragment at one peer. Its first stage is JOINING."""
+    """The ledger and rounds of one fragment at one peer. Its first stage is JOINING.
+
+    `parameters` are the working weights. `on_applied` gets each applied commit and its base. `start_is_valid` means
+    that `state` is the run's initial state or a committed version."""
 
     def __init__(
         self,
@@ -67,8 +70,6 @@ class FragmentAverager:
         on_applied: Callable[[FragmentAverager, Commit, GlobalState], None],
         start_is_valid: bool = True,
     ) -> None:
-        """`parameters` are the working weights. `on_applied` gets each applied commit and its base. `start_is_valid`
-        means that `state` is the run's initial state or a committed version."""
         averaging = context.run.averaging
         before_write = partial(context.before_write, index)
         work: Drift | GradientAccumulator
@@ -99,7 +100,7 @@ class FragmentAverager:
 
     @property
     def lifecycle(self) -> Lifecycle:
-        """Any thread may read it."""
+        """The fragment's place in its life cycle. Any thread may read it."""
         return self._lifecycle
 
     def enter(self, lifecycle: Lifecycle) -> None:

@@ -44,6 +44,11 @@ RESULTS = CallRate(1000.0, burst=1000)
 
 
 class RequestHandlers(Shelf):
+    """Answers other peers' requests to the averager.
+
+    `fragments` are those held, by their index in the run; they may change. `is_serving` returns whether this peer has
+    the swarm's state yet. `spares` are copies of other fragments; their states and commits are served as well."""
+
     def __init__(
         self,
         context: Context,
@@ -53,9 +58,6 @@ class RequestHandlers(Shelf):
         latecomers: Latecomers,
         backlog: Backlog,
     ) -> None:
-        """`fragments` are those held, by their index in the run; they may change. `is_serving` returns whether this
-        peer has the swarm's state yet. `spares` are copies of other fragments; their states and commits are served as
-        well."""
         super().__init__()
         (context.server or Server(context.endpoint)).share(STATE, self)
         self._context, self._fragments, self._is_serving, self._spares = context, fragments, is_serving, spares
@@ -64,7 +66,8 @@ class RequestHandlers(Shelf):
         self._introducing: asyncio.Task[None] | None = None
 
     def register(self) -> None:
-        """Call it again when a fragment was added: the largest one held bounds what others may send."""
+        """Register the handlers of all requests. Call it again when a fragment was added: the largest one held bounds
+        what others may send."""
         endpoint = self._context.endpoint
         numels = [fragment.applier.layout.numel for fragment in self._fragments.values()]
         largest = 4 * max(numels, default=0) + 1024

@@ -17,10 +17,11 @@ MEASURED_INTERVALS = 3
 
 
 class LeadLimit:
-    """Of one fragment. Times are seconds on the caller's clock."""
+    """Limits how far training runs ahead of the commits of one fragment. Times are seconds on the caller's clock.
+
+    `first_interval_s` is the assumed time between two commits until rounds with other peers are measured."""
 
     def __init__(self, first_interval_s: float, now: float) -> None:
-        """`first_interval_s` is the assumed time between two commits until rounds with other peers are measured."""
         self._first_interval_s = first_interval_s
         self._intervals_s = deque([first_interval_s], maxlen=MEASURED_INTERVALS)
         self._began_at = now
@@ -38,7 +39,8 @@ class LeadLimit:
         self._began_at = now
 
     def is_exceeded(self, pending_rounds: float, now: float) -> bool:
-        """`pending_rounds` is the uncommitted work, in rounds of the configured length."""
+        """Whether training should pause until the next commit. `pending_rounds` is the uncommitted work, in rounds of
+        the configured length."""
         limit_s = max(MIN_LEAD_S, MAX_LEAD_ROUNDS * max(self._intervals_s))
         return pending_rounds >= MAX_LEAD_ROUNDS and now - self._began_at > limit_s
 

@@ -37,7 +37,7 @@ class _Entry:
 
 
 class HolderProgress:
-    """Of one fragment. Times are seconds on the caller's clock.
+    """Estimates the uncommitted tokens of the other holders of one fragment. Times are seconds on the caller's clock.
 
     A peer that claims a billion tokens must not cause one round after the other. If it contributed little of what it
     claimed, and the rest alone would make a round due (`tokens_per_round`), only the amount that it contributed counts

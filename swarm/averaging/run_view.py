@@ -10,7 +10,7 @@ from swarm.network.wire.records import Tip
 
 
 class RunView(Protocol):
-    """`Averager` describes the methods."""
+    """What a participant shows of its run, during training and after it. `Averager` describes the methods."""
 
     context: Context
     amendment_exchange: AmendmentExchange

@@ -76,6 +76,11 @@ class _Schedule:
 
 
 class RoundScheduler:
+    """Opens the rounds that are due.
+
+    `fragments` are those held, by their index in the run; they may change. `is_leaving` says whether this peer has
+    permanently stopped training."""
+
     def __init__(
         self,
         context: Context,
@@ -85,8 +90,6 @@ class RoundScheduler:
         *,
         is_leaving: Callable[[], bool],
     ) -> None:
-        """`fragments` are those held, by their index in the run; they may change. `is_leaving` says whether this peer
-        has permanently stopped training."""
         self._context, self._fragments, self._follower, self._is_leaving = context, fragments, follower, is_leaving
         self._standby = standby
         self._lockstep = context.run.averaging.method.is_lockstep

@@ -23,8 +23,8 @@ def shortest_interval_s(upload_s: float, run_s: float) -> float:
 def daily_round_bytes(
     run: RunConfig, round_bytes: int, *, tokens_per_s: float, upload_bytes_per_s: float = USUAL_UPLOAD_BYTES_PER_S
 ) -> int:
-    """For each of `USUAL_PEERS` equal peers. `round_bytes` is the size of one contribution to each fragment. A speed of
-    0 is unknown, and gives the most that the uplink allows."""
+    """The bytes that each of `USUAL_PEERS` equal peers sends in a day. `round_bytes` is the size of one contribution to
+    each fragment. A speed of 0 is unknown, and gives the most that the uplink allows."""
     sent = uploaded_fragments(1 / USUAL_PEERS, USUAL_PEERS) * round_bytes
     if not sent:
         return 0
@@ -38,7 +38,8 @@ def daily_round_bytes(
 
 
 def total_round_bytes(run: RunConfig, round_bytes: int) -> int:
-    """As `daily_round_bytes`, but for all rounds that the run's tokens call for, so that no speed is needed."""
+    """The bytes that a peer sends in all rounds that the run's tokens call for. Unlike `daily_round_bytes`, it needs no
+    speed."""
     rounds = math.ceil(run.train.total_tokens / run.averaging.tokens_per_round)
     return round(rounds * uploaded_fragments(1 / USUAL_PEERS, USUAL_PEERS) * round_bytes)
 

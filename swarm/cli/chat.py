@@ -159,7 +159,8 @@ class AnswerPrinter:
         self._shown, self._file = 0, file
 
     def show(self, text: str, *, is_all: bool = False) -> None:
-        """`text`: the whole answer so far. A trailing incomplete character is held back."""
+        """Print the new part of an answer. `text`: the whole answer so far. A trailing incomplete character is held
+        back."""
         known = text if is_all else text.rstrip("\ufffd")
         new = known[self._shown :].expandtabs()
         self._shown = max(self._shown, len(known))

@@ -321,7 +321,7 @@ def _name(peer: LocalPeer) -> str:
 
 
 def progress(swarm: LocalSwarm, until: int, left_s: float) -> str:
-    """`left_s`: the time until the demo's deadline."""
+    """The line that shows the demo's progress. `left_s`: the time until the demo's deadline."""
     peers = swarm.running()
     now = progress_of(peers)
     tokens = max([now.tokens, *(peer.last("progress", "trained_tokens") for peer in peers)])

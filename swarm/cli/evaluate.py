@@ -51,7 +51,7 @@ EXAMPLES = 100
 
 
 def main(argv: Sequence[str] | None = None, *, labels: Sequence[str] | None = None) -> int:
-    """`labels` name the model of --compare and the target in the report."""
+    """The command `swarm evaluate`. `labels` name the model of --compare and the target in the report."""
     parser = make_parser()
     options = parser.parse_args(argv, argparse.Namespace(labels=labels))
     check_options(parser, options)
@@ -196,7 +196,7 @@ def measure_raft(
     report: Callable[[str, int, int], None],
     warn: Callable[[str], None],
 ) -> dict[str, Any]:
-    """Raises SwarmError."""
+    """Score the models on RAFT. Raises SwarmError."""
     require("datasets", "--raft")
     from swarm.evaluation.offline.raft_benchmark import OVERLAP
     from swarm.evaluation.offline.raft_benchmark_files import read_tasks
@@ -293,7 +293,8 @@ def choose_rows(
 def open_reward(
     asked: OpenedModel, options: argparse.Namespace, warn: Callable[[str], None]
 ) -> contextlib.AbstractContextManager[Reward | None]:
-    """That of --reward, or the run's if it is built in. Code runs only if the user names it. Raises SwarmError."""
+    """Open the reward of --reward, or the run's if it is built in. Code runs only if the user names it. Raises
+    SwarmError."""
     own = asked.run.all_phases()[0].reward if asked.run is not None else None
     name = options.reward or (own if own in BUILTIN_REWARDS else None)
     if own and name is None and (options.tasks or options.compare is not None):
@@ -308,7 +309,7 @@ def open_reward(
 def compare_models(
     rows: ChosenRows, options: argparse.Namespace, reward: Reward | None, report: Callable[[str, int, int], None]
 ) -> dict[str, Any]:
-    """Raises SwarmError."""
+    """Score the model beside the one of --compare. Raises SwarmError."""
     with open_compared(rows.model, options) as (other, names):
         card = rows.compare_with(
             other, reward, report, is_scored=options.tasks or reward is not None, is_original=not options.compare
@@ -340,7 +341,7 @@ def open_compared(asked: OpenedModel, options: argparse.Namespace) -> Iterator[t
 
 
 def write_answers(path: Path, answers: Sequence[dict[str, Any]]) -> None:
-    """Raises HomeError."""
+    """Write the answers as JSON Lines. Raises HomeError."""
     try:
         path.expanduser().write_text("".join(json.dumps(answer) + "\n" for answer in answers), encoding="utf-8")
     except OSError as error:

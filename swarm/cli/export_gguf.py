@@ -103,7 +103,7 @@ class GgufTargets:
         self._export.check_space(self._ollama)
 
     def write(self) -> dict[str, Any]:
-        """Returns the fields for --json."""
+        """Write the GGUF file, the Ollama model or both. Returns the fields for --json."""
         result: dict[str, Any] = {}
         self._export.check_space(self._ollama)  # again, since FOLDER may have been written meanwhile
         with self._export.written() as file:

@@ -55,13 +55,13 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def is_for_group(invitation: list[str]) -> bool:
-    """`invitation`: as options of `swarm peer`."""
+    """Whether an invitation is to a group. `invitation`: as options of `swarm peer`."""
     return GROUP_ID in map(run_of_ticket, invitation)
 
 
 def follow_group(invitation: list[str], options: list[str], *, once: bool = False) -> int:
-    """`invitation`: as options of `swarm peer`; empty to continue. `once`: take part in one run, and remember nothing.
-    Raises SwarmError."""
+    """Follow a group's owner, or leave the group. `invitation`: as options of `swarm peer`; empty to continue. `once`:
+    take part in one run, and remember nothing. Raises SwarmError."""
     if "--leave" in options:
         return _leave(parse_peer_config(_own_parser().parse_known_args(options)[1], os.environ, command="follow"))
     config, following = prepare(invitation, options, once=once)

@@ -83,7 +83,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def plan(options: argparse.Namespace) -> dict[str, Any]:
-    """All figures, as plain data. Raises ConfigError."""
+    """Compute all figures of the plan, as plain data. Raises ConfigError."""
     check_plan_options(options)
     machines, found = machines_of(options), topology_of(options)
     replicas = options.replicas or min(REPLICAS, len(found) if found and len(found) > 1 else REPLICAS)
@@ -178,7 +178,7 @@ def machine_with(gpu: str) -> MachineMemory:
 
 
 def flops_of(text: str) -> float:
-    """ "20T" -> 2e13. Raises ConfigError."""
+    """Parse a speed in FLOP/s. "20T" -> 2e13. Raises ConfigError."""
     try:
         return float(parse_count(text))
     except ValueError as error:
@@ -216,7 +216,8 @@ def with_known_shape(run: RunConfig) -> RunConfig:
 
 
 def parse_machine(text: str) -> MachineMemory:
-    """ "6GB+12GB" is GPU and main memory; "16GB" is the main memory of a machine without a GPU. Raises ConfigError."""
+    """Parse a value of --memory. "6GB+12GB" is GPU and main memory; "16GB" is the main memory of a machine without a
+    GPU. Raises ConfigError."""
     gpu, plus, main = text.rpartition("+")
     try:
         sizes = parse_bytes(gpu) if plus else 0, parse_bytes(main)

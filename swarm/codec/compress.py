@@ -37,7 +37,8 @@ def compress_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> byt
 
 
 def decompress_values(data: bytes, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
-    """fp32 [num_blocks * 256]. Raises BadMessage if `data` does not hold that many blocks or has impossible values."""
+    """Decompress a part. fp32 [num_blocks * 256]. Raises BadMessage if `data` does not hold that many blocks or has
+    impossible values."""
     return quantise.dequantise_values(from_wire(data, num_blocks, num_fine, bits), num_blocks, num_fine, bits)
 
 

@@ -117,8 +117,8 @@ def quantise_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> byt
 
 
 def check_encoded(data: bytes, num_blocks: int, num_fine: int, bits: int) -> None:
-    """Raises BadMessage if the size is wrong, if a scale is not finite or larger than the unit, or if an fp32 value is
-    not finite or too large. So all values are bounded."""
+    """Validate an encoded part. Raises BadMessage if the size is wrong, if a scale is not finite or larger than the
+    unit, or if an fp32 value is not finite or too large. So all values are bounded."""
     _check_size(data, num_blocks, num_fine, bits)
     if bits < 32:
         decode_scales(data, num_blocks)
@@ -215,11 +215,11 @@ class QuantisedVector:
 
     @classmethod
     def of(cls, values: torch.Tensor) -> QuantisedVector:
-        """`values`: fp32 [numel]. Raises NotFinite if one is not finite."""
+        """Quantise values to 8 bits. `values`: fp32 [numel]. Raises NotFinite if one is not finite."""
         return cls(values.numel(), quantise_values(values, 0, 8))
 
     def read(self) -> torch.Tensor:
-        """fp32 [numel]"""
+        """Decode the values. fp32 [numel]"""
         return dequantise_values(self.data[:], self.numel // BLOCK_VALUES, 0, 8)
 
 

@@ -60,7 +60,7 @@ class EncodedPart:
         return self
 
     def stored(self, keep: Callable[[Blob], Blob]) -> EncodedPart:
-        """The same part, with its bytes where `keep` puts them."""
+        """A copy of the part whose bytes are where `keep` puts them."""
         return EncodedPart(keep(self.quantised), self.shape)
 
     def decode(self, start: int, end: int) -> torch.Tensor:
@@ -73,7 +73,7 @@ class EncodedPart:
         return quantise.dequantise_range(self.quantised, self._scales, start, end, num_fine, bits)
 
     def peaks(self) -> torch.Tensor:
-        """See `quantise.encoded_peaks`."""
+        """The largest magnitude in each block; see `quantise.encoded_peaks`."""
         return quantise.encoded_peaks(self.quantised[:], *self.shape)
 
 
@@ -82,13 +82,13 @@ class WirePart(NamedTuple):
     shape: PartShape
 
     def open(self) -> EncodedPart:
-        """Raises BadMessage if it has another size."""
+        """Decompress the part. Raises BadMessage if it has another size."""
         if self.shape.bits == 32 and len(self.wire) == self.shape.quantised_bytes:  # it is not compressed
             return EncodedPart(self.wire, self.shape)
         return EncodedPart(compress.from_wire(self.wire[:], *self.shape), self.shape)
 
     def check(self) -> None:
-        """Raises BadMessage unless all of it can be decoded."""
+        """Raise BadMessage unless all of the part can be decoded."""
         quantise.check_encoded(self.open().quantised[:], *self.shape)
 
 
@@ -103,7 +103,7 @@ class CodedPart(NamedTuple):
 
 
 def to_seekable(wire: Blob, shape: PartShape) -> bytes:
-    """Raises BadMessage if `wire` has another size."""
+    """Convert a part to the form in which any range can be decoded. Raises BadMessage if `wire` has another size."""
     raw = memoryview(compress.from_wire(wire[:], *shape))
     compressor = zstandard.ZstdCompressor(compression_params=_FEW_MATCHES)
     frames = [compressor.compress(raw[start : start + FRAME_BYTES]) for start in range(0, len(raw), FRAME_BYTES)]
@@ -131,7 +131,8 @@ class SeekablePart:
         return self
 
     def decode(self, start: int, end: int) -> torch.Tensor:
-        """As `EncodedPart.decode`. A read that continues the last one reads ahead, since each has a high fixed cost."""
+        """Decode a range of values, as `EncodedPart.decode` does. A read that continues the last one reads ahead, since
+        each has a high fixed cost."""
         first, last, excerpt = self._ahead
         if excerpt is None or not first <= start <= end <= last:
             ahead = READ_AHEAD_VALUES if start == last else 0

@@ -186,7 +186,7 @@ CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_
 
 
 def check_averaging(averaging: AveragingConfig) -> None:
-    """Raises ConfigError that names the key."""
+    """Validate the `averaging` section. Raises ConfigError that names the key."""
     mode, bits = averaging.mode, averaging.bits
     plugins.check_choice("method", mode, averaging.method_options)
     is_built_in = mode in plugins.built_in("method")

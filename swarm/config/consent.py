@@ -10,7 +10,8 @@ CHOICES = (
 
 
 class NeedsConsent(ConfigError):
-    """On a terminal, a yes to `question` sets the switch `option` of `PeerConfig`, and the peer starts again."""
+    """The peer needs its user's consent. On a terminal, a yes to `question` sets the switch `option` of `PeerConfig`,
+    and the peer starts again."""
 
     def __init__(self, what: str, *, why: str, do: str, option: str, question: str) -> None:
         super().__init__(what, why=why, do=do)

@@ -229,14 +229,15 @@ class PhaseConfig:
 
 
 def check_data(data: DataConfig) -> None:
-    """Raises ConfigError that names the key."""
+    """Validate the `data` section. Raises ConfigError that names the key."""
     given = data.stdlib + bool(data.files) + (data.hub is not None)
     need(given == 1, "data needs exactly one of stdlib, files and hub")
     need(0 < data.held_out_percent <= 50, "data.held_out_percent must be over 0 and at most 50")
 
 
 def check_source_keys(sources: dict[str, SourceConfig]) -> None:
-    """`sources`: those of `RunConfig.named_sources`. Raises ConfigError that names the key."""
+    """Validate the keys that all kinds of sources have. `sources`: those of `RunConfig.named_sources`. Raises
+    ConfigError that names the key."""
     for name, source in sources.items():
         need(re.fullmatch("([0-9a-f]{40})?", source.commit) is not None, f"commit of {name} must be 40 hex digits")
         need(source.held_out_by in HELD_OUT_BY, f"held_out_by of {name} must be {one_of(HELD_OUT_BY)}")
@@ -251,7 +252,7 @@ def check_source_keys(sources: dict[str, SourceConfig]) -> None:
 
 
 def check_encoding(name: str) -> None:
-    """Raises ConfigError unless the name is empty or that of a text encoding."""
+    """Raise ConfigError unless the name is empty or that of a text encoding."""
     try:
         b"\n".decode(name or "utf-8", "surrogateescape")
     except LookupError, ValueError:
@@ -262,7 +263,7 @@ def check_encoding(name: str) -> None:
 
 
 def check_sources(sources: dict[str, SourceConfig]) -> None:
-    """Raises ConfigError that names the key."""
+    """Validate the `sources` section. Raises ConfigError that names the key."""
     for name, source in sources.items():
         at = f"sources.{name}"
         fits = re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", name) is not None
@@ -280,7 +281,8 @@ def check_sources(sources: dict[str, SourceConfig]) -> None:
 
 
 def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *, total_tokens: int) -> None:
-    """Raises ConfigError that names the key. `sources`: those of the run, by name; empty if the run has `data`."""
+    """Validate the `phases` section. Raises ConfigError that names the key. `sources`: those of the run, by name; empty
+    if the run has `data`."""
     for number, phase in enumerate(phases):
         at = f"phases[{number}]"
         name = phase.objective.partition(":")[0]
@@ -345,6 +347,6 @@ def check_post_training(phases: list[PhaseConfig], *, has_adapters: bool, sequen
 
 
 def one_of(names: Iterable[str]) -> str:
-    """ "a, b or c", for messages."""
+    """List alternatives. "a, b or c", for messages."""
     *others, last = names
     return f"{', '.join(others)} or {last}" if others else last

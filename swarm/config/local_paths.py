@@ -110,7 +110,8 @@ def _as_path(pattern: str) -> PurePosixPath:
 
 
 def without_origins(value: Any) -> Any:
-    """transformers records in each part of a model's config from where it was loaded."""
+    """A copy of a model's config without the names of its origin. transformers records in each part of a model's config
+    from where it was loaded."""
     if not isinstance(value, dict):
         return value
     return {key: without_origins(item) for key, item in value.items() if not key.endswith("name_or_path")}

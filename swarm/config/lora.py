@@ -36,7 +36,7 @@ class LoraConfig:
 
     @property
     def token_ids(self) -> list[int]:
-        """Those of `tokens` and `token_ranges`, each once."""
+        """The ids in `tokens` and `token_ranges`, each once."""
         in_ranges = (token for first, end in self.token_ranges or () for token in range(first, end))
         return list(dict.fromkeys([*(self.tokens or ()), *in_ranges]))
 

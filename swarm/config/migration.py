@@ -28,7 +28,7 @@ _FIRST_FORMAT_OF_MARK = {
 
 
 def format_of(document: dict[str, Any], *, origin: str) -> int:
-    """Raises NewerFormat for a document of a later release, and ConfigError."""
+    """The format number of a run config. Raises NewerFormat for a document of a later release, and ConfigError."""
     number = document.get("format", 1)
     need(type(number) is int and number >= 1, f"{origin}: format must be 1 to {FORMAT}", f"got {short_repr(number)}")
     if number > FORMAT:

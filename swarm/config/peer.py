@@ -282,7 +282,7 @@ class PeerConfig:
     waiting; their training is lost"""
 
     def without_model(self) -> PeerConfig:
-        """Without the options that a new run file is made from."""
+        """A copy without the options that a new run file is made from."""
         defaults = PeerConfig()
         return replace(self, **{key: getattr(defaults, key) for key in ("model", *MODEL_OPTIONS, *SHARING_OPTIONS)})
 

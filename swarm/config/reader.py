@@ -165,7 +165,8 @@ def _field_types(cls: Any) -> dict[str, Any]:
 
 
 def convert(hint: Any, value: Any, *, origin: str, at: str) -> Any:
-    """`value` as type `hint`. A list is accepted as a tuple, an integer as a float, and 5.0 or "50M" as an integer.
+    """Convert `value` to the type `hint`. A list is accepted as a tuple, an integer as a float, and 5.0 or "50M" as an
+    integer.
 
     Raises ConfigError."""
     if dataclasses.is_dataclass(hint):
@@ -211,13 +212,13 @@ def default_of(field: dataclasses.Field[Any]) -> Any:
 
 
 def need(ok: bool, what: str, why: str = "") -> None:
-    """Raises ConfigError unless `ok`."""
+    """Raise ConfigError unless `ok`."""
     if not ok:
         raise ConfigError(what, why=why)
 
 
 def short_repr(value: Any) -> str:
-    """`value` for an error message, at most 200 characters."""
+    """Describe `value` for an error message, in at most 200 characters."""
     try:
         return repr(value)[:200]
     except ValueError, RecursionError:  # Python writes no integer of more than 4300 digits

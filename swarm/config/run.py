@@ -125,7 +125,7 @@ class TrainConfig:
 
     @property
     def optimizer_spec(self) -> OptimizerSpec:
-        """Raises PluginError."""
+        """The description of the inner optimizer. Raises PluginError."""
         return optimizer_spec(self.optimizer)
 
     @property
@@ -286,7 +286,8 @@ class RunConfig:
         return dataclasses.replace(self, train=dataclasses.replace(self.train, default_rate=self.train.learning_rate))
 
     def all_phases(self) -> list[PhaseConfig]:
-        """At least one phase, each with the share of every source in it; the shares of a phase add up to 1."""
+        """The run's phases, at least one, each with the share of every source in it; the shares of a phase add up to
+        1."""
         names, phases = self.named_sources(), self.phases or [PhaseConfig()]
         mixtures = [phase.mixture or dict.fromkeys(names, 1.0) for phase in phases]
         return [

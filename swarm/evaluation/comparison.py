@@ -70,7 +70,8 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
 def compared_score(
     name: str, old: RowScores, new: RowScores, metric: str, totals: Sequence[float] = ()
 ) -> list[ComparedScore]:
-    """Empty without finite values. `totals`: what the sums of both models are divided by; by default the rows."""
+    """Compare two models on one metric, as a list of one score. Empty without finite values. `totals`: what the sums of
+    both models are divided by; by default the rows."""
     values = paired(old if old[metric] else new, new, metric)
     rows, is_share = len(values[1]), not totals and name != "reward"
     means = [round(sum(one) / max(1, total), 4) for one, total in zip(values, totals or (rows, rows), strict=True)]

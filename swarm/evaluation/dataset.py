@@ -65,7 +65,8 @@ class Example:
 
     @property
     def ends_with_line(self) -> bool:
-        """Models that were shown several tasks in a row continue with the next one."""
+        """Whether the answer ends at the end of its line. Models that were shown several tasks in a row continue with
+        the next one."""
         return "task" in self.row and "\n" not in self.reference
 
     @property
@@ -94,7 +95,7 @@ class Dataset:
 
     @property
     def num_rows(self) -> int:
-        """Of the run's text, including the unusable ones."""
+        """The number of rows of the run's text, including the unusable ones."""
         return len(self.examples) - len(self.general) + self.unusable
 
     @property
@@ -105,7 +106,7 @@ class Dataset:
 
     @property
     def whole(self) -> Subset:
-        """All losses and all scored answers. If none are scored, a few answers to show."""
+        """The subset with all losses and all scored answers. If none are scored, a few answers to show."""
         numbered = list(enumerate(self.examples))
         scored = [index for index, one in numbered if one.is_scored]
         free = spread([index for index, one in numbered if not one.is_plain_text], FREE_ANSWERS)
@@ -122,8 +123,9 @@ def make_dataset(
     max_tokens: int | None = None,
     is_scored: bool = False,
 ) -> Dataset:
-    """`windows`: single sequences of text. Rows with more than `length` tokens are unusable. A source is scored if its
-    answers are short, or with `is_scored`. `max_tokens`: a limit for all answers."""
+    """Encode rows and windows of text for scoring. `windows`: single sequences of text. Rows with more than `length`
+    tokens are unusable. A source is scored if its answers are short, or with `is_scored`. `max_tokens`: a limit for all
+    answers."""
     examples = [text_example(window, tokenizer) for window in windows]
     for source, found in rows.items():
         usable = [one for one in encode_examples(source, found, tokenizer, length) if one and one.length <= length]
@@ -159,8 +161,8 @@ def _whole_words(ids: tuple[int, ...], tokenizer: PreTrainedTokenizerBase) -> tu
 def encode_examples(
     source: str, rows: Sequence[Row], tokenizer: PreTrainedTokenizerBase, length: int
 ) -> list[Example | None]:
-    """None for a row that the chat template refuses. A tokenizer without a template gets that of a new run. A row with
-    more than `length` tokens may be incomplete."""
+    """Encode each row as an example. None for a row that the chat template refuses. A tokenizer without a template gets
+    that of a new run. A row with more than `length` tokens may be incomplete."""
     if not tokenizer.chat_template:
         tokenizer.chat_template = plain_template(start=bool(start_ids(tokenizer)))
     encoder = AnswerEncoder(tokenizer, length=length)
@@ -231,6 +233,6 @@ def translate_dataset(
 
 
 def spread[T](items: Sequence[T], count: float) -> list[T]:
-    """At most `count` of the items, evenly spaced, since files are often sorted."""
+    """Take at most `count` of the items, evenly spaced, since files are often sorted."""
     wanted = len(items) if count >= len(items) else math.ceil(count)
     return [items[index * len(items) // wanted] for index in range(wanted)]

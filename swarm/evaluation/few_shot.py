@@ -54,8 +54,8 @@ def rank_labels(
     prompt_format: PromptFormat,
     on_progress: Callable[[int, int], None],
 ) -> list[float | None]:
-    """For each question, 1 if the right label is the likeliest, and otherwise 0. The list ends early if `on_progress`
-    raises OutOfTime, and is empty if the prompts exceed the model's context."""
+    """Score the built-in questions: 1 if the right label is the likeliest, and otherwise 0. The list ends early if
+    `on_progress` raises OutOfTime, and is empty if the prompts exceed the model's context."""
     prompts = list(_prompts(tokenizer, prompt_format.leading_ids))
     if max(len(one.prompt) + len(one.label) for one in chain(*prompts)) > context_length(model, prompt_format):
         return []

@@ -40,13 +40,13 @@ def general_examples(run: RunConfig, tokenizer: PreTrainedTokenizerBase) -> list
 
 
 def general_loss(measured: Measurement) -> float | None:
-    """None if it was not measured, or is not finite."""
+    """The loss on general text, or None if it was not measured or is not finite."""
     losses = (-fmean(measured.log_probs[i][0]) for i in measured.dataset.general if i in measured.log_probs)
     return next((round(loss, 4) for loss in losses if math.isfinite(loss)), None)
 
 
 def describe_forgetting(before: float | None, after: float | None, advice: str = ADVICE) -> str:
-    """Empty unless the loss on general text has clearly risen."""
+    """The warning that the loss on general text has clearly risen, or an empty string."""
     if before is None or after is None or after < before + FORGETTING_NATS:
         return ""
     return f"the model is forgetting: its loss on general text has risen from {before:.2f} to {after:.2f}. {advice}"

@@ -20,7 +20,7 @@ from swarm.train.storage.verdict import RowScores
 def row_scores(
     measured: Measurement, subset: Subset, loss: TrainingLoss = CROSS_ENTROPY, original: Measurement | None = None
 ) -> RowScores:
-    """`original` is needed for a loss with a reference.
+    """The scores of each row. `original` is needed for a loss with a reference.
 
     Pairs are ranked by the model's own likelihood per token, since the margin of a pair loss is 0 for the original."""
     inputs = [_loss_inputs(measured, index, loss, original) for index in subset.losses]

@@ -46,14 +46,15 @@ SPARE_SHARE = 0.75
 
 
 class ValidationSet:
-    """It is the same on all machines that have the same text."""
+    """The held-out rows on which a peer validates. It is the same on all machines that have the same text.
+
+    `is_packed`: chats are packed into sequences, as a pipeline needs. Raises SwarmError if this machine has no held-out
+    text."""
 
     @listing_once()
     def __init__(
         self, run: RunConfig, *, files: LocalFiles, base: str | None, cache: Path | None, is_packed: bool = False
     ) -> None:
-        """`is_packed`: chats are packed into sequences, as a pipeline needs. Raises SwarmError if this machine has no
-        held-out text."""
         run = replace(run, sources=dict(sorted(run.sources.items())))  # as after a restart, and at other peers
         config, length, total = architecture(run), run.train.sequence_length, run.train.total_tokens
         vocabulary, has_reward = config.get_text_config().vocab_size, run.objective.samples_answers
@@ -92,7 +93,8 @@ class ValidationSet:
         self.dataset.examples.extend(general_examples(run, tokenizer))  # last, since it is in no subset or digest
 
     def digest_of(self, subset: Subset) -> str:
-        """Results with the same digest are comparable. `subset`: the first rows of `for_validation`."""
+        """The digest of a subset of the rows. Results with the same digest are comparable. `subset`: the first rows of
+        `for_validation`."""
         is_whole = subset == self.for_validation
         return self.digest if is_whole else f"{self.digest}-{len(subset.losses)}-{len(subset.answers)}"
 
@@ -136,7 +138,8 @@ def _share(total: float, share: float, least: int, most: int) -> int:
 
 
 def answer_limit(run: RunConfig | None) -> int | None:
-    """A run with rewards has its own limit on the length of an answer."""
+    """The most tokens of an answer, if the run sets that. A run with rewards has its own limit on the length of an
+    answer."""
     return run.phases[0].max_answer_tokens if run and run.objective.samples_answers else None
 
 
@@ -166,7 +169,7 @@ def held_out_sequences(
     cache: Path | None = None,
     with_chats: bool = False,
 ) -> list[tuple[str, Batch]]:
-    """Up to `sequences` single sequences of each source, with its name, cut and packed as in training.
+    """Take up to `sequences` single sequences of each source, with its name, cut and packed as in training.
 
     Raises SwarmError."""
     names = {

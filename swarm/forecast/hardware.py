@@ -47,7 +47,8 @@ class HardwareSpec:
         return replace(self, utilisation=BEST_UTILISATION) if self.utilisation == UTILISATION else None
 
     def tokens_per_s(self, *, flop: float, launches: float, halved: bool) -> float:
-        """`flop`, `launches`: per token. The host launches kernels while the GPU computes, so the slower one counts."""
+        """The speed of training. `flop`, `launches`: per token. The host launches kernels while the GPU computes, so
+        the slower one counts."""
         return 1 / max(flop / self.flop_per_s(halved=halved), launches * self.launch_s)
 
 

@@ -128,8 +128,8 @@ def forecast_run(
     cores: float = 1.0,
     pieces: int = 0,
 ) -> RunForecast:
-    """`plans`: one per machine of a chain; `lines`: one per chain. `buffers`, `cores`: see `round_time`.
-    `pieces`: of a step in an adaptive run; by default as many as fit."""
+    """Forecast the speed, the rounds and the traffic of a run. `plans`: one per machine of a chain; `lines`: one per
+    chain. `buffers`, `cores`: see `round_time`. `pieces`: of a step in an adaptive run; by default as many as fit."""
 
     def round_times(replayed_steps: float | None) -> tuple[RoundTime, ...]:
         estimate = functools.partial(round_time, lines, buffers=buffers, cores=cores, replayed_steps=replayed_steps)
@@ -222,7 +222,8 @@ def _replayed_steps(costs: Costs, plan: HoldingPlan, buffers: int, period_s: flo
 def forecast_stage(
     costs: Costs, plan: HoldingPlan, computer: HardwareSpec, *, in_flight: int = 1, piece_tokens: int = 0
 ) -> StageForecast:
-    """`in_flight`: the microbatches or pieces in the pipeline. `piece_tokens`: their size; 0: a whole microbatch."""
+    """Forecast the time and the traffic of one stage. `in_flight`: the microbatches or pieces in the pipeline.
+    `piece_tokens`: their size; 0: a whole microbatch."""
     first, end = plan.fragment_span
     settings = plan.planner.memory_mode
     on, back = end < len(costs.round_bytes), first > 0

@@ -49,12 +49,12 @@ class PairOverride:
 
 
 def parse_link_rate(value: Any) -> float:
-    """ "100mbit" -> 1e8 bits a second; 0 is unlimited. Raises ValueError."""
+    """Parse a link's rate. "100mbit" -> 1e8 bits a second; 0 is unlimited. Raises ValueError."""
     return parse_quantity(value, RATE_UNITS, example="100mbit")
 
 
 def parse_latency(value: Any) -> float:
-    """ "20ms" -> 0.02 seconds. Raises ValueError."""
+    """Parse a latency. "20ms" -> 0.02 seconds. Raises ValueError."""
     seconds = parse_quantity(value, TIME_UNITS, example="20ms")
     if not math.isfinite(seconds) or seconds > 60:
         raise ValueError(f"{value} is too long for a latency: the limit is a minute")
@@ -111,8 +111,8 @@ class LineTopology:
 
 
 def parse_line(text: str) -> Line:
-    """ "20/100/30ms" -> 20 Mbit/s up, 100 down, and a round trip of 30 ms between two such machines. A round trip
-    crosses four lines, so the latency of one is a quarter of it. Raises ConfigError."""
+    """Parse a home connection. "20/100/30ms" -> 20 Mbit/s up, 100 down, and a round trip of 30 ms between two such
+    machines. A round trip crosses four lines, so the latency of one is a quarter of it. Raises ConfigError."""
     parts = text.replace(" ", "").lower().split("/")
     numbers = [float(part) for part in parts[:2] if re.fullmatch(r"[0-9]+(\.[0-9]+)?", part)]
     try:

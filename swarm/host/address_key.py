@@ -15,7 +15,7 @@ _KEY_PART = re.compile(f"/key/({KEY_PATTERN})(?=/)")
 
 
 def with_key(maddr: str, key: str) -> str:
-    """`maddr` ends with a peer id. An empty `key` leaves it as it is."""
+    """Insert a key into an address. `maddr` ends with a peer id. An empty `key` leaves it as it is."""
     place, _, peer_id = maddr.rpartition("/p2p/")
     return f"{place}/key/{key}/p2p/{peer_id}" if key else maddr
 

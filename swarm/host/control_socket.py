@@ -48,12 +48,13 @@ class Suspended(SwarmError):
 
 
 class ControlSocket(socketserver.ThreadingTCPServer):
-    """Answers requests until it is closed. Only the peer that holds the home folder's lock may create it."""
+    """Answers requests until it is closed. Only the peer that holds the home folder's lock may create it.
+
+    The constructor raises HomeError if the socket cannot be created in this folder."""
 
     daemon_threads = True
 
     def __init__(self, home: Path, handle: CommandHandler) -> None:
-        """Raises HomeError if the socket cannot be created in this folder."""
         self.handle, self._file = handle, home / SOCKET_FILE
         self.request_secret = b""
         self.answer_secret = b""

@@ -82,7 +82,8 @@ def sync_folder(path: Path) -> None:
 
 
 def read_at(descriptor: int, size: int, offset: int) -> bytes:
-    """`os.pread` for all systems. Several threads may call it, but none may write meanwhile."""
+    """Read bytes at an offset, as `os.pread` does, on all systems. Several threads may call it, but none may write
+    meanwhile."""
     if not system.IS_WINDOWS:
         return os.pread(descriptor, size, offset)
     with _position_lock:
@@ -109,7 +110,8 @@ def open_deletable(path: Path) -> int:
 
 
 def open_private(path: str | Path, flags: int) -> int:
-    """Like `os.open`, in binary mode. A file that it creates can be opened only by this user. Raises OSError."""
+    """Open a file as `os.open` does, in binary mode. A file that it creates can be opened only by this user. Raises
+    OSError."""
     if sys.platform == "win32":
         from swarm.host.windows_api import create_private_file
 

@@ -17,7 +17,7 @@ COMMAND_VARIABLE = "SWARM_COMMAND"
 
 
 def record_first_command(folder: Path) -> None:
-    """`folder`: of a run that is new to its home folder."""
+    """Record which command has begun the run in `folder`, which is new to its home folder."""
     with contextlib.suppress(HomeError):  # a full disk is reported with the first checkpoint
         _file(folder).write(os.environ.get(COMMAND_VARIABLE, "peer"))
 

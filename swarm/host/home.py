@@ -40,10 +40,11 @@ class HomeInUse(HomeError):
 
 
 class Home:
-    """An opened home folder. `notes` holds a message for the user about each problem found in it."""
+    """An opened home folder. `notes` holds a message for the user about each problem found in it.
+
+    Use `Home.open`."""
 
     def __init__(self, path: Path, *, lock: BaseFileLock | None) -> None:
-        """Use `Home.open`."""
         self.path = path
         self.notes: list[str] = []
         self._lock_file = lock

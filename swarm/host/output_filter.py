@@ -33,12 +33,14 @@ class _TextStream:
 
 
 def filter_standard_streams() -> None:
-    """A stream that a caller has replaced is that caller's, and stays."""
+    """Filter control codes out of stdout and stderr. A stream that a caller has replaced is that caller's, and
+    stays."""
     for name in ("stdout", "stderr"):
         if (stream := getattr(sys, name)) is getattr(sys, f"__{name}__"):
             setattr(sys, name, _TextStream(stream))
 
 
 def unfiltered(stream: TextIO) -> TextIO:
-    """For views that draw with escape sequences. They must clean their own text."""
+    """The stream without the filter of control codes, for views that draw with escape sequences. They must clean their
+    own text."""
     return stream.stream if isinstance(stream, _TextStream) else stream

@@ -56,7 +56,7 @@ def terminate_main_thread() -> None:
 
 
 def interruptible_result[T](future: concurrent.futures.Future[T], timeout_s: float | None) -> T:
-    """`future.result`, during which signal handlers run on every system."""
+    """Wait for a future's result, such that signal handlers run meanwhile on every system."""
     if not system.IS_WINDOWS:
         return future.result(timeout_s)
     deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)

@@ -124,7 +124,8 @@ def confirm(question: str, *, default: bool = False) -> bool:
 
 
 def command_name(command: str) -> str:
-    """`python -m swarm.peer` if the program was started that way, otherwise `swarm COMMAND`."""
+    """The command as the user types it: `python -m swarm.peer` if the program was started that way, otherwise `swarm
+    COMMAND`."""
     started = getattr(sys.modules["__main__"].__dict__.get("__spec__"), "name", "").removesuffix(".__main__")
     return f"python -m {started}" if started == f"swarm.{command}" else f"swarm {command}"
 

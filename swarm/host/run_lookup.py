@@ -44,7 +44,8 @@ def record_inputs(file: Path, store: RunStore) -> None:
 
 
 def inputs_digest(file: Path) -> str:
-    """It does not depend on the place, the comments or the spelling of the file. Raises ConfigError."""
+    """The digest of a run file's settings. It does not depend on the place, the comments or the spelling of the file.
+    Raises ConfigError."""
     run = load_run(file)
     inputs = [non_defaults(run), keys_beside_defaults(run, file)]
     return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()

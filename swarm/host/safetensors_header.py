@@ -43,7 +43,7 @@ class Header(NamedTuple):
 
     @classmethod
     def parse(cls, table: Mapping[str, Any], data_start: int) -> Header:
-        """From the JSON object of a file whose tensors begin at `data_start`. Raises ValueError."""
+        """Read the JSON header of a file whose tensors begin at `data_start`. Raises ValueError."""
         try:
             tensors = {}
             for name, entry in table.items():
@@ -62,7 +62,7 @@ def dtype_code(dtype: object) -> str:
 
 
 def header_length(first_bytes: bytes, max_length: int = MAX_LENGTH) -> int:
-    """From the first `LENGTH_BYTES` of a file. Raises ValueError."""
+    """Read the header's length from the first `LENGTH_BYTES` of a file. Raises ValueError."""
     length = int.from_bytes(first_bytes, "little")
     if length > max_length:
         raise ValueError("it is not a safetensors file")
@@ -70,7 +70,7 @@ def header_length(first_bytes: bytes, max_length: int = MAX_LENGTH) -> int:
 
 
 def read_header(path: Path, max_length: int = MAX_LENGTH) -> Header:
-    """Raises OSError, ValueError and RecursionError."""
+    """Read the header of a safetensors file. Raises OSError, ValueError and RecursionError."""
     with open(path, "rb") as file:
         length = header_length(file.read(LENGTH_BYTES), max_length)
         return Header.parse(json.loads(file.read(length)), LENGTH_BYTES + length)

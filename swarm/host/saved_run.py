@@ -29,7 +29,7 @@ def save_run(run: RunConfig, home: Home) -> Path:
 
 
 def with_local_paths(run: RunConfig, store: RunStore) -> RunConfig:
-    """At the peer that has started the run, it has the folders that its published config lacks. If their record is
+    """The run with the folders that its published config lacks, at the peer that has started it. If their record is
     damaged, the model can still be exported, and a start asks for --data."""
     try:
         local = store.local_config.read(run_from_json)

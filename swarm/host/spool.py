@@ -25,7 +25,7 @@ SCRATCH_PREFIX = "scratch-"
 
 
 class Spool(Protocol):
-    """`write`, `read` and `open` raise OSError."""
+    """A place for scratch files. `write`, `read` and `open` raise OSError."""
 
     def sizes(self, prefix: str) -> dict[str, int]:
         """The sizes of the files whose names begin with `prefix`."""
@@ -35,7 +35,7 @@ class Spool(Protocol):
     def write(self, name: str, data: bytes | memoryview, offset: int = 0) -> None: ...
 
     def read(self, name: str, size: int, offset: int = 0) -> bytes:
-        """Returns fewer bytes at the end of the file."""
+        """Read a range of a file. Returns fewer bytes at the end of the file."""
 
     def open(self, name: str) -> Blob:
         """The content of a complete file, which stays readable after `remove`."""
@@ -47,8 +47,11 @@ class Spool(Protocol):
 
 
 class DiskSpool:
+    """A spool in a folder.
+
+    `reserved_bytes` of the disk stay free. The folder is created by the first write."""
+
     def __init__(self, folder: Path, *, reserved_bytes: int = 0) -> None:
-        """`reserved_bytes` of the disk stay free. The folder is created by the first write."""
         self._folder = folder
         self._reserved_bytes = reserved_bytes
 
@@ -89,7 +92,7 @@ class DiskSpool:
 
 
 class MemorySpool:
-    """For peers without a folder, such as simulated ones."""
+    """A spool in memory, for peers without a folder, such as simulated ones."""
 
     def __init__(self, *, is_full: bool = False) -> None:
         self._is_full = is_full
@@ -132,7 +135,7 @@ class Scratch:
         self._lock = threading.Lock()
 
     def keep(self, data: Blob) -> Blob:
-        """Any thread may call it. Raises OSError."""
+        """Keep bytes in memory if there is room, and otherwise in a file. Any thread may call it. Raises OSError."""
         if self.memory_bytes == math.inf or isinstance(data, LazyBytes) or not data:
             return data
         sha256 = sha256_of(data)

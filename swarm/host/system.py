@@ -13,7 +13,7 @@ IS_WINDOWS = sys.platform == "win32"
 
 
 def refuse_on_windows(what: str, *, why: str, instead: str = "") -> None:
-    """Raises ConfigError on Windows. `instead`: an alternative to WSL2."""
+    """Raise ConfigError on Windows. `instead`: an alternative to WSL2."""
     if IS_WINDOWS:
         do = "use WSL2: run wsl --install, and install swarm there"
         raise ConfigError(f"{what} is not available on Windows", why=why, do=f"{instead}, or {do}" if instead else do)

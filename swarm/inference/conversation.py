@@ -17,6 +17,10 @@ from swarm.inference.reply_parser import ReplyParser
 
 
 class Conversation:
+    """A chat with a model, and its history.
+
+    `max_tokens`: the longest answer. `context_length`: by default the model's. `warn` is told of each cut."""
+
     def __init__(
         self,
         target: OpenedModel,
@@ -27,7 +31,6 @@ class Conversation:
         context_length: int | None = None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`max_tokens`: the longest answer. `context_length`: by default the model's. `warn` is told of each cut."""
         self._target = target
         self._choose = choose
         self._max_tokens = max_tokens
@@ -55,9 +58,9 @@ class Conversation:
         self._turns = []
 
     def reply(self, line: str, *, goes_on: bool = False) -> Iterator[str]:
-        """Yields the whole answer so far after each token. It is added to the history even if the caller stops early.
-        `goes_on`: a model without a chat template continues the line itself instead of starting a new one. One that
-        has learned tasks always does."""
+        """Generate a reply, and yield the whole answer so far after each token. It is added to the history even if the
+        caller stops early. `goes_on`: a model without a chat template continues the line itself instead of starting a
+        new one. One that has learned tasks always does."""
         goes_on = goes_on or self._format.continues_lines
         asked = line if goes_on or self._template is not None else line + "\n"
         self.ids = []

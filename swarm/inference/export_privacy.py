@@ -18,7 +18,8 @@ def may_quote_rows(found: GlobalWeights) -> bool:
 
 
 def is_private_model(found: GlobalWeights) -> bool:
-    """False only if every user can read all that the model is known to be made of."""
+    """Whether an export must be private. It must, unless every user can read all that the model is known to be made
+    of."""
     if reads_private_data_set(found.run, found.store):
         return True
     run, sources = found.run, file_sources(found.run).values()

@@ -90,8 +90,9 @@ def make_token_sampler(
     min_p: float = 0.0,
     seed: int = 0,
 ) -> TokenSampler:
-    """Temperature 0 is greedy. Otherwise tokens are sampled as `choose_token` says, reproducibly for a given seed.
-    Rows of the vocabulary beyond the tokenizer decode to no text, and are never chosen."""
+    """Build the function that draws the next token. Temperature 0 is greedy. Otherwise tokens are sampled as
+    `choose_token` says, reproducibly for a given seed. Rows of the vocabulary beyond the tokenizer decode to no text,
+    and are never chosen."""
     generator = torch.Generator().manual_seed(seed)
     return lambda logits: choose_token(
         logits[: prompt_format.num_tokens], generator, temperature=temperature, top_k=top_k, top_p=top_p, min_p=min_p

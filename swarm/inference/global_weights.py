@@ -109,8 +109,8 @@ class GlobalWeights:
     """whether the owner has discarded these weights"""
 
     def check_wanted(self, option: str = "--{}") -> None:
-        """Raises StateError for weights that are exported only if they are asked for by name. `option` formats such a
-        name as the user would give it."""
+        """Check that these weights are fit for a plain export. Raises StateError for weights that are exported only if
+        they are asked for by name. `option` formats such a name as the user would give it."""
         has_best = self.store is not None and bool(numbered_folders(self.store.best))
         anyway = "To export it anyway, add " + " or ".join(map(option.format, ["newest", *["best"] * has_best]))
         if self.harm:
@@ -243,8 +243,8 @@ def from_swarm(
     home: Path | None = None,
     which: Which = "newest",
 ) -> GlobalWeights:
-    """Each fragment at its newest version that several peers attest, downloaded from them. `home` has the ticket
-    of a private run. Raises SwarmError."""
+    """Download each fragment at its newest version that several peers attest. `home` has the ticket of a private run.
+    Raises SwarmError."""
     with Observer(initial_peers, run_id=run_id, join_timeout_s=join_timeout_s, home=home) as observer:
         observer.ask_everybody()
         base = fetch_model(observer, base, with_base=with_base, say=say, home=home)

@@ -39,7 +39,9 @@ class Predicted(NamedTuple):
 
 
 class LayerwiseModel(LocalModel):
-    """The model of a run that trains all weights."""
+    """The model of a run that trains all weights.
+
+    `tensors` has those that are not trained, on any device. `read` gives the others."""
 
     def __init__(
         self,
@@ -49,7 +51,6 @@ class LayerwiseModel(LocalModel):
         device: torch.device,
         dtype: torch.dtype = torch.float32,
     ) -> None:
-        """`tensors` has those that are not trained, on any device. `read` gives the others."""
         super().__init__(build_skeleton(run))
         model = self._model
         self.read_s = 0.0
@@ -81,8 +82,8 @@ class LayerwiseModel(LocalModel):
         return self._is_staged and self._lm_head_form is not None
 
     def predict(self, batches: Sequence[Batch], num_tokens: int, between: Callable[[], None]) -> Predicted:
-        """For the targets of all batches, in order. `num_tokens`: the size of the tokenizer. `between` is called often,
-        and may raise to abort."""
+        """Compute the predictions for the targets of all batches, in order. `num_tokens`: the size of the tokenizer.
+        `between` is called often, and may raise to abort."""
         earlier_read_s = self._total_read_s
         device = self._absent.device
         following = [targets_of(batch.tokens, batch.segments)[:, 1:].to(device) for batch in batches]

@@ -53,7 +53,8 @@ class LocalModel:
     def loss(
         self, batch: Batch, *, on_progress: Callable[[int, int], None] = lambda done, total: None
     ) -> tuple[float, int]:
-        """See `InferenceModel.loss`. If the GPU runs out of memory, it continues with smaller batches."""
+        """Compute the loss, as `InferenceModel.loss` describes. If the GPU runs out of memory, it continues with
+        smaller batches."""
         at_once = max(1, min(SEQUENCES_AT_ONCE, LOGITS_AT_ONCE // (batch.tokens.shape[1] * self._vocabulary)))
         waiting, parts, done = list(batch.split(at_once)), [], 0
         while waiting:
@@ -77,7 +78,8 @@ class LocalModel:
 
     @torch.no_grad()
     def next_logits(self, ids: Sequence[int], *, prefix: int = 0) -> torch.Tensor:
-        """If `ids` continue those of the last call, only the new ones are computed."""
+        """The logits of the token after `ids`. If `ids` continue those of the last call, only the new ones are
+        computed."""
         ids, known = list(ids), len(self._asked)
         is_continued = 0 < known < len(ids) and self._prefix == prefix <= known and ids[:known] == self._asked
         is_continued = is_continued and self._cache is not None

@@ -11,7 +11,8 @@ from swarm.host.store.run_store import RunStore
 
 
 def model_folder(path: Path) -> Path:
-    """`path`, or the folder of the run whose id it abbreviates. A bare name may be a missing export, so it is no id."""
+    """Return `path`, or the folder of the run whose id it abbreviates. A bare name may be a missing export, so it is no
+    id."""
     folder = path.expanduser()
     home = default_home().expanduser()
     if not folder.exists() and any(len(str(path)) > one.rfind("-") for one in stored_run_ids(home, str(path))):
@@ -25,7 +26,7 @@ def is_hub_id(path: Path) -> bool:
 
 
 def check_target(path: Path | None) -> None:
-    """Raises ConfigError if `path` names nothing. None stands for a live swarm."""
+    """Raise ConfigError if `path` names nothing. None stands for a live swarm."""
     if path is None or model_folder(path).is_dir() or is_hub_id(path):
         return
     raise ConfigError(

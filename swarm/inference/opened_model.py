@@ -104,7 +104,7 @@ class OpenedModel:
         return self.prompt_format.sequence_length if is_new else self.longest_context
 
     def check_context(self, num_tokens: int) -> int:
-        """Returns `num_tokens`. Raises ConfigError if the model cannot read so many."""
+        """Return `num_tokens`, or raise ConfigError if the model cannot read so many."""
         if num_tokens > self.longest_context:
             why = f"the model has {self.longest_context:,} positions"
             raise ConfigError("--context-length is too large", why=why, do="leave it out")
@@ -117,7 +117,7 @@ class OpenedModel:
         return replace(self.prompt_format, sequence_length=min(wanted, longest))
 
     def with_system_prompt(self, prompt: str) -> OpenedModel:
-        """Raises ConfigError if the model has no chat template."""
+        """A copy with this system prompt. Raises ConfigError if the model has no chat template."""
         if prompt and not self.tokenizer.chat_template:
             raise ConfigError(
                 "--system is for chat models",

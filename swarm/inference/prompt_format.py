@@ -32,8 +32,8 @@ def make_prompt_format(
     is_chat: bool = False,
     system_prompt: str = "",
 ) -> PromptFormat:
-    """`objective`: the last phase's, as the run config names it; `vocabulary`: rows of the model's embedding;
-    `is_chat`: whether the model was trained on chats."""
+    """Describe how prompts are written for a trained model. `objective`: the last phase's, as the run config names it;
+    `vocabulary`: rows of the model's embedding; `is_chat`: whether the model was trained on chats."""
     end: Any = tokenizer.eos_token_id
     spec = PhaseConfig(objective=objective).spec
     special = special_tokens_of(tokenizer, vocabulary)

@@ -28,11 +28,12 @@ MAX_MICROBATCHES = 4
 
 class SwarmModel:
     """The model of an observer's swarm. Its methods raise StateError if no peer holds a fragment, and NetworkError if
-    the holders do not answer."""
+    the holders do not answer.
+
+    Waits until the peers have sent their status. Raises ConfigError if this machine's transformers does not know the
+    run's architecture."""
 
     def __init__(self, observer: Observer) -> None:
-        """Waits until the peers have sent their status. Raises ConfigError if this machine's transformers does not know
-        the run's architecture."""
         self._run, self._network = observer.run, observer.network
         config = architecture(self._run).get_text_config()
         self._shape = ModelShape.of(
@@ -49,7 +50,8 @@ class SwarmModel:
         return self._network.run(self._loss(batch, on_progress)), batch.num_targets
 
     def next_logits(self, ids: Sequence[int], *, prefix: int = 0) -> torch.Tensor:
-        """The whole text is sent again for each token, since peers keep nothing of it."""
+        """The logits of the token after `ids`. The whole text is sent again for each token, since peers keep nothing of
+        it."""
         segments = (((prefix, len(ids)),),) if prefix else None
         logits = self._network.run(self._client.logits(Batch(torch.tensor([list(ids)]), segments)))
         return logits[0, -1]

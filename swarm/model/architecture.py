@@ -113,7 +113,7 @@ def max_positions(config: PreTrainedConfig) -> int | None:
 
 
 def check_positions(config: PreTrainedConfig, sequence_length: int) -> None:
-    """Raises ConfigError if sequences are longer than the model's position table. Computed rotary positions have no
+    """Raise ConfigError if sequences are longer than the model's position table. Computed rotary positions have no
     limit."""
     limit = max_positions(config)
     if limit is not None and 0 < limit < sequence_length and not hasattr(config.get_text_config(), "rope_parameters"):
@@ -167,7 +167,7 @@ def read_config(folder: Path) -> dict[str, Any]:
 
 
 def match_folder(source: str, config: PreTrainedConfig) -> None:
-    """Raises ConfigError unless the checkpoint in the folder `source` has the run's model type and depth.
+    """Raise ConfigError unless the checkpoint in the folder `source` has the run's model type and depth.
 
     Also copies `tie_word_embeddings` from the folder's config into `config`: a checkpoint with tied weights stores no
     LM head, and the run's config always says untied.
@@ -190,7 +190,8 @@ def match_folder(source: str, config: PreTrainedConfig) -> None:
 
 
 def weights_mismatch_error(source: str, names: Collection[str], unused: Collection[str] = ()) -> ConfigError:
-    """`names`: the tensors of the model that cannot be loaded. `unused`: stored ones that the model does not have."""
+    """The error for weights that do not fit their model. `names`: the tensors of the model that cannot be loaded.
+    `unused`: stored ones that the model does not have."""
     why = f"{len(names)} tensors are missing or have another shape, the first is {min(names)}"
     do = "get the complete model again, with the config.json that belongs to its weights"
     if unused:

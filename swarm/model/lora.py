@@ -89,7 +89,7 @@ def draw_adapters(model: nn.Module, seed: int) -> None:
 
 @contextlib.contextmanager
 def adapters_off(model: nn.Module) -> Iterator[None]:
-    """Within this context the model computes what its frozen base does."""
+    """Make the model compute what its frozen base does, within the block."""
     layers: list[Any] = [
         module
         for module in model.modules()
@@ -176,7 +176,7 @@ def merged_tensor(model: nn.Module, name: str) -> torch.Tensor:
 
 
 def merge_adapters(model: PreTrainedModel) -> PreTrainedModel:
-    """The same model without adapters, plain Hugging Face modules with fp32 weights on the CPU.
+    """Merge the adapters into the model, which gives plain Hugging Face modules with fp32 weights on the CPU.
 
     A model without adapters is returned as it is. Needs memory for all weights in fp32.
     """

@@ -56,7 +56,7 @@ def perplexity(loss: float) -> float:
 
 @contextmanager
 def evaluating(model: PreTrainedModel) -> Iterator[None]:
-    """No dropout and no gradients within the block."""
+    """Turn off dropout and gradients within the block."""
     training = model.training
     model.train(False)
     try:

@@ -48,7 +48,7 @@ CausalModel = PreTrainedModel
 
 
 def embed_local_config(run: RunConfig) -> RunConfig:
-    """`run` without paths of this machine in `model`, so that it can be published.
+    """A copy of `run` without paths of this machine in `model`, so that it can be published.
 
     A local folder in `model.source` becomes `model.config`, with the head untied. A hub id or a config stays as it is.
     The caller passes the folder to `build_model(weights_from=...)` and sets `initial_digests`. Raises ConfigError if
@@ -163,7 +163,7 @@ def _read(source: str, config: PreTrainedConfig, *, revision: str | None, new_ro
 def check_causal(
     call: Callable[[torch.Tensor], torch.Tensor], model: PreTrainedModel, hidden_size: int | None = None
 ) -> None:
-    """Raises ConfigError if the first token sees the second. BERT and similar models do unless `is_decoder` is set, and
+    """Raise ConfigError if the first token sees the second. BERT and similar models do unless `is_decoder` is set, and
     their training loss would be far too good.
 
     `call` computes a value for each token from token ids [2, 2], or from hidden states [2, 2, hidden_size]. Leaves

@@ -57,7 +57,7 @@ def recomputing(model: PreTrainedModel) -> Iterator[None]:
 
 
 def make_blocks_compilable(model: PreTrainedModel) -> None:
-    """From now on, the blocks are compiled when they train within `compiled.enabled()`."""
+    """Let the blocks be compiled from now on, whenever they train within `compiled.enabled()`."""
     if "_has_switched_blocks" not in vars(model):
         _train_blocks_with(model, _switched_forward)
 
@@ -93,7 +93,7 @@ def checkpointed(forward: BlockForward, block: nn.Module, *args: Any, **kwargs: 
 def call_with_weights(
     forward: BlockForward, block: nn.Module, weights: Mapping[str, torch.Tensor], args: Any, kwargs: dict[str, Any]
 ) -> Any:
-    """`forward(block, *args, **kwargs)`, with `weights` in place of the parameters that have their names."""
+    """Call `forward(block, *args, **kwargs)`, with `weights` in place of the parameters that have their names."""
     return functional_call(
         _Unhooked(block, forward), {f"block.{name}": weights[name] for name in weights}, args, kwargs
     )

@@ -14,13 +14,13 @@ from swarm.model.structure import longest_packed_row
 
 
 def check_objectives(run: RunConfig, config: PreTrainedConfig) -> None:
-    """Raises ConfigError if a phase of the run needs prefixes, and a model of this config cannot compute them."""
+    """Raise ConfigError if a phase of the run needs prefixes, and a model of this config cannot compute them."""
     if any(phase.spec.has_prefix for phase in run.phases):
         check_segments(config, sequence_length=run.train.sequence_length)
 
 
 def check_segments(config: PreTrainedConfig, *, sequence_length: int) -> None:
-    """Raises ConfigError if a model of this config would not compute a row with prefixes as its mask says."""
+    """Raise ConfigError if a model of this config would not compute a row with prefixes as its mask says."""
     longest = longest_packed_row(skeleton_from_config(config).model)
     if longest == 0:
         raise ConfigError(

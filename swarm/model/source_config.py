@@ -51,7 +51,7 @@ def with_merged_config(model: ModelConfig, original: dict[str, Any]) -> ModelCon
 
 
 def with_file_config(model: ModelConfig) -> ModelConfig:
-    """The same for a run file, whose source may be out of reach."""
+    """Merge the model's own config into that of a run file, unless its source is out of reach."""
     if model.source is None or model.config is None:
         return model
     try:

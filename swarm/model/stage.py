@@ -27,13 +27,14 @@ from swarm.model.fragments import find_blocks, runs_after
 
 
 class Stage(nn.Module):
-    """Blocks [start, end) of a model. Parameters keep the names that they have in the whole model."""
+    """Blocks [start, end) of a model. Parameters keep the names that they have in the whole model.
+
+    Turns `model` into the stage, in place. Raises ConfigError if it has no such blocks."""
 
     _decoder: nn.Module
     _blocks: nn.ModuleList
 
     def __init__(self, model: PreTrainedModel, start: int, end: int) -> None:
-        """Turns `model` into the stage, in place. Raises ConfigError if it has no such blocks."""
         super().__init__()
         prefix, num_blocks = find_blocks(model)
         if not 0 <= start < end <= num_blocks:
@@ -78,10 +79,10 @@ class Stage(nn.Module):
         per_target: bool = False,
         skips_lm_head: bool = False,
     ) -> torch.Tensor:
-        """`values`: token ids [batch, length] if `start` is 0, otherwise hidden states [batch, length, hidden]. Returns
-        logits [batch, length, vocabulary] if `end` is the end of the model, otherwise hidden states. With `targets`
-        [batch, length], the last stage returns their mean loss instead, or with `per_target` their log-probabilities.
-        With `skips_lm_head` it returns the final hidden states.
+        """Compute some or all of the held blocks. `values`: token ids [batch, length] if `start` is 0, otherwise hidden
+        states [batch, length, hidden]. Returns logits [batch, length, vocabulary] if `end` is the end of the model,
+        otherwise hidden states. With `targets` [batch, length], the last stage returns their mean loss instead, or with
+        `per_target` their log-probabilities. With `skips_lm_head` it returns the final hidden states.
 
         `start`, `end`: compute only blocks [start, end) of those that the stage holds (default: all). Modules are
         replaced during the call, so there can be only one call at a time.

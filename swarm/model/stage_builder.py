@@ -29,7 +29,7 @@ from swarm.model.weights.weight_init import init_weights
 
 
 def build_stage(run: RunConfig, blocks: tuple[int, int], *, weights_from: str | None = None) -> Stage:
-    """Blocks [first, one past the last) of the run's model on the CPU: fp32, train mode, no cache, head untied.
+    """Build blocks [first, one past the last) of the run's model on the CPU: fp32, train mode, no cache, head untied.
 
     Weights and errors are those of `build_model`. Raises ConfigError also if there are no such blocks, and for the few
     families whose parts cannot be built alone. Needs memory for the tensors of the stage and their conversion; the last
@@ -60,7 +60,8 @@ def build_stage(run: RunConfig, blocks: tuple[int, int], *, weights_from: str | 
 
 
 def build_stage_on_base(run: RunConfig, blocks: tuple[int, int], base: Mapping[str, torch.Tensor]) -> Stage:
-    """The same as `build_stage` for a run with adapters, from the frozen tensors of these blocks (`frozen_tensors`)."""
+    """Build a stage as `build_stage` does, for a run with adapters, from the frozen tensors of these blocks
+    (`frozen_tensors`)."""
     assert run.model.lora is not None
     whole = skeleton_from_config(architecture(run))
     held = Stage(copy.deepcopy(whole.model), *blocks).model
@@ -84,7 +85,7 @@ def read_buffers(run: RunConfig, stage: Stage, *, weights_from: str | None = Non
 
 
 def join_stages(run: RunConfig, blocks: tuple[int, int], values: Mapping[str, torch.Tensor]) -> Stage:
-    """Blocks [first, one past the last) made from the tensors of several existing stages, by their names in the whole
+    """Build blocks [first, one past the last) from the tensors of several existing stages, by their names in the whole
     model. The tensors are shared, not copied. Raises KeyError if some are missing."""
     whole = build_skeleton(run)
     share_tensors(whole, values)

@@ -21,7 +21,7 @@ class LmHead(NamedTuple):
 
 @dataclass(frozen=True)
 class Structure:
-    """Each default is the choice that is safe for any model."""
+    """What a trial has found that an architecture supports. Each default is the choice that is safe for any model."""
 
     failure: str = ""
     """why the model cannot be trained at all"""

@@ -65,6 +65,11 @@ class _Part(Protocol):
 
 
 class Network:
+    """A peer's connections: its daemon, its links, the DHT and the directory of peers.
+
+    `max_upload`: bytes per second; `memory_bytes`: main memory that this program may use; `emit` gets the warnings
+    about who must update, and about a daemon that hangs."""
+
     def __init__(
         self,
         keypair: Keypair,
@@ -74,8 +79,6 @@ class Network:
         memory_bytes: float = math.inf,
         emit: Callable[[Warning], None] = lambda warning: None,
     ) -> None:
-        """`max_upload`: bytes per second; `memory_bytes`: main memory that this program may use; `emit` gets the
-        warnings about who must update, and about a daemon that hangs."""
         raise_open_file_limit()
         self.membership = Membership(clock=clock)
         """decides which peers this one admits; set what is known about the run here before `start`"""
@@ -193,7 +196,7 @@ class Network:
         mailbox: MailboxStore | None = None,
         mailbox_owners: Sequence[str] = (),
     ) -> None:
-        """In place of `start`: connect the peers of any run, and join none (nat/rendezvous.py). `mailbox_owners`: see
+        """Start as a peer that connects the peers of any run, and joins none (nat/rendezvous.py). `mailbox_owners`: see
         `MailboxServer`. Raises NetworkError."""
         daemon = await self._start_daemon(folder, listen, announce, share_contacts=False)
         self.endpoint = self._own(self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given))
@@ -347,7 +350,7 @@ class Network:
         self.run(self.refresh_addresses())
 
     def daemon_alive(self) -> bool:
-        """False also if it hangs."""
+        """Whether libp2p's daemon is running and does not hang."""
         return self._daemon is not None and self._daemon.is_alive() and self.daemon_silent_s < DAEMON_HUNG_S
 
     def daemon_error(self) -> NetworkError:

@@ -27,7 +27,8 @@ def serve_progress(endpoint: Endpoint) -> None:
 
 
 class RemoteStallTimer:
-    """Use it only for a peer that the run trusts, since any other could count for ever."""
+    """Notices when another peer's work stops advancing. Use it only for a peer that the run trusts, since any other
+    could count for ever."""
 
     def __init__(self, endpoint: Endpoint, peer_id: str, topic: str = "", limit_s: float = operations.STALL_S) -> None:
         self._endpoint = endpoint

@@ -107,7 +107,8 @@ def _can_be_read(hub: str, home: Path) -> bool:
 
 
 def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -> ChosenText:
-    """`option` names `data` in errors. Raises ConfigError for a path that does not exist or has no text."""
+    """Find the text that a path or pattern names. `option` names `data` in errors. Raises ConfigError for a path that
+    does not exist or has no text."""
     path, files = Path(data).expanduser().absolute(), LocalFiles()
     try:
         found = files.find([str(path)], all_files=all_files)
@@ -137,7 +138,7 @@ def choose_eval_files(text: ChosenText, eval_data: str | None) -> list[str]:
 
 
 def run_name(text: str) -> str:
-    """`text` as the name of a run: "My letters!" -> "my-letters"."""
+    """Turn `text` into the name of a run: "My letters!" -> "my-letters"."""
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:40].strip("-") or UNNAMED
 
 

@@ -68,7 +68,7 @@ def warn_of_little_text(num_bytes: int) -> str:
 
 
 def check_model_path(model: str) -> None:
-    """Raises ConfigError for a folder that does not exist, or that has neither a model nor an adapter."""
+    """Raise ConfigError for a folder that does not exist, or that has neither a model nor an adapter."""
     folder = Path(model).expanduser()
     if not folder.exists() and re.fullmatch(r"\w[\w./-]*:[\w.-]+", model):
         raise ConfigError(

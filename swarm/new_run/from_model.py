@@ -119,7 +119,7 @@ def find_run_file(config: PeerConfig, home: Path, text: ChosenText) -> tuple[Run
 
 
 def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None:
-    """Raises ConfigError where the run file lacks what `--private`, `--share-text` or `--all-files` asks for. The file
+    """Raise ConfigError where the run file lacks what `--private`, `--share-text` or `--all-files` asks for. The file
     is not overridden, because a later start from it without the option would be another run."""
     is_filtered = any(source.files and not source.all_files for source in run.named_sources().values())
     for flag, is_missing, lines in (

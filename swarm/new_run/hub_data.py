@@ -25,7 +25,7 @@ MOST_NAMED_SUBSETS = 12
 
 
 def hub_source(name: str, source: SourceConfig, given: Mapping[str, Any]) -> SourceConfig:
-    """`source` with the data set `name` in place of its files. `given`: the user's settings, by key.
+    """A copy of `source` with the data set `name` in place of its files. `given`: the user's settings, by key.
 
     Raises ConfigError and NetworkError."""
     chosen = {key.removeprefix("data."): value for key, value in given.items() if key.startswith("data.")}

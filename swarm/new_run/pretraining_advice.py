@@ -42,7 +42,7 @@ def passes_by_source(run: RunConfig, text_tokens: Mapping[str, int]) -> dict[str
 
 
 def plan_warnings(run: RunConfig, config: PeerConfig, text_tokens: Mapping[str, int]) -> Iterator[str]:
-    """For a run as its file has it. `text_tokens`: the size of each source, where it is known."""
+    """Yield the warnings about a run as its file has it. `text_tokens`: the size of each source, where it is known."""
     if run.model.source is not None or run.model.config is None:
         if config.recipe:
             yield from repetition_warnings(run, text_tokens)

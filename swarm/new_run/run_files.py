@@ -76,7 +76,7 @@ class RunFile:
 
     @property
     def is_edited(self) -> bool:
-        """False if that is unknown."""
+        """Whether the user is known to have edited the file."""
         return self.inputs is not None and self.inputs.file_digest != _digest(self.path.read_bytes())
 
     def has_other_text(self, text: ChosenText) -> bool:
@@ -193,7 +193,7 @@ def _normalised(name: str) -> str:
 
 
 def read_inputs(run_file: Path) -> StoredInputs | None:
-    """None if they are missing or damaged."""
+    """The stored inputs of a run file, or None if they are missing or damaged."""
     try:
         document = json.loads(inputs_path(run_file).read_bytes())
         inputs: StoredInputs = dataclass_from_dict(StoredInputs, document, origin="", at="")

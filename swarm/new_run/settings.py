@@ -321,7 +321,8 @@ def choose_fragments(layers: int, parameters: int) -> int:
 
 
 def with_small_fragments(run: RunConfig) -> RunConfig:
-    """If fragments take turns on the line, a result is late by its own fragment's share of a round."""
+    """The run with more fragments, if its method gains from them. If fragments take turns on the line, a result is late
+    by its own fragment's share of a round."""
     if not run.averaging.method.takes_turns:
         return run
     layers = architecture(run).get_text_config().num_hidden_layers
@@ -431,7 +432,8 @@ def with_fitting_base(run: RunConfig, config: PeerConfig, say: Callable[[str], o
 
 
 def with_exact_base(run: RunConfig, config: PeerConfig) -> RunConfig:
-    """For a base with a merged adapter, whose changes are often below the resolution of bfloat16: fp32 if that fits."""
+    """The run with an fp32 base if that fits. It is for a base with a merged adapter, whose changes are often below the
+    resolution of bfloat16."""
     if (lora := run.model.lora) is None:
         return run
     exact = replace(run, model=replace(run.model, lora=replace(lora, base="fp32")))

@@ -17,7 +17,8 @@ from swarm.participant.text.training_text import open_text
 
 
 def source_sizes(run: RunConfig, files: LocalFiles, *, with_hub: bool = False) -> dict[str, TextSize]:
-    """A source on the hub has the size 0, unless it is the only one and `with_hub` is set. Raises SwarmError."""
+    """Measure the text of each source. A source on the hub has the size 0, unless it is the only one and `with_hub` is
+    set. Raises SwarmError."""
     tokenizer = trained_tokenizer(run)
     if len(run.sources) <= 1:
         return dict.fromkeys(run.named_sources(), measure_text(run, tokenizer, files, with_hub=with_hub))

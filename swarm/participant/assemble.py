@@ -179,8 +179,8 @@ class PartBuilder:
     def build_mover(
         self, averager: Averager, trainer: Trainer, held: HeldModel, plan: HoldingPlan, text: LazyText
     ) -> Mover:
-        """`held` has all fragments of the plan, or one of them. The caller should not keep it, so that the mover can
-        free fragments."""
+        """Build the mover of a stage. `held` has all fragments of the plan, or one of them. The caller should not keep
+        it, so that the mover can free fragments."""
         run = self._entry.run
         network = self._network
         if self.text_needs.stays_home:

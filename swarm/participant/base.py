@@ -80,8 +80,8 @@ class BaseParticipant(ABC):
     def __init__(
         self, config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Path], None], waits: bool = False
     ) -> None:
-        """`on_run` gets the run's folder as soon as the run is known. With `waits`, a newcomer waits for its initial
-        peers without a timeout."""
+        """Prepare a peer's part in a run. `on_run` gets the run's folder as soon as the run is known. With `waits`, a
+        newcomer waits for its initial peers without a timeout."""
         self.config = config
         self.home = home
         self.bus = bus
@@ -113,7 +113,7 @@ class BaseParticipant(ABC):
 
     @property
     def phase(self) -> PeerPhase:
-        """Any thread may read it."""
+        """The participant's phase. Any thread may read it."""
         return self._phase
 
     @property
@@ -248,7 +248,7 @@ class BaseParticipant(ABC):
 
     @property
     def run_view(self) -> RunView | None:
-        """None at a peer that has no weights. Any thread may read it."""
+        """What this peer shows of its run. None at a peer that has no weights. Any thread may read it."""
         averager = self.averager  # first, since it is removed after the server is installed
         return self._result_server or averager
 
@@ -465,7 +465,8 @@ class BaseParticipant(ABC):
             self.network.submit(averager.synchroniser.on_checkpoint(self._saver.autosave.versions))
 
     def try_checkpoint(self, *, is_regular: bool = False) -> None:
-        """`write_checkpoint` for a caller that goes on in any case. A peer that trains has warned of a failure."""
+        """Write a checkpoint, for a caller that goes on even if that fails. A peer that trains has warned of a
+        failure."""
         with contextlib.suppress(HomeError, StateError):
             self.write_checkpoint(is_regular=is_regular)
 
@@ -539,7 +540,7 @@ class BaseParticipant(ABC):
         return not self.network.daemon_alive() and bool(directory.alive() or directory.silent())
 
     def unsaved_tokens(self) -> int:
-        """At most the training that would be lost if this process ended now."""
+        """An upper bound on the training that would be lost if this process ended now."""
         if self.averager is None:
             return 0
         tokens = max(self.averager.pending(), default=0)

@@ -31,10 +31,12 @@ def is_needed_owner(run: RunConfig, peer_id: str) -> bool:
 
 
 class Collector:
-    """Its `averager` holds no fragment, and follows the rounds of all of them for the copies."""
+    """The part of an owner that trains nothing. Its `averager` holds no fragment, and follows the rounds of all of them
+    for the copies.
+
+    On the network's event loop."""
 
     def __init__(self, context: Context, fragments: Sequence[FragmentSpec], store: RunStore) -> None:
-        """On the network's event loop."""
         layouts = {fragment.index: fragment_layout(fragment) for fragment in fragments}
         self._store = store
         self._wanted = Wanted(len(layouts))

@@ -28,8 +28,8 @@ async def notify_alive_peers(directory: PeerDirectory) -> None:
 
 
 async def hand_over(averager: Averager, directory: PeerDirectory, *, stays: bool = True) -> int:
-    """Called after training has ended. Returns the number of tokens that no round took in time. With `stays`,
-    the last peer with the newest weights serves them for as long as their transfer advances."""
+    """Put this peer's last work into a round, after training has ended. Returns the number of tokens that no round took
+    in time. With `stays`, the last peer with the newest weights serves them for as long as their transfer advances."""
     await directory.exchange_all_statuses()
     if averager.lacks_intact_copy():  # no round can succeed, and no drift can be saved
         return 0

@@ -79,7 +79,10 @@ class MoverContext:
 
 
 class Mover:
-    """On the network's event loop."""
+    """Moves this peer to the layers that the swarm needs. It runs on the network's event loop.
+
+    `me`: the peer's id; `fragments`: those held now; `serving`: the stage of them that is served; `target`: the stage
+    to load. `may_move`: to other targets later; False where the owner chose the fragments."""
 
     def __init__(
         self,
@@ -92,8 +95,6 @@ class Mover:
         may_move: bool,
         text: TextNeeds = PUBLIC_TEXT,
     ) -> None:
-        """`me`: the peer's id; `fragments`: those held now; `serving`: the stage of them that is served; `target`: the
-        stage to load. `may_move`: to other targets later; False where the owner chose the fragments."""
         self._me, self._context, self._may_move = me, context, may_move
         self._fragments = {fragment.spec.index: fragment for fragment in fragments}
         self.serving, self.target = serving, target

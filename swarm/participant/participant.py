@@ -75,6 +75,10 @@ from swarm.train.loop.trainer import Trainer
 
 
 class Participant(BaseParticipant):
+    """A peer's part in the run of a language model.
+
+    `on_step(loss, tokens)` is called on the training thread after each step on this peer's text."""
+
     trainer: Trainer | None
 
     def __init__(
@@ -87,7 +91,6 @@ class Participant(BaseParticipant):
         waits: bool = False,
         on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
-        """`on_step(loss, tokens)` is called on the training thread after each step on this peer's text."""
         super().__init__(config, home, bus, on_run=on_run, waits=waits)
         self.role: Role = Joining()
         self._collector: Collector | None = None
@@ -441,7 +444,7 @@ class Participant(BaseParticipant):
         return self.role.stream.position() if isinstance(self.role, Following) else {}
 
     def leave_reason(self) -> str | None:
-        """Also raises SwarmError if training has failed."""
+        """Why this peer should leave now, if at all. Raises SwarmError if training has failed."""
         if self.trainer is not None and self.trainer.error is not None:
             error = self.trainer.error
             if isinstance(error, RewardError):  # the weights are sound, so they go into a last round
@@ -471,7 +474,8 @@ class Participant(BaseParticipant):
                 text.warn_before_leaving()
 
     def keep_serving(self) -> None:
-        """With `--stay`, a peer that holds a part of the model also answers with it."""
+        """Go on serving after the end of the run. With `--stay`, a peer that holds a part of the model also answers
+        with it."""
         super().keep_serving()
         if not (self.config.stay and self.handover is not None and isinstance(self.role, Holding)):
             return

@@ -154,12 +154,13 @@ class PeerText:
         return stream
 
     def on_step(self, tokens: int) -> None:
-        """On the training thread, after a step on text that this peer has drawn."""
+        """Count a step on text that this peer has drawn. It runs on the training thread."""
         if self._passes is not None:
             self._passes.count(tokens)
 
     def report_changes(self) -> None:
-        """Once a second, on the network's event loop."""
+        """Report the progress of the shared text and changes of local files. Call it once a second, on the network's
+        event loop."""
         if self.shared is not None:
             self.shared.report_progress()
         if self._watch is not None and self._watch.take_turn():

@@ -18,7 +18,7 @@ from swarm.participant.text.training_text import vocabulary_of
 
 
 def describe_objective(run: RunConfig) -> str:
-    """Empty for a supervised run."""
+    """Describe the run's objective for the user; empty for a supervised run."""
     return run.objective.summary.format_map(vars(run.all_phases()[0]))
 
 
@@ -33,7 +33,7 @@ def find_reward(run: RunConfig, option: str | None) -> RewardSource | None:
 
 
 def prepare_reward(run: RunConfig, config: PeerConfig, store: RunStore, device: torch.device) -> RewardSource | None:
-    """`find_reward` for a peer that joins, before it downloads anything. A file that the user names is noted in the
+    """Find the reward of a peer that joins, before it downloads anything. A file that the user names is noted in the
     run's `store` for the next start. Raises SwarmError if this peer cannot sample or score answers."""
     note = store.reward
     source = find_reward(run, config.reward or note.read_path())
@@ -55,7 +55,8 @@ def sampler_of(
     emit: Callable[[Warning], None],
     swarm_tokens: Callable[[], int] = lambda: 0,
 ) -> RolloutSampler | None:
-    """None in a run without rewards. `base`: where this machine has the run's frozen model."""
+    """The sampler of answers, or None in a run without rewards. `base`: where this machine has the run's frozen
+    model."""
     if reward is None:
         return None
     tokenizer = load_tokenizer(run, rows=vocabulary_of(run), base=base)

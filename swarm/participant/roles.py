@@ -51,11 +51,11 @@ class Joining(Role):
 
 
 class Connecting(Role):
-    """It only helps other peers to find each other."""
+    """The role of a peer that only helps other peers to find each other."""
 
 
 class ServingResult(Role):
-    """It serves a stored result from disk, without a model in memory."""
+    """The role of a peer that serves a stored result from disk, without a model in memory."""
 
 
 @dataclass
@@ -77,12 +77,12 @@ class Providing(Role):
 
 
 class Collecting(Providing):
-    """It keeps a copy of every fragment on disk (collector.py)."""
+    """The role of a peer that keeps a copy of every fragment on disk (collector.py)."""
 
 
 @dataclass
 class Holding(Providing):
-    """It has built its part of the model."""
+    """The role of a peer that has built its part of the model."""
 
     plan: HoldingPlan
     held_tensors: HeldTensors
@@ -103,7 +103,8 @@ class Following(Holding):
 
 @dataclass
 class Ready(Following):
-    """It has the swarm's newest state. The next role does not keep `held`, so that a stage can free fragments."""
+    """The role of a peer that has the swarm's newest state. The next role does not keep `held`, so that a stage can
+    free fragments."""
 
     held: HeldModel
     builder: PartBuilder

@@ -65,7 +65,9 @@ class LocalPeer:
 
 
 class LocalSwarm:
-    """Starts peers, collects their events. A context manager: none of them survives it."""
+    """Starts peers, collects their events. A context manager: none of them survives it.
+
+    `folder`: where the peers are started, from which the paths in a run file count (default: here)."""
 
     def __init__(
         self,
@@ -75,7 +77,6 @@ class LocalSwarm:
         folder: Path | None = None,
         on_event: Callable[[LocalPeer, dict[str, Any]], None] = lambda peer, event: None,
     ) -> None:
-        """`folder`: where the peers are started, from which the paths in a run file count (default: here)."""
         self.home, self.threads, self.folder, self.on_event = home, threads, folder, on_event
         self.peers: list[LocalPeer] = []
         self._variables: dict[str, str] = {}

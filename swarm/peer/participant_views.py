@@ -15,7 +15,7 @@ if TYPE_CHECKING:  # these import torch
 
 
 class StateHolder(Protocol):
-    """Has weights of a run to save and pass on."""
+    """A participant that has weights of a run to save and pass on."""
 
     run: RunConfig
     entry: SwarmEntry
@@ -35,7 +35,7 @@ class StateHolder(Protocol):
 
 
 class ResultHolder(StateHolder, Protocol):
-    """Also agrees on the result of a complete run."""
+    """A `StateHolder` that also agrees on the result of a complete run."""
 
     handover: Handover | None
     alive_statuses: dict[str, Status]

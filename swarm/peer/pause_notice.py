@@ -27,7 +27,8 @@ CALL_S = 10.0
 
 
 class PauseNotice:
-    """Use it only while the peer is not training. It does nothing unless the run can wait for a member's text."""
+    """Tells the other peers of this one's pause. Use it only while the peer is not training. It does nothing unless the
+    run can wait for a member's text."""
 
     def __init__(self, home: Home, run_id: str | None) -> None:
         self._home = home
@@ -37,7 +38,8 @@ class PauseNotice:
         self._child: subprocess.Popen[bytes] | None = None
 
     def update(self, until: float) -> None:
-        """Call it often during a pause. `until` is its end in seconds since 1970, or infinite."""
+        """Deliver the notice, or repeat it if that is due. Call it often during a pause. `until` is its end in seconds
+        since 1970, or infinite."""
         if not self._run_id:
             return
         if until != self._until:
@@ -51,7 +53,8 @@ class PauseNotice:
             self._child = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
     def withdraw(self) -> None:
-        """Call it if the peer ends instead of resuming. The others would wait forever for a pause without an end."""
+        """Tell the others that the pause is over. Call it if the peer ends instead of resuming. The others would wait
+        forever for a pause without an end."""
         if self._until == math.inf:
             self.update(0.0)
             if self._child is not None:

@@ -132,7 +132,7 @@ def show_preview(config: PeerConfig) -> int:
 
 
 def run_and_report(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
-    """The same as `run`, but prints errors and returns the exit code."""
+    """Run a peer as `run` does, but print errors and return the exit code."""
     try:
         return run(config, on_ready)
     except SwarmError as error:

@@ -18,7 +18,8 @@ QUIET_S = 2.0
 
 
 class ReturnWait:
-    """Use it on the main thread. Its question does not block, so the peer trains as soon as a friend comes online."""
+    """Tells the user for whom a returning peer waits, and offers to train alone. Use it on the main thread. Its
+    question does not block, so the peer trains as soon as a friend comes online."""
 
     def __init__(self, participant: Participant, config: PeerConfig) -> None:
         self._participant = participant
@@ -26,7 +27,7 @@ class ReturnWait:
         self._shown = ""
 
     def poll(self, *, may_ask: bool) -> SwarmError | None:
-        """Returns the error for a script that has waited long enough."""
+        """Update the warning and the question. Returns the error for a script that has waited long enough."""
         participant = self._participant
         keeper = participant.company
         if keeper is None:

@@ -79,7 +79,8 @@ class Steering:
             self._save()
 
     def set_limits(self, changes: Mapping[str, str]) -> None:
-        """`changes`: values as on the command line, or "off". Raises ConfigError, and then changes nothing."""
+        """Change and store the peer's limits. `changes`: values as on the command line, or "off". Raises ConfigError,
+        and then changes nothing."""
         with self._lock:
             self._apply(changes)
             self._save()

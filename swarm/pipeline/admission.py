@@ -32,7 +32,7 @@ MAX_ORIGINS = 256
 
 
 def check_size(request: MicrobatchRequest, shape: ModelShape) -> None:
-    """Raises BadMessage if a microbatch is not of the run's sizes, or larger than memory was planned for."""
+    """Raise BadMessage if a microbatch is not of the run's sizes, or larger than memory was planned for."""
     if request.tokens > shape.max_tokens:
         raise BadMessage(f"a microbatch of {request.tokens} tokens", why=f"the limit is {shape.max_tokens}")
     if request.counted_tokens > request.sequences * shape.sequence_length:
@@ -55,7 +55,10 @@ def slots_per_origin(slots: int) -> int:
 
 
 class Admission:
-    """Runs on the network's event loop."""
+    """Decides which microbatches a stage accepts. It runs on the network's event loop.
+
+    `encodings`: those that the run allows. `first_held(peer_id)`: the first fragment that a live trainer holds; None:
+    that peer is not known as one. `clock`: in seconds. `is_caught(peer_id)`: was its work wrong?"""
 
     def __init__(
         self,
@@ -65,15 +68,13 @@ class Admission:
         clock: Callable[[], float],
         is_caught: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
-        """`encodings`: those that the run allows. `first_held(peer_id)`: the first fragment that a live trainer holds;
-        None: that peer is not known as one. `clock`: in seconds. `is_caught(peer_id)`: was its work wrong?"""
         self._encodings, self._first_held, self._clock = encodings, first_held, clock
         self._is_caught = is_caught
         self._refused_at: dict[str, float] = {}
         """origin -> time at which it found no free slot"""
 
     def check_sender(self, request: MicrobatchRequest, asker: str) -> None:
-        """Raises PeerRefused if `asker` may not send this microbatch now, and BadMessage if it is invalid."""
+        """Raise PeerRefused if `asker` may not send this microbatch now, and BadMessage if it is invalid."""
         if request.encoding not in self._encodings:
             raise BadMessage(f"values in {request.bits} and {request.back_bits} bits", why="the run has others")
         if not (request.train or request.is_probe):
@@ -94,8 +95,9 @@ class Admission:
         max_in_flight: int,
         pieces: PieceLimits | None = None,
     ) -> None:
-        """`here`: the microbatches at this peer, with its own; `max_in_flight`: training microbatches that there is
-        memory for, unless `pieces` allows more and smaller ones. Raises PeerRefused."""
+        """Check that this peer has room for a microbatch. `here`: the microbatches at this peer, with its own;
+        `max_in_flight`: training microbatches that there is memory for, unless `pieces` allows more and smaller ones.
+        Raises PeerRefused."""
         # also those that wait for the processor, for a version or for a verdict: each has bytes or gradients in memory
         kind = request.train, request.is_probe
         places = Counter(other.origin for other in here if (other.train, other.is_probe) == kind)

@@ -45,7 +45,9 @@ log = logging.getLogger(__name__)
 
 
 class AnswerChecks:
-    """Runs on the network's event loop."""
+    """Checks a sample of other stages' answers by computing them again. It runs on the network's event loop.
+
+    `numbers`: of this peer's own microbatches, each only once. `spawn` runs a coroutine in the background."""
 
     def __init__(
         self,
@@ -59,7 +61,6 @@ class AnswerChecks:
         spawn: Callable[[Coroutine[Any, Any, None]], object],
         rng: random.Random,
     ) -> None:
-        """`numbers`: of this peer's own microbatches, each only once. `spawn` runs a coroutine in the background."""
         self._me, self._handler, self._transport, self._router = me, handler, transport, router
         self._reputation, self._numbers, self._spawn, self._rng = reputation, numbers, spawn, rng
         self._allowance = SAVINGS

@@ -32,10 +32,11 @@ class _Transfer:
 
 
 class BitTuner:
-    """A boundary is named by the fragment after it. Runs on the network's event loop."""
+    """A boundary is named by the fragment after it. Runs on the network's event loop.
+
+    `of_run` has the bits that the run prefers. They are always chosen if they are exact, or without `adapts`."""
 
     def __init__(self, of_run: Encoding, *, hidden: int, adapts: bool = True) -> None:
-        """`of_run` has the bits that the run prefers. They are always chosen if they are exact, or without `adapts`."""
         self._preferred_bits = of_run.bits
         self._transfers: defaultdict[int, deque[_Transfer]] = defaultdict(lambda: deque(maxlen=KEPT_SAMPLES))
         self._rotates = activations.supports(hidden)
@@ -70,7 +71,8 @@ class BitTuner:
         return self._preferred_bits < USUAL_BITS or any(32 * load > 1 for load in loads)
 
     def record_transfer(self, boundary: int, encoding: Encoding, *, transfer_s: float, computing_s: float) -> None:
-        """`transfer_s` covers both directions without the line's latency, which fewer bits would not shorten."""
+        """Record the time of a microbatch at a boundary. `transfer_s` covers both directions without the line's
+        latency, which fewer bits would not shorten."""
         allowed_s = max(TRANSFER_SHARE * computing_s, NOTICEABLE_TRANSFER_S)
         self._transfers[boundary].append(_Transfer(2 * transfer_s / (encoding.bits + encoding.back_bits), allowed_s))
 

@@ -36,8 +36,12 @@ from swarm.pipeline.span import Graph, Microbatch, Span, SpanCompute, sum_gradie
 
 
 class StageCompute:
-    """For the training thread. The stage can be replaced by another one that shares their common fragments. A peer may
-    also hold fragments that its stage does not have, before or after it serves them."""
+    """Computes the passes of a stage, on the training thread. The stage can be replaced by another one that shares
+    their common fragments. A peer may also hold fragments that its stage does not have, before or after it serves them.
+
+    `fragments` are all that this peer holds, and `parameters` their working weights. Both may change between two calls.
+    With `keeps_parts`, there is room for the graphs of all parts of a microbatch. Microbatches that do not train always
+    get the cross-entropy, and no trees."""
 
     def __init__(
         self,
@@ -50,9 +54,6 @@ class StageCompute:
         training_loss: TrainingLoss = CROSS_ENTROPY,
         uses_trees: bool = False,
     ) -> None:
-        """`fragments` are all that this peer holds, and `parameters` their working weights. Both may change between
-        two calls. With `keeps_parts`, there is room for the graphs of all parts of a microbatch. Microbatches that do
-        not train always get the cross-entropy, and no trees."""
         self._uses_trees = uses_trees and has_chunked_loss(stage.model)
         self.training_loss = training_loss
         prepare_for_loss(stage.model, training_loss)
@@ -193,7 +194,8 @@ class StageCompute:
     # -- a stage that changes ---------------------------------------------------------------------------------------
 
     def before_write(self, fragment: int | None = None) -> None:
-        """To be called before the working weights of a fragment, or of all, are changed."""
+        """Prepare the graphs in flight for a change of the working weights of a fragment, or of all. Call it before
+        that change."""
         indices = self.fragments if fragment is None else self.fragments.keys() & {fragment}
         self.graphs.before_write({tensor.name for index in indices for tensor in self.fragments[index].tensors})
 

@@ -71,7 +71,8 @@ class PeerTransport(Protocol):
         max_answer: int = 0,
         on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
-        """`on_header(header)` is called when the answer's header arrives; its body may still wait behind others."""
+        """Call a method of a peer. `on_header(header)` is called when the answer's header arrives; its body may still
+        wait behind others."""
         ...
 
     async def notify(self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float) -> None: ...
@@ -105,7 +106,8 @@ class ModelShape:
 
     @classmethod
     def of(cls, run: RunConfig, *, hidden: int, vocabulary: int, positions: int | None) -> ModelShape:
-        """`positions`: how long a row the model can compute; None: as long as memory allows."""
+        """The sizes of a run's microbatches. `positions`: how long a row the model can compute; None: as long as memory
+        allows."""
         length, max_tokens = run.train.sequence_length, run.train.batch_sequences * run.train.sequence_length
         return cls(run.fragments, hidden, vocabulary, max_tokens, length, max(length, positions or max_tokens))
 
@@ -131,7 +133,10 @@ class _PendingCall:
 
 
 class DownstreamClient:
-    """Runs on the network's event loop."""
+    """Sends microbatches to the next stage, and to another holder after a failure. It runs on the network's event loop.
+
+    `holders`: the other live peers and their stages. `continue_here` does the rest of a microbatch on this peer, for
+    fragments that `is_held_here`; an inference client holds none."""
 
     def __init__(
         self,
@@ -144,8 +149,6 @@ class DownstreamClient:
         continue_here: ContinueHere | None = None,
         is_held_here: Callable[[int], bool] = lambda fragment: False,
     ) -> None:
-        """`holders`: the other live peers and their stages. `continue_here` does the rest of a microbatch on this peer,
-        for fragments that `is_held_here`; an inference client holds none."""
         self._me, self._transport, self._router, self._holders = me, transport, router, holders
         self._shape = shape
         self._continue_here, self._is_held_here = continue_here, is_held_here
@@ -156,7 +159,8 @@ class DownstreamClient:
         self._on_answer: list[OnAnswer] = []
 
     def subscribe(self, on_answer: OnAnswer) -> None:
-        """`on_answer` is called with each answer of a peer that has the right form, before it is used."""
+        """Register a callback. `on_answer` is called with each answer of a peer that has the right form, before it is
+        used."""
         self._on_answer.append(on_answer)
 
     def on_working(self, sender: str, notice: MicrobatchNotice) -> None:

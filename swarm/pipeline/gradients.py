@@ -53,10 +53,11 @@ class _Sum:
 
 
 class MicrobatchGradients:
-    """To be used on the training thread only."""
+    """Keeps the gradients of microbatches until a step uses them. Use it on the training thread only.
+
+    `held`: the fragments that this peer holds; they may change."""
 
     def __init__(self, held: Collection[int]) -> None:
-        """`held`: the fragments that this peer holds; they may change."""
         self._held = held
         self._pending: dict[Hashable, _Pending] = {}
         self._sums: dict[int, dict[str, _Sum]] = {}
@@ -68,7 +69,7 @@ class MicrobatchGradients:
         """Whether the microbatch that was counted last belongs to a step of which others are still in flight here"""
 
     def subscribe(self, on_accumulated: Callable[[], None]) -> None:
-        """`on_accumulated` is called after each `accumulate` and `add_early`."""
+        """Register a callback. `on_accumulated` is called after each `accumulate` and `add_early`."""
         self._on_accumulated.append(on_accumulated)
 
     def __len__(self) -> int:
@@ -78,7 +79,8 @@ class MicrobatchGradients:
     def add_pending(
         self, key: Hashable, gradients: dict[int, dict[str, torch.Tensor]], *, tokens: int, targets: int
     ) -> None:
-        """`gradients`: fragment -> name -> gradient of the microbatch's mean loss over its `targets`."""
+        """Keep a microbatch's gradients until its verdict. `gradients`: fragment -> name -> gradient of the
+        microbatch's mean loss over its `targets`."""
         self._pending[key] = _Pending(tokens, targets, gradients)
 
     def defer(self, key: Hashable, on_confirmed: Callable[[], None]) -> None:

@@ -35,7 +35,8 @@ class GraphBudget:
 
 
 class GraphStore:
-    """To be used on the training thread only, except that `budget` may be assigned at any time."""
+    """Keeps the graphs of microbatches between their two passes. Use it on the training thread only, except that
+    `budget` may be assigned at any time."""
 
     def __init__(self, stage: Stage, parameters: Mapping[str, torch.nn.Parameter]) -> None:
         self.stage = stage

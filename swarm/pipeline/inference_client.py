@@ -26,7 +26,9 @@ INFERENCE_TIMEOUT_S = 120.0
 
 
 class InferenceClient:
-    """Runs on the network's event loop."""
+    """Computes losses and logits through the stages of a swarm. It runs on the network's event loop.
+
+    `holders`: the live peers and their stages; `bits`, `back_bits`: those of the run (`wire_bits`)."""
 
     def __init__(
         self,
@@ -39,7 +41,6 @@ class InferenceClient:
         bits: Bits,
         back_bits: Bits,
     ) -> None:
-        """`holders`: the live peers and their stages; `bits`, `back_bits`: those of the run (`wire_bits`)."""
         self.downstream = DownstreamClient(me, calls, router, shape=shape, holders=holders)
         self.shape = shape
         self._bits = bits

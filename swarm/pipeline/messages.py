@@ -187,7 +187,7 @@ class MicrobatchAnswer(Strict):
     """time that both bodies spent on the line, without its latency. The caller measures it, so it is not sent"""
 
     def check(self, microbatch: MicrobatchRequest, peer_id: str, num_fragments: int) -> None:
-        """Raises BadMessage unless the path begins with the peer that answers and covers all fragments that were asked
+        """Raise BadMessage unless the path begins with the peer that answers and covers all fragments that were asked
         for, or those that were done of a microbatch that is not finite."""
         edges = [(hop.start, hop.end) for hop in self.path]
         joined = all(one[1] == other[0] for one, other in pairwise(edges))

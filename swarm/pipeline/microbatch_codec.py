@@ -58,14 +58,15 @@ def decode_segments(data: bytes, shape: tuple[int, int]) -> tuple[tuple[Segment,
 
 
 def encode_tokens(tokens: torch.Tensor, *, vocabulary: int) -> bytes:
-    """`tokens`: int64 [sequences, length]."""
+    """Encode token ids for the wire. `tokens`: int64 [sequences, length]."""
     if vocabulary <= WIDE_VOCABULARY:
         return tokens.to(torch.int32).to(torch.uint16).numpy().tobytes()
     return tokens.to(torch.int32).numpy().tobytes()
 
 
 def decode_tokens(data: bytes, shape: tuple[int, int], *, vocabulary: int) -> torch.Tensor:
-    """int64 [sequences, length]. Raises BadMessage for a wrong size, or an id that the model does not have."""
+    """Decode token ids. int64 [sequences, length]. Raises BadMessage for a wrong size, or an id that the model does not
+    have."""
     if len(data) != tokens_bytes(shape, vocabulary=vocabulary):
         raise BadMessage("the token ids have the wrong size", why=f"{len(data)} bytes for {shape[0]} x {shape[1]} ids")
     dtype = torch.uint16 if vocabulary <= WIDE_VOCABULARY else torch.int32
@@ -80,7 +81,8 @@ def tokens_bytes(shape: tuple[int, int], *, vocabulary: int) -> int:
 
 
 def encode_values(values: torch.Tensor, bits: int, *, rotated: bool = False) -> bytes:
-    """`values`: fp32 of any shape, on any device. Raises NotFinite if one is not finite."""
+    """Encode activations or gradients for the wire. `values`: fp32 of any shape, on any device. Raises NotFinite if one
+    is not finite."""
     flat = values.detach().reshape(-1)
     rest = -len(flat) % BLOCK_VALUES
     try:
@@ -94,7 +96,8 @@ def encode_values(values: torch.Tensor, bits: int, *, rotated: bool = False) -> 
 def decode_values(
     data: bytes, shape: tuple[int, ...], bits: int, *, rotated: bool = False, device: torch.device = CPU_DEVICE
 ) -> torch.Tensor:
-    """fp32 of this shape, on `device`. Raises BadMessage for a wrong size, or values that are not finite."""
+    """Decode activations or gradients. fp32 of this shape, on `device`. Raises BadMessage for a wrong size, or values
+    that are not finite."""
     if rotated:
         return activations.decode(data, shape, bits, device=device)
     numel = torch.Size(shape).numel()
@@ -109,7 +112,7 @@ def encode_pair(values: torch.Tensor, bits: int, *, rotated: bool) -> bytes:
 def decode_pair(
     data: bytes, shape: tuple[int, ...], bits: int, *, rotated: bool, device: torch.device = CPU_DEVICE
 ) -> torch.Tensor:
-    """`shape` is that of one variant. Raises BadMessage."""
+    """Decode a probe's exact and rounded values. `shape` is that of one variant. Raises BadMessage."""
     size = values_bytes(shape, 32)
     exact = decode_values(data[:size], shape, 32, device=device)
     return torch.cat([exact, decode_values(data[size:], shape, bits, rotated=rotated, device=device)])
@@ -176,5 +179,5 @@ def logits_bytes(microbatch: MicrobatchRequest, *, vocabulary: int) -> int:
 
 
 def decode_logits(data: bytes, microbatch: MicrobatchRequest, *, vocabulary: int) -> torch.Tensor:
-    """fp32 [sequences, positions, vocabulary]. Raises BadMessage."""
+    """Decode logits. fp32 [sequences, positions, vocabulary]. Raises BadMessage."""
     return decode_values(data, (microbatch.sequences, microbatch.logits, vocabulary), 32)

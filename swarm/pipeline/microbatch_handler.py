@@ -94,7 +94,18 @@ class _Entry:
 
 
 class MicrobatchHandler:
-    """Runs on the network's event loop; `work` takes computation to the training thread."""
+    """Answers the microbatches that arrive at a stage. It runs on the network's event loop; `work` takes computation to
+    the training thread.
+
+    This peer holds fragments [first, end). `holders`: other live peers and their stages. `is_alive(peer_id)`: has that
+    peer been heard recently, with or without a stage? `first_held(peer_id)`: the first fragment that a live trainer
+    holds; None: that peer is not known as one. `is_ready(start, end, version)`: do these fragments have that version
+    here (`sync` runs)? `is_caught(peer_id)`: was that peer's work wrong, so that this one does not work with it?
+    `max_in_flight`: microbatches that there is memory for. `adapts_bits`: `bits` and `back_bits` are only preferred
+    (bit_tuner.py).
+
+    `first`, `end` and `max_in_flight` may be assigned between two messages. They apply to microbatches that begin
+    afterwards."""
 
     def __init__(
         self,
@@ -117,15 +128,6 @@ class MicrobatchHandler:
         is_caught: Callable[[str], bool] = lambda peer_id: False,
         max_in_flight: int = 64,
     ) -> None:
-        """This peer holds fragments [first, end). `holders`: other live peers and their stages. `is_alive(peer_id)`:
-        has that peer been heard recently, with or without a stage? `first_held(peer_id)`: the first fragment that a
-        live trainer holds; None: that peer is not known as one. `is_ready(start, end, version)`: do these fragments
-        have that version here (`sync` runs)? `is_caught(peer_id)`: was that peer's work wrong, so that this one does
-        not work with it? `max_in_flight`: microbatches that there is memory for. `adapts_bits`: `bits` and `back_bits`
-        are only preferred (bit_tuner.py).
-
-        `first`, `end` and `max_in_flight` may be assigned between two messages. They apply to microbatches that begin
-        afterwards."""
         self._me, self._transport, self._work, self._compute, self._router = me, transport, work, compute, router
         self.shape, self.first, self.end = shape, first, end
         self._holders, self._is_caught, self._bits, self._back_bits = holders, is_caught, bits, back_bits
@@ -241,7 +243,7 @@ class MicrobatchHandler:
         self.downstream.on_working(sender, notice)
 
     async def on_withdrawn(self, sender: str, notice: MicrobatchNotice) -> None:
-        """A peer that had asked for a microbatch has the answer from another one."""
+        """Record that a peer that had asked for a microbatch has the answer from another one."""
         entry = self._entries.get((notice.origin, notice.number, notice.start))
         if entry is not None and sender in entry.askers:
             entry.askers.discard(sender)

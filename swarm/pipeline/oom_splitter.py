@@ -6,8 +6,11 @@ from swarm.host.hardware.device import is_out_of_memory, release_cached_memory
 
 
 class OomSplitter:
+    """Splits a microbatch when the device runs out of memory.
+
+    `max_sequences`: at once, to begin with; None: all. `warn` receives messages for the user."""
+
     def __init__(self, *, max_sequences: int | None = None, warn: Callable[[str], None] = lambda text: None) -> None:
-        """`max_sequences`: at once, to begin with; None: all. `warn` receives messages for the user."""
         self.max_sequences = max_sequences
         self.next_mode: Callable[[], str] = lambda: ""
         """switches to a mode that takes less memory and returns its description; "" if there is none"""

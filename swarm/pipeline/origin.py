@@ -114,8 +114,8 @@ class InFlightLimit:
         """the first microbatch that began after the last change; earlier ones do not show its effect"""
 
     def adapt(self, crowded: float, *, number: int, following: int) -> None:
-        """`crowded`: microbatches that waited for the busiest processor or line of this one's path; `following`: the
-        number of the next one that will be begun."""
+        """Adapt the limit to what a finished microbatch has seen. `crowded`: microbatches that waited for the busiest
+        processor or line of this one's path; `following`: the number of the next one that will be begun."""
         if number < self._first_number:
             return
         self._seen.append(crowded)
@@ -138,7 +138,11 @@ class InFlightLimit:
 
 
 class Origin:
-    """Runs on the network's event loop."""
+    """Sends this peer's own microbatches through the pipeline. It runs on the network's event loop.
+
+    `draw()` returns a microbatch, at once or when there is text. `numbers` for the microbatches rise, and this peer id
+    has used none of them before. `max_in_flight`: the most microbatches that may be under way. `on_done(loss, tokens)`
+    is called for each microbatch that is done by all its peers. `warn` receives messages for the user."""
 
     def __init__(
         self,
@@ -152,10 +156,6 @@ class Origin:
         on_done: Callable[[float, int], None] = lambda loss, tokens: None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`draw()` returns a microbatch, at once or when there is text. `numbers` for the microbatches rise, and
-        this peer id has used none of them before. `max_in_flight`: the most microbatches that may be under way.
-        `on_done(loss, tokens)` is called for each microbatch that is done by all its peers. `warn` receives messages
-        for the user."""
         self._me, self._handler, self._transport, self._draw, self._on_done = me, handler, transport, draw, on_done
         self.in_flight_limit = InFlightLimit(largest=max_in_flight)
         self._numbers, self._last_number = numbers, 0

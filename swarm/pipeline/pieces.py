@@ -23,7 +23,7 @@ class Piece:
 
 
 def cut(batch: Batch, count: int, loss: TrainingLoss) -> list[Piece]:
-    """At most `count` pieces of similar sizes."""
+    """Cut a batch into at most `count` pieces of similar sizes."""
     if count < 2 * len(batch):
         return [Piece(rows, rows.numel()) for rows in batch.split(math.ceil(len(batch) / count))]
     return [piece for row in batch.split(1) for piece in _cut_row(row, count // len(batch), loss)]

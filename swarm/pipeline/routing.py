@@ -83,7 +83,7 @@ class Estimate:
 
 
 class Router:
-    """Runs on the network's event loop. `clock` in seconds."""
+    """Chooses the holder of the next stage. It runs on the network's event loop, and `clock` is in seconds."""
 
     def __init__(self, *, clock: Callable[[], float], rng: random.Random) -> None:
         self._clock, self._rng = clock, rng
@@ -212,9 +212,8 @@ class Router:
     def answered(
         self, peer_id: str, *, fragments: int, total_s: float, inside_s: float, service_s: float, queue: int
     ) -> None:
-        """`total_s` is measured here; the other figures are those of the answer, and count only as far as they fit into
-        it.
-        """
+        """Update a peer's estimate from its answer. `total_s` is measured here; the other figures are those of the
+        answer, and count only as far as they fit into it."""
         known = self.estimate_of(peer_id)
         known.outstanding -= 1
         known.failures, known.banned_until = 0, float("-inf")
@@ -229,33 +228,33 @@ class Router:
             known.answers, known.counted_at = min(TRUSTED_ANSWERS, known.answers + 1), known.answered_at
 
     def failed(self, peer_id: str) -> None:
-        """The peer is gone or silent, or broke the protocol. All its requests fail together, and that counts as one
-        failure. Otherwise a peer that is back after some seconds would be avoided for longer the more requests it
-        had."""
+        """Record that the peer is gone or silent, or broke the protocol. All its requests fail together, and that
+        counts as one failure. Otherwise a peer that is back after some seconds would be avoided for longer the more
+        requests it had."""
         known = self._end_unanswered(peer_id)
         if not self.is_banned(peer_id):
             known.banned_until = self._clock() + min(FIRST_BAN_S * 2**known.failures, LONGEST_BAN_S)
             known.failures += 1
 
     def refused(self, peer_id: str) -> None:
-        """The peer is alive and has refused, as when it is full. That is no failure, but others are preferred for a
-        moment."""
+        """Record that the peer is alive and has refused, as when it is full. That is no failure, but others are
+        preferred for a moment."""
         self._end_unanswered(peer_id).queue += 1
 
     def answered_inference(self, peer_id: str) -> None:
-        """The peer has answered an inference request, whose duration does not predict that of training."""
+        """Record that the peer has answered an inference request, whose duration does not predict that of training."""
         known = self.estimate_of(peer_id)
         known.outstanding -= 1
         known.failures, known.banned_until = 0, float("-inf")
 
     def gave_up(self, peer_id: str) -> None:
-        """The peer has answered that a microbatch is not finite, and so it is left out. A peer that often reports this
-        gets as few microbatches as a new one."""
+        """Record that the peer has answered that a microbatch is not finite, and so it is left out. A peer that often
+        reports this gets as few microbatches as a new one."""
         self.answered_inference(peer_id)
         self.estimate_of(peer_id).answers = 0
 
     def withdrawn(self, peer_id: str) -> None:
-        """The request was cancelled."""
+        """Record that the request was cancelled."""
         self._end_unanswered(peer_id)
 
     def _end_unanswered(self, peer_id: str) -> Estimate:

@@ -86,7 +86,9 @@ class Graph:
 
 
 class SpanCompute:
-    """A peer has one, so all of its passes share a loss scale, a memory limit and the compiled code."""
+    """A peer has one, so all of its passes share a loss scale, a memory limit and the compiled code.
+
+    `dtype` is that of the hidden states. Without `trials`, nothing is compiled."""
 
     def __init__(
         self,
@@ -97,7 +99,6 @@ class SpanCompute:
         oom_splitter: OomSplitter | None = None,
         trials: CompileTrials | None = None,
     ) -> None:
-        """`dtype` is that of the hidden states. Without `trials`, nothing is compiled."""
         self.device = device
         self.dtype = dtype
         self.oom_splitter = oom_splitter or OomSplitter()
@@ -123,7 +124,8 @@ class SpanCompute:
         return self.precision.run(lambda: self.oom_splitter.run(rows, with_fallback), is_finite)
 
     def forward(self, span: Span, microbatch: Microbatch, *, total_count: int, loss_scale: float) -> Graph:
-        """A loss is weighted by the microbatch's share of a mean over `total_count` terms."""
+        """Compute the forward pass of a microbatch through a span. A loss is weighted by the microbatch's share of a
+        mean over `total_count` terms."""
         with self.trials.running(_kind_of(span, microbatch.batch, self.device)) if span.learns else nullcontext():
             return self._forward(span, microbatch, total_count, loss_scale)
 
@@ -219,15 +221,17 @@ class SpanCompute:
 
 
 def sum_gradients_in_fp32(weights: Mapping[str, torch.Tensor]) -> None:
-    """Call it before several passes, since a sum in bfloat16 would lose its small terms."""
+    """Let bfloat16 weights have fp32 gradients. Call it before several passes, since a sum in bfloat16 would lose its
+    small terms."""
     for weight in weights.values():
         if weight.dtype == torch.bfloat16:
             weight.grad_dtype = torch.float32
 
 
 def add_to_large_gradients_in_place(weights: Mapping[str, torch.Tensor]) -> None:
-    """Call it after `sum_gradients_in_fp32`. A GPU then adds each pass's gradient of a large table to the sum without
-    converting it first, which would take 2.5 GB for a vocabulary of 250,000 tokens at a width of 2,560."""
+    """Allocate the fp32 gradients of large tables in advance. Call it after `sum_gradients_in_fp32`. A GPU then adds
+    each pass's gradient of a large table to the sum without converting it first, which would take 2.5 GB for a
+    vocabulary of 250,000 tokens at a width of 2,560."""
     for weight in weights.values():
         if weight.dtype == torch.bfloat16 and weight.requires_grad and weight.numel() > LARGE_TABLE_VALUES:
             weight.grad_dtype = None

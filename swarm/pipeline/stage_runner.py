@@ -52,7 +52,10 @@ class _StageResult:
 
 
 class StageRunner:
-    """Runs on the network's event loop; `work` takes computation to the training thread."""
+    """Takes a microbatch through this peer's stage. It runs on the network's event loop; `work` takes computation to
+    the training thread.
+
+    `is_ready(start, end, version)`: do these fragments have that version on this peer?"""
 
     def __init__(
         self,
@@ -65,7 +68,6 @@ class StageRunner:
         shape: ModelShape,
         is_ready: Callable[[int, int, int], bool],
     ) -> None:
-        """`is_ready(start, end, version)`: do these fragments have that version on this peer?"""
         self._me, self._work, self._compute, self._downstream = me, work, compute, downstream_client
         self._bit_tuner = bit_tuner
         self._shape = shape

@@ -19,7 +19,8 @@ log = logging.getLogger(__name__)
 
 
 class TimeAccount:
-    """Runs on the network's event loop, but any thread may call `shares`."""
+    """Measures on what a stage spends its time. It runs on the network's event loop, but any thread may call
+    `shares`."""
 
     def __init__(self, handler: MicrobatchHandler, work: WorkQueue, *, may_train: Callable[[], bool]) -> None:
         self._handler = handler

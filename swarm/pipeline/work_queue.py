@@ -143,9 +143,9 @@ class WorkQueue:
         return True
 
     def run_pending(self, between: Callable[[], None] = lambda: None, *, is_idle: bool = False) -> None:
-        """For a thread that also has work of its own, between two steps of that: run the functions that wait now, as
-        far as they have time. `between` is called after each function. `is_idle`: the thread's own work is blocked, so
-        there is time for all of them."""
+        """Run the functions that wait now, as far as they have time. It is for a thread that also has work of its own,
+        between two steps of that. `between` is called after each function. `is_idle`: the thread's own work is blocked,
+        so there is time for all of them."""
         if self._away_since is not None:
             away_s = self._clock() - self._away_since
             self._for_inference.earn(away_s)

@@ -37,7 +37,8 @@ class Absences:
             self.lost.update(holder.fragments)
 
     def poll(self, held: Mapping[str, Collection[int]], *, now_s: float, stage_bytes: int) -> None:
-        """`held` has the fragments of each live peer, and `stage_bytes` is about what a move would load.
+        """Update which holders are awaited and which fragments are lost. `held` has the fragments of each live peer,
+        and `stage_bytes` is about what a move would load.
 
         A silence counts from the first poll that finds it, since this peer may have been asleep itself."""
         self.lost.difference_update(*held.values())

@@ -76,12 +76,13 @@ class PlacedPeer:
 
 
 class PlacementSnapshot:
-    """All holders at one moment. Construction takes O(holders), and each method at most a few milliseconds."""
+    """All holders at one moment. Construction takes O(holders), and each method at most a few milliseconds.
+
+    `like`: an earlier snapshot, whose results are reused if only claims have changed."""
 
     def __init__(
         self, holders: Iterable[PlacedPeer], fragments: FragmentCosts, *, like: PlacementSnapshot | None = None
     ) -> None:
-        """`like`: an earlier snapshot, whose results are reused if only claims have changed."""
         self.fragments = fragments
         sound = [holder for holder in holders if _is_sound(holder, len(fragments))]
         self.peers = sorted(sound, key=lambda holder: holder.peer_id)

@@ -28,7 +28,8 @@ class CountHistory:
         self._num_counts += 1
 
     def lines(self, *, encoding: str) -> list[str]:
-        """Empty before the second count. Bars start at zero. `encoding`: that of the output stream."""
+        """Draw the chart of the peer counts. Empty before the second count. Bars start at zero. `encoding`: that of the
+        output stream."""
         if self._num_counts < 2:
             return []
         blocks = _BLOCKS if _BLOCKS.encode(encoding, "ignore").decode(encoding) == _BLOCKS else _ASCII_BLOCKS

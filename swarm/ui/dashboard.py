@@ -186,7 +186,7 @@ class Dashboard:
         return [headline(status), *answers, *warned, *ending, "", *detail_lines(status), *run, *links]
 
     def metrics(self) -> str:
-        """In the text format of Prometheus."""
+        """The peer's metrics, in the text format of Prometheus."""
         status = self._status
         is_training = status.activity.state == "training"
         values: list[tuple[str, str, float | None]] = [("training", "1 while this peer trains", float(is_training))]

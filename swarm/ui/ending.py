@@ -42,8 +42,9 @@ def ending_of(
     scorecard: Scorecard | None = None,
     ollama_options: str | None = "",
 ) -> Complete:
-    """`swarm`: addresses to fetch the model from, if this peer holds only a part. `stays`: it keeps serving.
-    `notes`: further lines of the summary. `ollama_options`: what that export needs, or None if it cannot work."""
+    """Build the `Complete` event of a run. `swarm`: addresses to fetch the model from, if this peer holds only a part.
+    `stays`: it keeps serving. `notes`: further lines of the summary. `ollama_options`: what that export needs, or None
+    if it cannot work."""
     summary, out = [f"The run {run.run_id} is complete: {tokens:,} tokens."], f"{run.name}-model"
     where = home_option(home)
     source = f" --initial-peers {shlex.join(swarm)}" if swarm else where
@@ -108,7 +109,8 @@ def _member_summary(store: RunStore, record: ValidationRecord | None, tokens: in
 
 
 def held_out_summary(record: ValidationRecord) -> list[str]:
-    """For a peer without a scorecard: the first result, the last one, and the best one if it is clearly better."""
+    """Summarize the validations of a peer without a scorecard: the first result, the last one, and the best one if it
+    is clearly better."""
     first, chosen = record.first, record.best if record.prefers_best else record.newest
     is_supervised = chosen.reward is None and not chosen.ranks_pairs
     size = f" ({chosen.targets:,} tokens)" if chosen.targets and is_supervised else ""

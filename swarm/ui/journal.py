@@ -24,10 +24,11 @@ _LINE_START = re.compile(rb'\{"time": ([0-9]+(?:\.[0-9]+)?), "event": "(\w+)"')
 
 
 class Journal:
-    """A listener for `Bus.listen`."""
+    """A listener for `Bus.listen`.
+
+    Appends to an existing file. `warn` is called once if the journal has to stop. `clock` returns Unix time."""
 
     def __init__(self, store: RunStore, *, warn: Callable[[str], None], clock: Callable[[], float] = time.time) -> None:
-        """Appends to an existing file. `warn` is called once if the journal has to stop. `clock` returns Unix time."""
         self.path = store.events.path
         self._warn, self._clock = warn, clock
         self._descriptor: int | None = None
@@ -144,7 +145,7 @@ def json_line(event: Event, **more: Any) -> str:
 
 
 def json_safe(value: Any) -> Any:
-    """The same value with null for infinity and NaN, which JSON does not have."""
+    """A copy of the value with null for infinity and NaN, which JSON does not have."""
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if isinstance(value, dict):

@@ -17,7 +17,7 @@ LOG_BYTES, OLD_LOGS, LOG_STATUS_S = 2_000_000, 2, 60.0
 
 
 class LogFile(RotatingFileHandler):
-    """`show` is a listener for `Bus.listen`."""
+    """Writes the peer's rotated log. `show` is a listener for `Bus.listen`."""
 
     def __init__(self, home: Path) -> None:
         super().__init__(home / LOG_FILE, maxBytes=LOG_BYTES, backupCount=OLD_LOGS, encoding="utf-8", delay=True)
@@ -32,7 +32,7 @@ class LogFile(RotatingFileHandler):
             self.handle(logging.makeLogRecord({"msg": line}))
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """A full disk is reported by the checkpoint writer instead."""
+        """Ignore an error in writing. A full disk is reported by the checkpoint writer instead."""
 
     def flush(self) -> None:
         with contextlib.suppress(OSError):

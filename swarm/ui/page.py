@@ -74,7 +74,11 @@ def page_key(home: Path) -> str:
 
 
 class Page:
-    """Serves requests until it is closed."""
+    """Serves requests until it is closed.
+
+    If `port` is None, use `last_port`, or else the first free one from `FIRST_PORT` on, or any. `on_command` handles
+    the buttons. `commands` are the command lines for `resume` and `status`, which the page shows once the peer is gone.
+    Raises ConfigError if `port` is in use."""
 
     def __init__(
         self,
@@ -87,9 +91,6 @@ class Page:
         last_port: int | None = None,
         commands: Mapping[str, str] = {},
     ) -> None:
-        """If `port` is None, use `last_port`, or else the first free one from `FIRST_PORT` on, or any. `on_command`
-        handles the buttons. `commands` are the command lines for `resume` and `status`, which the page shows once
-        the peer is gone. Raises ConfigError if `port` is in use."""
         self.dashboard, self.on_command, self.key = dashboard, on_command, key
         self._commands = dict(commands)
         self._last: dict[str, Any] | None = None

@@ -25,7 +25,7 @@ def mean_reported_loss(losses: Iterable[float | None]) -> float | None:
 
 
 def format_peer_count(peers: int, error: int | None) -> str:
-    """`error` is as in `SwarmSize`."""
+    """Format a number of peers with its uncertainty. `error` is as in `SwarmSize`."""
     if error is None:
         return f"{peers:,} or more"
     return f"{peers:,} +-{error:,}" if error else f"{peers:,}"

@@ -76,8 +76,11 @@ def prepare_page_path(path: Path) -> None:
 
 
 class PublicPage:
+    """Writes the public page of a run to a file.
+
+    The constructor raises ConfigError if `path` holds anything but the page of this run."""
+
     def __init__(self, path: Path, run: RunConfig) -> None:
-        """Raises ConfigError if `path` holds anything but the page of this run."""
         self._path = path.resolve()
         self._run = run
         # The run id is the key of the peers' DHT records, so the page has only its hash.

@@ -23,7 +23,8 @@ ALLOWED: Mapping[str, Any] = {
 
 
 def public_status(document: Mapping[str, Any]) -> dict[str, Any]:
-    """`document` is from `Dashboard.document`. The only word in the result is one of `STATES`."""
+    """The numbers of a status that anyone may see. `document` is from `Dashboard.document`. The only word in the result
+    is one of `STATES`."""
     state = document["activity"]["state"]
     return {**_numbers(document, ALLOWED), "activity": {"state": state if state in STATES else ""}, "is_public": True}
 

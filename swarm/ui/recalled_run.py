@@ -56,7 +56,8 @@ class RecalledRun:
 
     @classmethod
     def read(cls, store: RunStore) -> RecalledRun:
-        """Damaged files are left out. No weights are read, so this is quick for a model of any size."""
+        """Read what a run's folder says of it. Damaged files are left out. No weights are read, so this is quick for a
+        model of any size."""
         model = ""
         with contextlib.suppress(OSError, SwarmError):
             model = model_name(run_from_json(store.config.path.read_bytes()))

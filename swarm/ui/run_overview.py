@@ -53,7 +53,8 @@ class RunOverview(Strict):
 
 
 def overview_of(status: Mapping[str, Any], store: RunStore, *, tokens: int, is_complete: bool) -> RunOverview:
-    """`status` is a `Dashboard.document`, whose progress can be from before the last round. Raises ValueError."""
+    """Build the overview that the monitor shows. `status` is a `Dashboard.document`, whose progress can be from before
+    the last round. Raises ValueError."""
     progress = status["progress"] or {}
     validations = [one for one in status["validations"] if one["loss"] is not None and one["reward"] is None]
     newest = validations[-1] if validations else {}

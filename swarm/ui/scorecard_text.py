@@ -22,7 +22,7 @@ def verdict_line(card: Scorecard) -> str:
 
 
 def score_line(score: ComparedScore) -> str:
-    """Such as "answers right 0.0 % -> 92.5 % (40 rows, better)"."""
+    """Format a score, as in "answers right 0.0 % -> 92.5 % (40 rows, better)"."""
     name, before, after, rows, verdict = _cells(score)
     values = after if score.before is None else f"{before} -> {after}"
     return f"{name} {values} ({rows} row{'' if score.rows == 1 else 's'}{verdict and ', '}{verdict})"

@@ -145,7 +145,7 @@ def score_fields(results: Sequence[Validation], complete: Complete | None = None
 
 
 def helpers_line(now: Progress) -> str:
-    """Such as `you, ada and 12 more`."""
+    """List who is online, as in `you, ada and 12 more`."""
     names, more = ["you", *map(printable, now.names)], now.peers - 1 - len(now.names)
     return "only you" if now.peers == 1 else ", ".join(names) + (f" and {more:,} more" if more > 0 else "")
 
@@ -229,7 +229,8 @@ def loss_explained(status: UiState) -> str:
 
 
 def age_of(result: Validation, wall_time: float | None = None) -> str:
-    """Such as `3 min ago`; empty if it is not known. `wall_time`: seconds since 1970 (default: now)."""
+    """The age of a result, such as `3 min ago`; empty if it is not known. `wall_time`: seconds since 1970 (default:
+    now)."""
     if not result.weights_time:
         return ""
     seconds = (time.time() if wall_time is None else wall_time) - result.weights_time
@@ -292,8 +293,8 @@ def fold_fields(line: str, width: int) -> str:
 
 
 def status_line(status: UiState, wall_time: float | None = None) -> str:
-    """Such as `round 118  loss 3.412  tokens 1.2M (mine 300k)  8.1k tok/s  peers 14  up 1.2 MB  down 1.1 MB`. Empty
-    before the first progress. `wall_time`: as in `age_of`."""
+    """The status on one line, such as `round 118 loss 3.412 tokens 1.2M (mine 300k) 8.1k tok/s peers 14 up 1.2 MB down
+    1.1 MB`. Empty before the first progress. `wall_time`: as in `age_of`."""
     now = status.progress
     if now is None:
         return ""

@@ -80,7 +80,7 @@ _TRACKERS: dict[str, Callable[[RunConfig, RunStore, str], Tracker]] = {
 
 
 def check_trackers(names: list[str]) -> None:
-    """Raises ConfigError if a tracker's package is missing, or if wandb would stop the start to ask for a key."""
+    """Raise ConfigError if a tracker's package is missing, or if wandb would stop the start to ask for a key."""
     for name in names:
         require(name, f"--report-to {name}")
     if "wandb" in names and not _is_wandb_set_up():
@@ -95,7 +95,7 @@ def _is_wandb_set_up() -> bool:
 
 
 def open_tracker(name: str, run: RunConfig, store: RunStore, peer_id: str) -> Tracker:
-    """Raises ConfigError."""
+    """Start a tracker by its name. Raises ConfigError."""
     try:
         return _TRACKERS[name](run, store, peer_id)
     except Exception as error:  # the libraries have no common base class

@@ -92,13 +92,13 @@ class FirstBatch:
         self._is_over = True
 
     def close(self) -> None:
-        """Call it before the gradients of the first step are cleared."""
+        """Stop observing the batch. Call it before the gradients of the first step are cleared."""
         self._end()
         if self._handle is not None:
             self._handle.remove()
 
     def has_same_targets(self) -> bool | None:
-        """None if that is unknown. Call `close` first."""
+        """Whether the batch has the targets of the earlier start, or None if that is unknown. Call `close` first."""
         if not self._is_isolated or "gradient" not in self.noted:
             return None
         distance = (self.noted["gradient"] - self._earlier["gradient"]).norm()
@@ -156,23 +156,27 @@ class DataEvidence:
         return self._is_open and "output" in self._stored and bool(self._stored.get("draws_again", False))
 
     def accept(self) -> None:
-        """The script has restored a checkpoint, and so means to continue, whatever its data is."""
+        """Stop looking for evidence of other data. The script has restored a checkpoint, and so means to continue,
+        whatever its data is."""
         self._is_open = False
 
     def note_position(self, position: int, *, tolerance: int) -> None:
-        """Gradients are not comparable if the run is no longer at the `position` at which they were stored."""
+        """Note how far the run is now. Gradients are not comparable if the run is no longer at the `position` at which
+        they were stored."""
         self._may_compare_sizes &= abs(position - int(self._stored.get("position", 0))) <= tolerance
 
     def check_rows(self, digests: list[int]) -> None:
-        """Raises ConfigError unless one of these digests of a trainer's rows is unchanged."""
+        """Compare a trainer's rows with those of the stored run. Raises ConfigError unless one of these digests of a
+        trainer's rows is unchanged."""
         rows = torch.tensor(digests)
         if self._is_open and "rows" in self._stored:
             self._decide(bool(torch.isin(rows, self._stored["rows"]).any()), "the trainer has other rows")
         self._stored["rows"] = rows
 
     def check_step(self, *, is_last: bool, has_local_weights: bool) -> None:
-        """Call it after each step, before the gradients are cleared. `has_local_weights`: the script changes frozen
-        parameters, which may compute its targets. Raises ConfigError."""
+        """Compare this step's gradients with those of the stored run. Call it after each step, before the gradients are
+        cleared. `has_local_weights`: the script changes frozen parameters, which may compute its targets. Raises
+        ConfigError."""
         first, self._first = self._first, None
         if first is not None:
             first.close()
@@ -203,7 +207,8 @@ class DataEvidence:
         )
 
     def save(self, position: int) -> None:
-        """Call it with each checkpoint. Steps that have not been judged are left out."""
+        """Store the evidence for the next start. Call it with each checkpoint. Steps that have not been judged are left
+        out."""
         sizes = self._gradients.values()
         if self._random_state is None or (self._is_open and len(sizes) < FEWEST_JUDGED_STEPS):
             return

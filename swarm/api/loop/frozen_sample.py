@@ -49,7 +49,8 @@ class FrozenSample:
 
 
 def check_and_share(own: FrozenSample, digest: str, network: Network, store: RunStore) -> None:
-    """Raises ConfigError unless `own` matches the sample with the run's `digest`, which this peer then serves."""
+    """Check the frozen parameters, and serve their sample. Raises ConfigError unless `own` matches the sample with the
+    run's `digest`, which this peer then serves."""
     file = store.frozen_sample
     content = next((one for one in _candidates(own, file, network) if _digest(one) == digest), None)
     if content is None or not (own.digest == digest or own.is_close(content)):

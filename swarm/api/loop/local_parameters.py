@@ -26,7 +26,7 @@ _HOW_TO_SHARE = "to share layers that train later, freeze them after the optimiz
 
 
 class LocalParameters:
-    """Use it on the training thread."""
+    """Keeps the parameters that a script changes although they are not averaged. Use it on the training thread."""
 
     def __init__(self, tensors: SharedTensors, store: RunStore, bus: Bus) -> None:
         self.file = store.local_parameters.path
@@ -36,7 +36,8 @@ class LocalParameters:
         """the name of one of them that was unfrozen, even if it is frozen again"""
 
     def check(self, *, compare_values: bool, is_alone: Callable[[], bool]) -> None:
-        """Call it after each step. Raises ConfigError if the peers' models would differ."""
+        """Find the unshared parameters that have changed. Call it after each step. Raises ConfigError if the peers'
+        models would differ."""
         tensors = self._tensors
         names = tensors.stepped_unshared() + (tensors.changed_unshared() if compare_values else [])
         new = {name: tensors.unshared[name] for name in names if name not in self._changed}
@@ -72,7 +73,7 @@ class LocalParameters:
             self._bus.emit(Warning(f"the changed frozen parameters were not stored: {error.summary}"))
 
     def load(self, *, keep_values: bool) -> None:
-        """`keep_values`: the script has restored newer ones itself."""
+        """Restore the stored parameters. `keep_values`: the script has restored newer ones itself."""
         with contextlib.suppress(FileNotFoundError), self._open() as file:
             self._trained, names = file.metadata()["trained"], file.keys()
             self._changed = {name: self._tensors.unshared[name] for name in names}
@@ -92,7 +93,8 @@ class LocalParameters:
 
 
 def check_shared(network: Network, owner: str) -> None:
-    """Raises ConfigError if the owner has trained a parameter that this peer would not receive."""
+    """Ask the owner about its unshared parameters. Raises ConfigError if the owner has trained a parameter that this
+    peer would not receive."""
     if owner in network.directory.alive():
         with contextlib.suppress(NetworkError):
             header, _ = network.run(network.endpoint.call(owner, "unshared_parameter", deadline_s=ASK_DEADLINE_S))

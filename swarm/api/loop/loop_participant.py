@@ -41,11 +41,12 @@ FEWEST_COMPARED_VALUES = 16
 
 class WeightCopies:
     """Copies of the weights in an optimizer's state, such as float32 master weights. They have to move with each round,
-    or the next step would undo it."""
+    or the next step would undo it.
+
+    Create it before a round writes. Copies are recognized by the largest parameter, to rule out chance."""
 
     @torch.no_grad()
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        """Create it before a round writes. Copies are recognized by the largest parameter, to rule out chance."""
         states = {one: state for one, state in optimizer.state.items() if torch.is_tensor(one) and state}
         largest = max(states, key=torch.numel, default=torch.empty(0))
         keys = [key for key, value in states.get(largest, {}).items() if _is_copy(value, largest)]
@@ -70,6 +71,10 @@ def _is_copy(value: object, parameter: torch.Tensor) -> bool:
 
 
 class LoopParticipant(BaseParticipant):
+    """A training script's part in a run.
+
+    `draft` has the settings of the run that `join` starts if there is none to resume or to join."""
+
     rounds: Averager
     """the averager, also after `close`"""
     outcome: RunView
@@ -85,7 +90,6 @@ class LoopParticipant(BaseParticipant):
         *,
         on_run: Callable[[Path], None],
     ) -> None:
-        """`draft` has the settings of the run that `join` starts if there is none to resume or to join."""
         self.meter = TrainingMeter()
         self._tensors, self._optimizer, self._draft = tensors, tensors.optimizer, draft
         self._starts = tensors.initial_states(outer_step.num_buffers(draft))
@@ -202,7 +206,8 @@ class LoopParticipant(BaseParticipant):
         self.apply_rounds()
 
     def check_data(self, *, is_last: bool) -> None:
-        """Raises ConfigError if the gradients of this step show that the script has other data than its run."""
+        """Compare the script's data with that of its run. Raises ConfigError if the gradients of this step show that
+        the script has other data than its run."""
         self.evidence.check_step(is_last=is_last, has_local_weights=self.local.has_changed)
 
     @contextlib.contextmanager
@@ -238,7 +243,8 @@ class LoopParticipant(BaseParticipant):
             self._optimizer.state.clear()  # its moments belong to weights that were discarded
 
     def discard_if_diverged(self) -> None:
-        """No round accepts weights that are not finite, so this peer would never contribute again."""
+        """Discard the drift if a weight is not finite. No round accepts weights that are not finite, so this peer would
+        never contribute again."""
         if not all(bool(one.detach().sum(dtype=torch.float32).isfinite()) for one in self._tensors.parameters.values()):
             self.bus.emit(Warning("training has diverged: weights are not finite. Continuing from the swarm's weights"))
             self._discard(Ledger.discard_drift)
@@ -254,7 +260,8 @@ class LoopParticipant(BaseParticipant):
             self._unused_rounds.append(event)
 
     def check_accepted(self) -> None:
-        """Raises ConfigError if a round has left out this peer's work for its size. The run would end untrained."""
+        """Check that rounds have used this peer's work. Raises ConfigError if a round has left out this peer's work for
+        its size. The run would end untrained."""
         while self._unused_rounds:
             unused = self._unused_rounds.pop()
             ledger = self.rounds.ledgers()[unused.fragment]

@@ -121,7 +121,9 @@ class LoopEnding(PeerEffects):
 
 
 class LoopPeer:
-    """One script's part in one run."""
+    """One script's part in one run.
+
+    `draft`: the settings of the run that this script would start."""
 
     def __init__(
         self,
@@ -133,7 +135,6 @@ class LoopPeer:
         start_step: int | None,
         progress: bool,
     ) -> None:
-        """`draft`: the settings of the run that this script would start."""
         self._config = config
         self._tensors = tensors
         self._draft = draft
@@ -372,7 +373,7 @@ class LoopPeer:
             self._stack.close()
 
     def end(self, error: BaseException | None) -> None:
-        """After an error the weights may be unsound, so they go into no further round."""
+        """Leave the run. After an error the weights may be unsound, so they go into no further round."""
         with self.signals.deferred(), self._closing:  # the callback's thread may be about to close it
             if error is None or isinstance(error, KeyboardInterrupt | SystemExit):
                 self.finish()
@@ -380,7 +381,7 @@ class LoopPeer:
 
 
 def peer_config(join: str | None, options: Mapping[str, Any]) -> PeerConfig:
-    """Raises ConfigError."""
+    """The peer's settings for this invitation and these keyword arguments. Raises ConfigError."""
     for key in sorted(options.keys() - set(PEER_OPTIONS)):
         do = did_you_mean(key, [*PEER_OPTIONS, "join", "run_name", "private", "steps_per_round", "progress"])
         raise ConfigError(f"unknown argument {key}", do=do or "see help(swarm.Optimizer)")

@@ -95,7 +95,7 @@ def new_run(draft: RunConfig, states: Mapping[int, GlobalState], peer_id: str) -
 
 
 def check_same_model(run: RunConfig, own: LoopConfig) -> None:
-    """Raises ConfigError unless the run trains a model of these shapes."""
+    """Compare the script's model with the run's. Raises ConfigError unless the run trains a model of these shapes."""
     if run.loop is None:
         raise ConfigError(
             f"the run {run.run_id} does not belong to a training script",

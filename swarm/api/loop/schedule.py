@@ -30,7 +30,8 @@ class SwarmSchedule:
         self._saved: tuple[dict[str, Any], list[dict[str, Any]]] | None = None
 
     def check_stepped(self) -> None:
-        """Call it before `move_to`. Raises ConfigError if the scheduler counts epochs or batches instead of steps."""
+        """Check that the loop steps the scheduler once for each optimizer step. Call it before `move_to`. Raises
+        ConfigError if the scheduler counts epochs or batches instead of steps."""
         if self._saved is None:
             return
         self._optimizer_steps += 1

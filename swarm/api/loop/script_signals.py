@@ -47,7 +47,8 @@ class ScriptSignals:
                     signal.signal(number, self._on_signal)
 
     def remove(self) -> None:
-        """On another thread the handlers have to stay, and then do what the defaults would."""
+        """Restore the default signal handlers. On another thread the handlers have to stay, and then do what the
+        defaults would."""
         self._pid = None
         if _is_main_thread():
             for number, default in _DEFAULTS.items():

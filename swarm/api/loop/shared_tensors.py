@@ -23,10 +23,11 @@ FRAGMENT_VALUES, MAX_PARAMETER_FRAGMENTS = 2_000_000, 4
 
 
 class SharedTensors:
-    """Use it on the training thread."""
+    """The tensors of a script's model that are averaged. Use it on the training thread.
+
+    The constructor raises ConfigError if this model cannot be averaged."""
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        """Raises ConfigError if this model cannot be averaged."""
         self.model = model = _unwrapped(model)
         _check_model(model, optimizer)
         self.optimizer = optimizer
@@ -86,12 +87,12 @@ class SharedTensors:
         return sum(one._version for one, name in self._names.items() if name not in self.unshared)
 
     def read_model(self) -> None:
-        """Call it after training has changed the model."""
+        """Copy the model's tensors into their mirrors. Call it after training has changed the model."""
         for name, mirror in self._mirrors.items():
             mirror.detach().copy_(self._mirrored(name))
 
     def write_model(self) -> None:
-        """Call it after a round has changed `parameters`."""
+        """Copy the mirrors into the model's tensors. Call it after a round has changed `parameters`."""
         for name, mirror in self._mirrors.items():
             self._tensor(name).copy_(mirror.square() if _is_variance(name) else mirror)
 

@@ -34,7 +34,8 @@ log = logging.getLogger(__name__)
 
 
 class AmendmentExchange:
-    """On the network's event loop. `states()` are those that this peer holds."""
+    """Spreads the owner's amendments between peers. On the network's event loop. `states()` are those that this peer
+    holds."""
 
     def __init__(
         self, context: Context, synchroniser: Synchroniser, states: Callable[[], Iterable[GlobalState]]
@@ -56,7 +57,7 @@ class AmendmentExchange:
             await asyncio.gather(*map(self._exchange, self._trainers()[:ASKED_AT_START]))
 
     def take(self, amendment: Amendment) -> None:
-        """Raises BadMessage."""
+        """Accept an amendment, and pass it on if it is new. Raises BadMessage."""
         if self._known.take(amendment):
             self.poll()
 

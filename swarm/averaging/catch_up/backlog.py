@@ -44,7 +44,7 @@ class _Sample(NamedTuple):
 
 
 class Outlook:
-    """When a long transfer will end, or why it will not."""
+    """Estimates when a long transfer will end, or says why it will not."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

@@ -34,10 +34,11 @@ def abandoned_tokens(left: GlobalState, new: GlobalState, found: Reconciliation)
 
 
 class Departures:
-    """For all fragments of one peer."""
+    """Saves the model of a history that this peer leaves, and tells the user about forks. One serves all fragments.
+
+    `keep` is None if this peer has no disk."""
 
     def __init__(self, context: Context, appliers: Callable[[], Iterable[Applier]], keep: KeepHistory | None) -> None:
-        """`keep` is None if this peer has no disk."""
         self._context, self._appliers, self.keep = context, appliers, keep
         self._lock = asyncio.Lock()
         self._kept: dict[int, tuple[int, str]] = {}
@@ -99,7 +100,7 @@ class Departures:
         return is_recent and applier.history.includes(version, digest)
 
     def on_refused(self, applier: Applier, tip: Tip, found: Reconciliation) -> None:
-        """This peer stays in its history although others have the one that leads to `tip`."""
+        """Warn, if that lasts, that this peer stays in its history although others have the one that leads to `tip`."""
         state = applier.ledger.state
         if self._has_reported_refusal or tip.tokens <= state.tokens or not found.commits or applier.is_final():
             return

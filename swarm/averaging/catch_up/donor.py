@@ -47,10 +47,13 @@ class _Snapshot:
 
 
 class Donor:
+    """Serves states to peers that download them.
+
+    `states` returns those that this peer has anyway, the newest first. Only `tidy` writes to the disk."""
+
     def __init__(
         self, states: Callable[[], Iterable[GlobalState]], clock: Callable[[], float], saved: SavedStates | None = None
     ) -> None:
-        """`states` returns those that this peer has anyway, the newest first. Only `tidy` writes to the disk."""
         self._states = states
         self._clock = clock
         self._saved = saved or SavedStates()
@@ -117,7 +120,7 @@ class Donor:
         return self._find(digest).state.credit
 
     def agreement(self, digest: object) -> Agreement:
-        """Of the same state as `credit`."""
+        """The agreement of the contributors, in the same state as `credit`."""
         return self._find(digest).state.control.agreement
 
     async def chunk(self, digest: object, index: object) -> bytes:

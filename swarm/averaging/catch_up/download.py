@@ -87,8 +87,11 @@ class StateGone(StateError):
 
 
 class Download(PeerPull):
+    """The download of one state from its donors.
+
+    `witnesses` are asked for the credit table. A `shape` without buffers fetches only the weights."""
+
     def __init__(self, endpoint: Messenger, shape: StateShape, offer: Offer, witnesses: Sequence[str]) -> None:
-        """`witnesses` are asked for the credit table. A `shape` without buffers fetches only the weights."""
         chunks = chunk_list(shape.numel, shape.num_buffers, offer.hashes, offer.manifest.control)
         super().__init__(endpoint, {"fragment": shape.fragment, "digest": offer.manifest.digest}, chunks)
         self.window = CHUNKS_IN_FLIGHT
@@ -167,7 +170,7 @@ class Download(PeerPull):
         return self._windows.reserve([source], len(self.chunks.spans[0]))
 
     async def ask(self, source: str, index: int) -> bytes:
-        """Momentum may come with one byte for each value."""
+        """Fetch one chunk. Momentum may come with one byte for each value."""
         data = await self.call(source, index, CHUNK_S)
         return byte_floats.unpack(data) if 4 * len(data) == len(self.chunks.spans[index]) else data
 
@@ -183,7 +186,7 @@ async def download(
     with_buffers: bool = True,
     waits_for_space: bool = True,
 ) -> GlobalState:
-    """For a peer outside the rounds: fetch one state into memory, or into a `file`, where the next call continues.
+    """Fetch one state for a peer outside the rounds: into memory, or into a `file`, where the next call continues.
     Raises StateError and OSError."""
     kept_shape = shape if with_buffers else replace(shape, num_buffers=0)
     offer = None if file is None else await _finished_offer(shape, kept_shape, digest, file)
@@ -222,7 +225,7 @@ async def ask_offer(endpoint: Messenger, donor: str, shape: StateShape, **which:
 
 
 def parse_offer(shape: StateShape, header: dict[str, Any], hashes: bytes) -> Offer:
-    """Raises BadMessage."""
+    """Read a donor's offer of a state. Raises BadMessage."""
     version, tokens = header.get("version"), header.get("tokens")
     if not (type(version) is int and type(tokens) is int and version >= 0 and tokens >= 0):  # True is an int too
         raise BadMessage("a manifest without version and tokens")

@@ -64,8 +64,9 @@ class Latecomers:
         return [peer_id for peer_id in self._notices if self.is_behind(peer_id, fragment)]
 
     def is_outrun_by_lone_round(self, fragment: int, round_bytes: int) -> bool:
-        """No line limits the rounds of a peer that is alone, so their results could outrun any transfer. Fewer rounds
-        cost it nothing, since it has nobody to average with. `round_bytes`: the results of all fragments."""
+        """Whether a lone peer should delay its round for a latecomer. No line limits the rounds of a peer that is
+        alone, so their results could outrun any transfer. Fewer rounds cost it nothing, since it has nobody to average
+        with. `round_bytes`: the results of all fragments."""
         served = self._served_bytes - self._served_at_commit.get(fragment, 0)
         return served < SERVED_ROUNDS * round_bytes
 

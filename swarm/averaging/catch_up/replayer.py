@@ -33,8 +33,8 @@ class Replayer:
         return applier.is_large or self._backlog.is_long(applier.fragment)
 
     async def replay(self, applier: Applier, peer_id: str) -> bool:
-        """Returns False if a download is needed. It also ends if this peer gains nothing on the other one. Raises
-        NetworkError."""
+        """Apply the commits that this peer lacks from another peer. Returns False if a download is needed. It also ends
+        if this peer gains nothing on the other one. Raises NetworkError."""
         previous_gap = math.inf
         state_bytes = StateShape.of(applier.ledger.state).download_bytes(applier.context.run)
         with contextlib.ExitStack() as stack:

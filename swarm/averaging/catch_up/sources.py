@@ -90,7 +90,8 @@ class Sources:
         return bool(tips) and not (has_history or began_run or self.known_tips(tips))
 
     async def listen(self, index: int) -> None:
-        """Before this peer depends on strangers, it waits for more statuses, since the first one may be false."""
+        """Wait for more statuses if the fragment would come from strangers. Before this peer depends on strangers, it
+        waits for more statuses, since the first one may be false."""
         clock = asyncio.get_running_loop().time
         if self._listens_until is None:
             self._listens_until = clock() + ATTEST_S
@@ -141,8 +142,9 @@ class Sources:
         return offers[found.tip.digest], found
 
     async def choose_for_copy(self, shape: StateShape) -> tuple[Offer, AttestedTip]:
-        """As `choose`, for a fragment that this peer does not hold. In a pipeline, its holders may stay strangers,
-        since they are in no round with this peer. Others trust this peer's copy, so all holders must confirm it."""
+        """Choose a state as `choose` does, for a fragment that this peer does not hold. In a pipeline, its holders may
+        stay strangers, since they are in no round with this peer. Others trust this peer's copy, so all holders must
+        confirm it."""
         if not self.has_only_unknown_holders(shape.fragment):
             return await self.choose(shape, None)
         tips = self.tips(shape.fragment)
@@ -158,7 +160,8 @@ class Sources:
         return list(dict.fromkeys([*attested.peers, *near]))[: 1 + MAX_TIP_QUERIES]
 
     def on_downloaded(self, index: int, attested: AttestedTip) -> None:
-        """The user is warned only now, since anybody can claim a version that this peer then refuses."""
+        """Finish a download, and warn if only one peer knows its version. The user is warned only now, since anybody
+        can claim a version that this peer then refuses."""
         self.failed.clear()
         if len(attested.peers) == 1 and attested.num_holders > 1:
             text = f"fragment {index}: only one peer knows version {attested.tip.version}"

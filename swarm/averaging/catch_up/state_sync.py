@@ -37,12 +37,13 @@ log = logging.getLogger(__name__)
 
 
 class Synchroniser:
-    """Brings the fragments of this peer to the newest version that the swarm has."""
+    """Brings the fragments of this peer to the newest version that the swarm has.
+
+    `appliers`: one for each fragment that this peer holds at the time of the call."""
 
     def __init__(
         self, context: Context, appliers: Callable[[], Iterable[Applier]], keep_left_history: KeepHistory | None = None
     ) -> None:
-        """`appliers`: one for each fragment that this peer holds at the time of the call."""
         self._context, self._appliers = context, appliers
         self.sources = Sources(context, appliers)
         self.departures = Departures(context, appliers, keep_left_history)
@@ -102,7 +103,7 @@ class Synchroniser:
                 self.unsaved[state.fragment] = state.version
 
     async def on_checkpoint(self, versions: Mapping[int, int]) -> None:
-        """These versions of the fragments have been saved."""
+        """Record that these versions of the fragments have been saved, and discard their downloads."""
         for applier in self._appliers():
             if versions.get(applier.fragment, -1) >= self.unsaved.get(applier.fragment, math.inf):
                 del self.unsaved[applier.fragment]
@@ -310,7 +311,7 @@ class Synchroniser:
             raise
 
     def is_switching_history(self, fragment: int) -> bool:
-        """There is a better history: it is being fetched, or it is still being found out which of this peer's
+        """Whether there is a better history: it is being fetched, or it is still being found out which of this peer's
         contributions it includes."""
         last = self._doubted_at.get(fragment, float("-inf"))
         is_doubted = asyncio.get_running_loop().time() - last < SWITCHING_S

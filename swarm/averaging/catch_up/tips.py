@@ -113,13 +113,13 @@ class SwarmTokenCounter:
         self._tokens: dict[int, int] = {}
 
     def on_statuses(self, statuses: Iterable[Status]) -> None:
-        """`statuses`: of all other living peers."""
+        """Take the fragments' token counts from the statuses. `statuses`: of all other living peers."""
         reported = attested_tokens(statuses)
         known = {fragment: tokens for fragment, tokens in reported.items() if fragment < self._num_fragments}
         self._tokens = {**self._tokens, **known}
 
     def on_released(self, fragment: int, tokens: int) -> None:
-        """This peer does not hold the fragment from now on."""
+        """Remember the tokens of a fragment that this peer no longer holds."""
         self._tokens = {**self._tokens, fragment: tokens}
 
     def swarm_tokens(self, own: Mapping[int, int]) -> int:

@@ -34,8 +34,11 @@ log = logging.getLogger(__name__)
 
 
 class Transfer:
+    """Brings a state and the later results to a peer that catches up.
+
+    `donors` hold the history that this peer follows. Without `uses_disk`, it cannot be resumed."""
+
     def __init__(self, context: Context, lag: Lag, donors: Sequence[str], *, uses_disk: bool) -> None:
-        """`donors` hold the history that this peer follows. Without `uses_disk`, it cannot be resumed."""
         self._context = context
         self._lag = lag
         self._shape = lag.shape
@@ -77,7 +80,7 @@ class Transfer:
         return tip
 
     async def fetch(self, on_progress: OnProgress) -> None:
-        """Raises StateError and OSError."""
+        """Download the state, and the results of the rounds meanwhile. Raises StateError and OSError."""
         lag = self._lag
         size = self._shape.download_bytes(self._context.run)
         weight_bytes = 4 * self._shape.numel
@@ -101,7 +104,7 @@ class Transfer:
             await cancel_and_wait(tasks)
 
     async def load(self) -> GlobalState:
-        """Raises StateError and OSError."""
+        """Open the downloaded state. Raises StateError and OSError."""
         state = await self._download.load(self._partial)
         if self._lag.applier is None:  # a spare copy is only written to its own file
             return state

@@ -46,7 +46,8 @@ class KnownAmendments:
         return max(known, key=lambda changes: changes.number)
 
     def check_proposal(self, proposal: RoundProposal, base: GlobalState) -> None:
-        """Raises BadMessage if the proposal has an amendment that is not the owner's, or not newer than `base`'s."""
+        """Check and remember the amendment in a proposal. Raises BadMessage if the proposal has an amendment that is
+        not the owner's, or not newer than `base`'s."""
         if proposal.amendment is not None:
             if proposal.amendment.changes.number <= base.control.changes.number:
                 raise BadMessage("an amendment that is not newer than the one in force")

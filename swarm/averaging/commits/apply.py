@@ -56,6 +56,11 @@ def max_claimed_tokens(run: RunConfig) -> int:
 
 
 class Applier:
+    """Applies the commits of one fragment.
+
+    `gets_results_pushed(proposal id)` says whether reducers push the results of that proposal to this peer.
+    `seconds_in` says how long it has been a member of it. `on_applied` gets each applied commit and its base."""
+
     def __init__(
         self,
         context: Context,
@@ -70,8 +75,6 @@ class Applier:
         seconds_in: Callable[[str], float | None] = lambda proposal_id: None,
         on_applied: Callable[[Commit, GlobalState], None] = lambda commit, base: None,
     ) -> None:
-        """`gets_results_pushed(proposal id)` says whether reducers push the results of that proposal to this peer.
-        `seconds_in` says how long it has been a member of it. `on_applied` gets each applied commit and its base."""
         self.fragment, self.layout, self.ledger = fragment, layout, ledger
         if history is None:
             history = CommitHistory()

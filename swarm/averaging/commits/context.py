@@ -141,17 +141,18 @@ class Context:
         return self.lone_token_s > 0 and not any(one.role == "trainer" for one in self.directory.alive().values())
 
     def watch_rounds(self, in_rounds: Callable[[], Collection[int]]) -> None:
-        """`in_rounds` says of which fragments this peer is in a round now. Its averager, which knows, is made with this
-        context, and so after it."""
+        """Set the function that tells which rounds are under way. `in_rounds` says of which fragments this peer is in a
+        round now. Its averager, which knows, is made with this context, and so after it."""
         self._in_rounds = in_rounds
 
     def watch_writes(self, before_write: Callable[[int], None]) -> None:
-        """`before_write(fragment)` is called before the working weights of a fragment change. The model's stage is made
-        after the averager; before it is there, nothing reads the weights that could have to know."""
+        """Set the function that announces changes of the working weights. `before_write(fragment)` is called before the
+        working weights of a fragment change. The model's stage is made after the averager; before it is there, nothing
+        reads the weights that could have to know."""
         self._before_write = before_write
 
     def before_write(self, fragment: int) -> None:
-        """The working weights of that fragment are about to change."""
+        """Announce that the working weights of that fragment are about to change."""
         self._before_write(fragment)
 
     def has_personal_texts(self) -> bool:
@@ -160,7 +161,8 @@ class Context:
         return amendment is not None and not all(text.is_shared for text in amendment.texts)
 
     def peers_read_one_text(self) -> bool:
-        """False if some peer has a text of its own, which changes the scope of its loss."""
+        """Whether all peers train on the same text. False if some peer has a text of its own, which changes the scope
+        of its loss."""
         statuses = self.directory.alive().values()
         scopes = {status.health.record.scope for status in statuses if status.health and not status.stands_by}
         return len(scopes) <= 1 and not self.has_personal_texts()

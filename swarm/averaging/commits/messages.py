@@ -133,7 +133,8 @@ class RoundProposal(Hashed):
         return hashlib.sha256(canonical_bytes(self)).hexdigest()
 
     def check(self, num_blocks: int) -> None:
-        """Raises BadMessage unless the parts cover the fragment exactly and all members are valid."""
+        """Validate the proposal. Raises BadMessage unless the parts cover the fragment exactly and all members are
+        valid."""
         edges = [0, *(part.end for part in self.parts)]
         if len(set(self.members)) != len(self.members):
             raise BadMessage("a proposal names a member twice")
@@ -376,7 +377,7 @@ def make_commit(
     signatures: list[str],
     endorsements: Sequence[int] = (),
 ) -> Commit:
-    """`signatures`, `endorsements`: see `Commit`."""
+    """Build and sign a commit. `signatures`, `endorsements`: see `Commit`."""
     signature = keypair.sign(commit_message(proposal.id, contributors, results)).hex()
     return Commit(
         proposal=proposal,

@@ -11,7 +11,7 @@ from swarm.averaging.commits.fork_choice import ForkView
 
 
 class ModelRank:
-    """Of one fragment."""
+    """Ranks the histories of one fragment by the tokens of the whole model."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

@@ -179,7 +179,8 @@ class OversizedResult(BadMessage):
 
 
 def check_sizes(run: RunConfig, base: GlobalState, commit: Commit, peaks: torch.Tensor) -> None:
-    """Raises OversizedResult. `peaks`: `result_size.block_peaks` of the commit's results."""
+    """Check that no result of the commit is too large. Raises OversizedResult. `peaks`: `result_size.block_peaks` of
+    the commit's results."""
     proposal, tokens = commit.proposal, [contributor.tokens for contributor in commit.contributors]
     limit = result_size.TOLERATED * result_size.size_limit(run, base, tokens, proposal.members)
     if limit < math.inf and (

@@ -41,8 +41,11 @@ class _File(NamedTuple):
 
 
 class ResultLog:
+    """Keeps the results of rounds on disk, for peers that catch up.
+
+    The `allowance` limits the writes for peers that are only absent."""
+
     def __init__(self, spool: Spool, fragment: int, state_bytes: int, allowance: DailyAllowance | None = None) -> None:
-        """The `allowance` limits the writes for peers that are only absent."""
         self._allowance = allowance or DailyAllowance(PRECAUTION_BYTES)
         self._spool = spool
         self._prefix = f"result-{fragment}-"

@@ -25,7 +25,7 @@ class DriftAge:
         self._base = self._base_before_commit = Position.of(ledger.state)
 
     def reset(self) -> None:
-        """The drift is empty."""
+        """Record that the drift is empty."""
         self._base = self._base_before_commit = Position.of(self._ledger.state)
 
     def discard_if_stale(self, run: RunConfig, *, took_part: bool, replaces: bool) -> int:
@@ -48,7 +48,7 @@ class DriftAge:
         return staleness.is_stale(run, self._base_in(run, own, found), longest)
 
     def on_adopted(self, run: RunConfig, own: CommitHistory, state: GlobalState, found: Reconciliation) -> None:
-        """The ledger is about to move to `state`, and keeps its drift."""
+        """Update the age of the drift. The ledger is about to move to `state`, and keeps its drift."""
         self._base = self._base_before_commit = self._base_in(run, own, found) or Position.of(state)
 
     def _base_in(self, run: RunConfig, own: CommitHistory, found: Reconciliation) -> Position | None:
@@ -93,5 +93,5 @@ class DiscardReport:
             self._last_at = now
 
     def on_reported(self, now: float) -> None:
-        """Another warning has covered this incident."""
+        """Suppress the next warning, since another one has covered this incident."""
         self._last_at = now

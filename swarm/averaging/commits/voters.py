@@ -45,10 +45,11 @@ REFUSAL_S = 10.0
 
 
 class Voters:
-    """Counts the votes on one fragment's commits and histories. Times are those of the event loop."""
+    """Counts the votes on one fragment's commits and histories. Times are those of the event loop.
+
+    `is_new_run`: this peer begins with the run's start, so it has missed nothing."""
 
     def __init__(self, context: Context, fragment: int, *, is_new_run: bool) -> None:
-        """`is_new_run`: this peer begins with the run's start, so it has missed nothing."""
         self._context, self._fragment, self._me = context, fragment, context.keypair.peer_id
         self._looked_at = -math.inf
         """not yet"""
@@ -67,7 +68,8 @@ class Voters:
         """(digest of this peer's state, digest of an earlier one, since when half the voters have stood there)"""
 
     def poll(self, now: float) -> None:
-        """Called several times a second while this peer takes part and is awake."""
+        """Notice that this peer has slept or is alone, so that it abstains. Called several times a second while this
+        peer takes part and is awake."""
         is_first = self._looked_at == -math.inf
         was_asleep = self._asleep_until == math.inf if is_first else now - self._looked_at > ASLEEP_S
         self._looked_at = now
@@ -78,11 +80,12 @@ class Voters:
             self._away_until = now + ABSTAIN_S
 
     def on_history_switched(self) -> None:
-        """This peer has just come from another history."""
+        """Abstain for a while, since this peer has just come from another history."""
         self._away_until = self._looked_at + ABSTAIN_S
 
     def abstain(self) -> None:
-        """This peer only follows the fragment for a spare copy, so it must not count against a commit."""
+        """Abstain from now on. This peer only follows the fragment for a spare copy, so it must not count against a
+        commit."""
         self._asleep_until = math.inf
 
     def abstains(self) -> bool:
@@ -138,8 +141,8 @@ class Voters:
         return margin > 0 or (is_half_enough and margin == 0)
 
     def prefers(self, before: GlobalState, mine: Candidate, other: Candidate) -> bool:
-        """Of two commits that both lead on from `before`, whether the `other` one counts. Without its digest, which
-        takes its results to compute: whether it may count."""
+        """Whether the `other` of two commits that both lead on from `before` counts. Without its digest, which takes
+        its results to compute: whether it may count."""
         weights = self._weights(recent_contributors(before.contributor_history, before.version))
         if weights and not weigh(weights, other.signers):
             return False

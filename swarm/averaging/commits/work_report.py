@@ -39,8 +39,9 @@ class WorkReport:
         supported: Mapping[str, int],
         recent: Collection[str] = (),
     ) -> None:
-        """`claimed`, `supported`: the tokens of the commit's contributors. A peer that has missed it is remembered only
-        while it is among the `recent` ones, so that the warning about a removed peer ends."""
+        """Warn of contributors that disagree with the others or overstate their tokens. `claimed`, `supported`: the
+        tokens of the commit's contributors. A peer that has missed it is remembered only while it is among the `recent`
+        ones, so that the warning about a removed peer ends."""
         before = self._overcounted.get(fragment, {})
         absent = {peer_id: rounds for peer_id, rounds in before.items() if peer_id in recent and peer_id not in claimed}
         usual = statistics.median(supported.values() or [0])

@@ -25,7 +25,8 @@ class CommonVersions:
         """The tokens and the time from which the speed is measured"""
 
     def on_saved(self, interval_s: float) -> None:
-        """With an interval of 0, nothing becomes due. Any thread may call it."""
+        """Record that a checkpoint was saved, and the interval until the next one. With an interval of 0, nothing
+        becomes due. Any thread may call it."""
         self._interval_s = interval_s
         self.due = []
 

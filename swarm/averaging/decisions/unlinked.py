@@ -11,15 +11,17 @@ UNLINKED_S, MAX_UNLINKED_S = 600.0, 6 * 3600.0
 
 
 class UnlinkedReducers:
-    """As one opener has seen them, in the rounds of all fragments. Times are those of the event loop."""
+    """Remembers the reducers that could not reach each other, as one opener has seen them in the rounds of all
+    fragments. Times are those of the event loop."""
 
     def __init__(self) -> None:
         self._pauses: dict[str, tuple[float, float]] = {}
         """peer id -> (seconds for which it gets no parts, until when)"""
 
     def note(self, missing: Mapping[str, set[str]], now: float) -> None:
-        """`missing`: reducer -> members whose contributions it lacks. Two count as unlinked only if both say so, and a
-        third has heard both: otherwise one may be lying or gone, or the deadline too short for all."""
+        """Record which reducers have missed each other's contributions. `missing`: reducer -> members whose
+        contributions it lacks. Two count as unlinked only if both say so, and a third has heard both: otherwise one may
+        be lying or gone, or the deadline too short for all."""
         self._pauses = {peer_id: pause for peer_id, pause in self._pauses.items() if now < pause[1] + MAX_UNLINKED_S}
         for one, other in itertools.permutations(missing, 2):
             is_mutual = other in missing[one] and one in missing[other]

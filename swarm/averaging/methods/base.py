@@ -122,7 +122,7 @@ class Absent(Method):
 
 
 def descend(weights: Vector, change: Tensor) -> Tensor:
-    """`weights - change`. It overwrites `change`, since allocating memory takes longer than the arithmetic."""
+    """Return `weights - change`. It overwrites `change`, since allocating memory takes longer than the arithmetic."""
     return torch.sub(weights[:], change, out=change)
 
 

@@ -63,7 +63,8 @@ class FineTune(Method):
 
     @property
     def limits(self) -> Limits:
-        """The square is a fit to the speed-ups at which short runs end at the score of one peer."""
+        """The limits on the speed-up. The square is a fit to the speed-ups at which short runs end at the score of one
+        peer."""
         limits = FULL_LIMITS if self.run.model.lora is None else LORA_LIMITS
         short = LORA_LIMITS.critical_peers * self.length_share * self.length_share
         return limits._replace(critical_peers=min(limits.critical_peers, short))

@@ -93,7 +93,7 @@ class LongRun(Method):
         return average, (velocity,)
 
     def add_velocity(self, values: Tensor, velocity: Tensor, layout: FragmentLayout, *, times: float = 1.0) -> Tensor:
-        """`values` plus each tensor's share of `velocity`, as a new tensor."""
+        """Return `values` plus each tensor's share of `velocity`, as a new tensor."""
         result = torch.empty_like(values)
         for span, share in self._velocity_shares(layout):
             factor = times * share
@@ -116,7 +116,8 @@ class LongRun(Method):
             yield slice(end, layout.numel), 0.0
 
     def with_defaults(self, new: NewRun) -> RunConfig:
-        """They describe one peer. `scripts/bench.py worth` measures the result."""
+        """The run with the defaults of a long run, which describe one peer. `scripts/bench.py worth` measures the
+        result."""
         return _with_rounds(_with_inner_steps(self.run, new), new, self.rounds)
 
 

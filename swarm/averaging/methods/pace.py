@@ -66,7 +66,8 @@ class AdaptivePace(Pace):
     More peers therefore end the run sooner, and make up for their diminishing returns with more tokens."""
 
     def is_round_due(self, pending: Collection[float], *, fragment: int, version: int, tokens: int) -> bool:
-        """A round is due when the fastest holder has trained `tokens_per_round`, or when it would complete the run."""
+        """Whether a round is due, which it is when the fastest holder has trained `tokens_per_round`, or when it would
+        complete the run."""
         total = self.run.train.total_tokens
         length = self.run.averaging.tokens_per_round
         if parallelism(pending) == 1:
@@ -83,7 +84,8 @@ class AdaptivePace(Pace):
         return {peer_id: max(1, round(count * factor)) for peer_id, count in tokens.items()}
 
     def expected_tokens(self, state: GlobalState, peer_id: str, pending: int) -> int:
-        """Statuses are too rare for rounds of a few steps, so the others are assumed to keep pace with this peer."""
+        """Estimate the run's token count. Statuses are too rare for rounds of a few steps, so the others are assumed to
+        keep pace with this peer."""
         last = last_contributions(state.contributor_history)
         if peer_id not in last:
             return state.tokens + pending
@@ -91,7 +93,8 @@ class AdaptivePace(Pace):
         return state.tokens + int(pending * per_token)
 
     def credible_tokens(self, states: Collection[GlobalState]) -> int:
-        """`expected_tokens` covers longer rounds."""
+        """The most pending tokens that are believed of others: one configured round. `expected_tokens` covers longer
+        rounds."""
         return self.run.averaging.tokens_per_round
 
     def speed_up(self, tokens: Collection[float]) -> float:

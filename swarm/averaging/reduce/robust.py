@@ -152,18 +152,18 @@ class RobustWeighting:
         return replace(self, factors=factors, centre_factor=factor * self.centre_factor)
 
     def kept_percent(self, peers: Iterable[str]) -> list[int]:
-        """`kept` of these peers, as a result reports it: empty if all count in full."""
+        """The `kept` share of these peers in percent, as a result reports it: empty if all count in full."""
         percent = [round(100 * self.kept[peer_id]) for peer_id in peers]
         return percent if min(percent) < 100 else []
 
     def supported_tokens(self, claimed: Mapping[str, int]) -> list[int]:
-        """`supported` of these peers, as a result reports it: empty if all claims are supported."""
+        """The `supported` tokens of these peers, as a result reports it: empty if all claims are supported."""
         tokens = [self.supported.get(peer_id, count) for peer_id, count in claimed.items()]
         return tokens if tokens != list(claimed.values()) else []
 
 
 def plain(shares: Mapping[str, float]) -> RobustWeighting:
-    """Every contribution counts by its share alone."""
+    """The weighting in which every contribution counts by its share alone."""
     return RobustWeighting(dict(shares), dict.fromkeys(shares, 1.0))
 
 
@@ -297,7 +297,8 @@ def _chance(values: Vector) -> float:
 
 
 def inner_products(contributions: Mapping[str, Vector]) -> Products:
-    """If a square is too large for fp32 it is infinite, and other products may be NaN."""
+    """The inner product of each pair of contributions. If a square is too large for fp32 it is infinite, and other
+    products may be NaN."""
     names, numel = sorted(contributions), next(iter(contributions.values())).numel()
     total = torch.zeros(len(names), len(names), dtype=torch.float64)
     for span in cache_strides(numel, len(names)):

@@ -28,10 +28,12 @@ PAUSE_S, MAX_PAUSE_S = 30.0, 1800.0
 
 
 class RoundDeadlines:
-    """Of one fragment's opener at one peer. Each member sends about `contribution_bytes`."""
+    """The deadlines that one peer sets when it opens the rounds of a fragment. Each member sends about
+    `contribution_bytes`.
+
+    `compute_s` is always allowed, since a checkpoint or a step can slow down the arithmetic severalfold."""
 
     def __init__(self, contribution_bytes: int, compute_s: float = 0.0) -> None:
-        """`compute_s` is always allowed, since a checkpoint or a step can slow down the arithmetic severalfold."""
         self._compute_s = compute_s
         self.contribution_bytes = contribution_bytes
         self._times = 1.0

@@ -27,7 +27,10 @@ KEPT_BITS = 8
 
 
 class ContributionEncoder:
-    """Its constructor and `encode` read the drift, and may raise PeerRefused and OSError."""
+    """Encodes a contribution part by part. Its constructor and `encode` read the drift, and may raise PeerRefused and
+    OSError.
+
+    `keep` stores the bytes that are needed until a commit absorbs the contribution."""
 
     def __init__(
         self,
@@ -37,7 +40,6 @@ class ContributionEncoder:
         bits: int,
         keep: Callable[[bytes], Blob],
     ) -> None:
-        """`keep` stores the bytes that are needed until a commit absorbs the contribution."""
         self._layout = layout
         self._bits = bits
         self._codec = codec_of(run, bits)
@@ -68,7 +70,7 @@ class ContributionEncoder:
         return wire
 
     def sent(self) -> SentParts:
-        """Once all parts are encoded."""
+        """The parts that were sent. Call it once all are encoded."""
         return SentParts([part for _, part in sorted(self._kept.items())], self._inverse)
 
 

@@ -49,7 +49,7 @@ class Replies:
 
 
 class Invitations:
-    """Of one fragment, for the opener of its rounds."""
+    """Sends the proposals of one fragment's opener, and collects the answers."""
 
     def __init__(self, context: Context, applier: Applier, deadlines: RoundDeadlines, stragglers: Stragglers) -> None:
         self._context, self._deadlines, self._stragglers = context, deadlines, stragglers

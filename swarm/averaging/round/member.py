@@ -68,7 +68,11 @@ class _Current:
 
 
 class Member:
-    """Contributes this peer's drift of one fragment to the rounds that it joins."""
+    """Contributes this peer's drift of one fragment to the rounds that it joins.
+
+    `usual_push_s()`: the time this peer would give the members of its own proposal. `on_joined(proposal id)` is called
+    when this peer has joined a proposal, and so has left any other; `on_result` when a reducer, which may be this peer,
+    has made the result of a part."""
 
     def __init__(
         self,
@@ -79,9 +83,6 @@ class Member:
         on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
         usual_push_s: Callable[[], float],
     ) -> None:
-        """`usual_push_s()`: the time this peer would give the members of its own proposal. `on_joined(proposal id)`
-        is called when this peer has joined a proposal, and so has left any other; `on_result` when a reducer, which may
-        be this peer, has made the result of a part."""
         self._context, self._applier = context, applier
         self._fragment, self._me = applier.fragment, context.keypair.peer_id
         self._layout: FragmentLayout = applier.layout

@@ -54,7 +54,8 @@ ContributorTokens = tuple[tuple[int, int], ...]
 
 
 def contributors_of(answers: dict[int, int]) -> ContributorTokens:
-    """`answers`: member -> tokens. A member with none is no contributor."""
+    """The contributors of a round with their tokens, sorted by id. `answers`: member -> tokens. A member with none is
+    no contributor."""
     return tuple((member, tokens) for member, tokens in sorted(answers.items()) if tokens > 0)
 
 
@@ -83,7 +84,10 @@ class _Gathered:
 
 
 class PartReducer:
-    """Reduces the parts of one fragment that are assigned to this peer, in any proposal."""
+    """Reduces the parts of one fragment that are assigned to this peer, in any proposal.
+
+    `is_current(proposal id)` says whether this peer takes part in that proposal. `on_result` is called with each result
+    made here."""
 
     def __init__(
         self,
@@ -93,8 +97,6 @@ class PartReducer:
         is_current: Callable[[str], bool],
         on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
     ) -> None:
-        """`is_current(proposal id)` says whether this peer takes part in that proposal. `on_result` is called with each
-        result made here."""
         self._context, self._applier, self._layout = context, applier, applier.layout
         self._is_current, self._on_result = is_current, on_result
         self._gathered: dict[str, _Gathered] = {}

@@ -21,10 +21,11 @@ log = logging.getLogger(__name__)
 
 
 class ResultCollector:
-    """Collects one fragment's results, for one proposal at a time. `reducer` reduces this peer's own parts."""
+    """Collects one fragment's results, for one proposal at a time. `reducer` reduces this peer's own parts.
+
+    With `is_large`, the deadline begins again with the result of each part."""
 
     def __init__(self, context: Context, reducer: PartReducer, *, is_large: bool = False) -> None:
-        """With `is_large`, the deadline begins again with the result of each part."""
         self._is_large = is_large
         self._context, self._reducer, self._me = context, reducer, context.keypair.peer_id
         self._proposal_id = ""

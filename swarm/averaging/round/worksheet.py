@@ -100,7 +100,7 @@ def committed_result(
 
 @dataclass(frozen=True)
 class ShownWork:
-    """All that a result was made from."""
+    """The inputs from which a result was made."""
 
     worksheet: Worksheet
     contributions: Sequence[SignedContribution]

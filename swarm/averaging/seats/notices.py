@@ -49,7 +49,7 @@ class RosterWatch:
         self._shunned: dict[str, float] = {}
 
     def encoded_notice(self) -> bytes:
-        """Raises PeerRefused."""
+        """The newest notice, as it is sent. Raises PeerRefused."""
         if self.notice is None:
             raise PeerRefused("this peer has no notice of that fragment")
         self._encoded = self._encoded or self.notice.encode()
@@ -60,12 +60,13 @@ class RosterWatch:
         return self.view is not None and self.view.version > self.applier.ledger.state.version + by
 
     def is_overtaken(self, now: float, *, by: int = 0) -> bool:
-        """`is_behind` while rounds go on. After a silence, nobody may have the newer version any more."""
+        """Whether this peer `is_behind` while rounds go on. After a silence, nobody may have the newer version any
+        more."""
         return self.view is not None and self.is_behind(by=by) and not self.view.silences(now)
 
     def is_worth_following(self, status: Status, tip: Tip, now: float) -> bool:
-        """Of the `tip` of a peer with this `status`. Peers that stand by have old states, which are worth neither a
-        comparison nor a download."""
+        """Whether to follow the `tip` of a peer with this `status`. Peers that stand by have old states, which are
+        worth neither a comparison nor a download."""
         if status.stands_by and tip.tokens <= self.applier.ledger.state.tokens:
             return False
         view = self.view
@@ -81,7 +82,7 @@ class RosterWatch:
     # -- this peer's own state --------------------------------------------------------------------------------------
 
     def update_from_state(self, now: float, commit: Commit | None = None) -> None:
-        """`commit`: that was just applied."""
+        """Update the view and the notice from this peer's own state. `commit` is the one that was just applied."""
         state, view = self.applier.ledger.state, self.view
         is_first, is_news, self._digest = not self._digest, state.digest != self._digest, state.digest
         if not (is_news or commit) or (view is not None and not view.is_own and view.version > state.version):

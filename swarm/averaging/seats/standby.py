@@ -36,7 +36,9 @@ log = logging.getLogger(__name__)
 
 
 class Standby:
-    """One for each peer, on the network's event loop. Any thread may read `duty`, `notices` and `tokens`."""
+    """One for each peer, on the network's event loop. Any thread may read `duty`, `notices` and `tokens`.
+
+    `watches`: of the fragments held, in their order. `on_change` is called when `duty` changes."""
 
     def __init__(
         self,
@@ -46,7 +48,6 @@ class Standby:
         total_tokens: Callable[[], int],
         on_change: Callable[[], None],
     ) -> None:
-        """`watches`: of the fragments held, in their order. `on_change` is called when `duty` changes."""
         self._context, self._watches, self._me = context, watches, context.keypair.peer_id
         self._total_tokens, self._on_change = total_tokens, on_change
         self.duty: Duty = "training"
@@ -64,7 +65,7 @@ class Standby:
         return self.duty in DORMANT_DUTIES
 
     def tick(self, now: float) -> None:
-        """Called several times a second."""
+        """Update this peer's duty, at most once a second. Called several times a second."""
         if now - self._looked_at >= STANDBY_LOOK_S:
             try:
                 self.poll()

@@ -47,7 +47,8 @@ class Dependence(NamedTuple):
 def dependence_of(
     run: RunConfig, held: Collection[int], statuses: Mapping[str, Status], *, total_tokens: int
 ) -> Dependence | None:
-    """None unless the holder of these fragments needs whole peers, and these could complete the run without it."""
+    """How this stage relies on whole peers. None unless the holder of these fragments needs whole peers, and these
+    could complete the run without it."""
     if not (held and run.averaging.pace.follows_peers and run.has_common_text):
         return None
     whole_peers = set()

@@ -38,12 +38,12 @@ class RosterNotice(Strict):
         return self.commit.proposal.version
 
     def encode(self) -> bytes:
-        """Compressed, since it repeats peer ids and is most of what a waiting peer sends."""
+        """The notice as bytes. It is compressed, since it repeats peer ids and is most of what a waiting peer sends."""
         return zlib.compress(json.dumps(self.model_dump(), separators=(",", ":")).encode())
 
     @staticmethod
     def decode(data: bytes) -> RosterNotice:
-        """Raises BadMessage."""
+        """Read a notice from its compressed form. Raises BadMessage."""
         try:
             return parse(RosterNotice, parse_json(zlib.decompressobj().decompress(data, MAX_ROSTER_NOTICE_BYTES)))
         except zlib.error as error:
@@ -63,7 +63,7 @@ class RosterNotice(Strict):
 
 @dataclass(frozen=True)
 class RosterView:
-    """Times are those of the event loop."""
+    """What a waiting peer knows of a fragment's roster and progress. Times are those of the event loop."""
 
     version: int
     roster: Roster
@@ -89,12 +89,12 @@ class RosterView:
         return min(MAX_SILENCES, int((now - self.heard_at) / self.patience_s))
 
     def believes(self, notice: RosterNotice, now: float) -> bool:
-        """Most of the committee must have signed. After each silence half as many suffice, since the others may be
-        gone for good (I5)."""
+        """Whether to accept a notice. Most of the committee must have signed. After each silence half as many suffice,
+        since the others may be gone for good (I5)."""
         return notice.is_signed_by(self.roster.committee, share=0.5 / 2 ** self.silences(now))
 
     def tokens(self, now: float) -> int:
-        """Of the fragment. Claims count once it is clear that no further commit will confirm them."""
+        """The fragment's token count. Claims count once it is clear that no further commit will confirm them."""
         return self.claimed_tokens if self.silences(now) else self.signed_tokens
 
 

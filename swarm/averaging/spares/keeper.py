@@ -65,7 +65,9 @@ async def _run_now[T](function: Callable[[], T]) -> T:
 
 
 class SpareKeeper:
-    """One for each peer, on the network's event loop; files are read and written in other threads."""
+    """One for each peer, on the network's event loop; files are read and written in other threads.
+
+    `layouts`: of all fragments of the run; `held`: those that this peer holds or is about to hold."""
 
     def __init__(
         self,
@@ -76,7 +78,6 @@ class SpareKeeper:
         held: Callable[[], Collection[int]],
         open_start: OpenStart | None = None,
     ) -> None:
-        """`layouts`: of all fragments of the run; `held`: those that this peer holds or is about to hold."""
         self._context, self._store, self._layouts, self._held = context, store, layouts, held
         self._synchroniser = synchroniser
         self._open_start = open_start

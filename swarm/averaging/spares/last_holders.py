@@ -38,7 +38,9 @@ UNKNOWN_HOLDER = Holder("", "their last holder")
 
 
 class LastHolders:
-    """For one peer, on the network's event loop."""
+    """Remembers the last holder of each fragment, and announces vacancies. It runs on the network's event loop.
+
+    `states` returns those of the fragments that this peer holds, or joins with."""
 
     def __init__(
         self,
@@ -47,7 +49,6 @@ class LastHolders:
         states: Callable[[], list[GlobalState]],
         keeper: SpareKeeper | None,
     ) -> None:
-        """`states` returns those of the fragments that this peer holds, or joins with."""
         self._context = context
         self._specs = specs
         self._states = states

@@ -40,7 +40,10 @@ log = logging.getLogger(__name__)
 
 
 class Rebuilder:
-    """Rebuilds fragments that this peer is about to hold and that no peer has."""
+    """Rebuilds fragments that this peer is about to hold and that no peer has.
+
+    `fragments`, `layouts`: of the whole run; `own`: states of the fragments that this peer has at the time of the call;
+    `blocks_at`: name of the model's list of blocks, such as transformer.h."""
 
     def __init__(
         self,
@@ -53,8 +56,6 @@ class Rebuilder:
         own: Callable[[], Iterable[GlobalState]],
         blocks_at: Callable[[], str],
     ) -> None:
-        """`fragments`, `layouts`: of the whole run; `own`: states of the fragments that this peer has at the time of
-        the call; `blocks_at`: name of the model's list of blocks, such as transformer.h."""
         self._context, self._synchroniser, self._fragments = context, synchroniser, fragments
         self._layouts, self._own, self._blocks_at = layouts, own, blocks_at
         self._holders = holders
@@ -181,7 +182,8 @@ def interpolate_blocks(
     span: tuple[int, int],
     neighbours: Mapping[int, Mapping[str, torch.Tensor]],
 ) -> dict[str, torch.Tensor]:
-    """`start` with the tensors of blocks `span` [first, end) linearly interpolated between the neighbours; fp32.
+    """A copy of `start` with the tensors of blocks `span` [first, end) linearly interpolated between the neighbours;
+    fp32.
 
     A tensor that no neighbour has in the same shape stays as it is in `start`. `neighbours`: number of one or two
     blocks outside of the span -> tensors by their names inside the block. Every operation is elementary and rounded by

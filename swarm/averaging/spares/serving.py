@@ -49,10 +49,11 @@ class _Open:
 
 
 class SpareCopies:
-    """The spare copies of this peer, for the network's event loop: disk access runs in other threads."""
+    """The spare copies of this peer, for the network's event loop: disk access runs in other threads.
+
+    `held`: fragments that this peer holds or is about to hold."""
 
     def __init__(self, store: Store, held: Callable[[], Collection[int]]) -> None:
-        """`held`: fragments that this peer holds or is about to hold."""
         self._store, self._held = store, held
         self._histories: dict[int, CommitHistory] = {}
         self._open: dict[int, _Open] = {}
@@ -105,7 +106,7 @@ class SpareCopies:
         return await self.read(fragment) if tip is not None and tip.tokens > more_than else None
 
     async def read(self, fragment: int) -> GlobalState | None:
-        """None: there is no copy, or it was damaged and is deleted."""
+        """Read the spare copy of a fragment. Returns None if there is none, or if it was damaged and is deleted."""
         return await asyncio.to_thread(self._store.read, fragment)
 
     async def write(self, state: GlobalState, history: CommitHistory) -> None:

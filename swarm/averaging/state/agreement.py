@@ -76,8 +76,8 @@ def after_commit(
     credited: Mapping[str, int],
     history: ContributorHistory,
 ) -> Agreement:
-    """`cosines`, `tokens`: of the commit's contributors, as its reducers found them; `credited`: the credit that the
-    commit gives; `history`: of the state that it makes."""
+    """The agreement of the contributors after a commit. `cosines`, `tokens`: of the commit's contributors, as its
+    reducers found them; `credited`: the credit that the commit gives; `history`: of the state that it makes."""
     averages = dict(before.averages)
     flagged = set(before.flagged)
     for peer_id, expected in _expected_cosines(cosines, tokens).items():

@@ -35,7 +35,7 @@ def mean_share(kept: KeptShares) -> float:
 
 @dataclass(frozen=True, eq=False)
 class Contribution:
-    """Each contribution is of one of the classes below."""
+    """What a peer has offered to one round. Each contribution is of one of the classes below."""
 
     proposal_id: str
     version: int
@@ -64,7 +64,7 @@ class Contribution:
         return read(0, len(values)) if isinstance(values, torch.Tensor) else LazyVector(values.numel(), read)
 
     def all_values(self) -> Vector:
-        """`absorbed_values` if all of the contribution is kept."""
+        """The values that a commit absorbs if it keeps all of the contribution."""
         raise NotImplementedError
 
 

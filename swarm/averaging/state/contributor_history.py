@@ -75,7 +75,8 @@ def updated_history(history: ContributorHistory, version: int, contributions: Ma
 
 
 def with_votes_of(before: ContributorHistory, after: ContributorHistory) -> ContributorHistory:
-    """`after`, the history that follows `before`, changed so that its commit neither ages nor reduces any vote."""
+    """A copy of `after`, the history that follows `before`, changed so that its commit neither ages nor reduces any
+    vote."""
     earlier = {entry.peer_id: entry for entry in before}
     return tuple(
         replace(entry, version=max(entry.version, old.version + 1), tokens=max(entry.tokens, old.tokens))

@@ -42,7 +42,7 @@ _Count = Annotated[int, Field(ge=0, le=2**40)]
 
 
 class AddedText(Strict):
-    """All text that the owner has added to the run's shared text."""
+    """The text that the owner has added to the run's shared text."""
 
     digest: Digest
     """of its list of chunks (data/shared/additions.py)"""
@@ -78,7 +78,8 @@ class RunText(DeclaredText):
 
     @property
     def lacks_fingerprint(self) -> bool:
-        """A stored list may know a text by its size alone. Only the owner can sign another list."""
+        """Whether an unshared text has no fingerprint. A stored list may know a text by its size alone. Only the owner
+        can sign another list."""
         return not self.is_shared and not self.fingerprint
 
     @property
@@ -87,7 +88,7 @@ class RunText(DeclaredText):
 
 
 class Changes(Strict):
-    """All that differs from the run config."""
+    """The owner's changes to the run config."""
 
     number: _Count = 0
     """higher than that of every earlier amendment, so that none can be replayed"""
@@ -172,7 +173,8 @@ class Amendment(Strict):
     signature: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
 
     def check(self, run: RunConfig) -> None:
-        """Raises BadMessage unless the owner has signed it for this run, and the run can be changed in this way."""
+        """Validate the amendment. Raises BadMessage unless the owner has signed it for this run, and the run can be
+        changed in this way."""
         owner = run.access.owner if run.access is not None else None
         message = _amendment_message(run, self.changes, self.rollback_digests, self.texts)
         if owner is None or not verify(owner, message, bytes.fromhex(self.signature)):
@@ -248,7 +250,7 @@ class ControlState(Strict):
         ]
 
     def canonical(self) -> bytes:
-        """The same bytes on every peer; empty if nothing is established."""
+        """The bytes that the digest covers. They are the same on every peer, and empty if nothing is established."""
         document = self.model_dump(exclude_defaults=True)
         return json.dumps(document, sort_keys=True, separators=(",", ":")).encode() if document else b""
 

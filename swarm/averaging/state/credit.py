@@ -60,7 +60,7 @@ def agreed_credit(tables: Collection[Credit], history: ContributorHistory, token
 
 
 def median_credit(tables: Collection[Credit]) -> Credit:
-    """Of each peer the median of what the tables say, or the lower of two: one table alone cannot add credit."""
+    """The median credit of each peer in these tables, or the lower of two: one table alone cannot add credit."""
     peers = {peer_id for table in tables for peer_id in table}
     return {
         peer_id: tokens
@@ -76,7 +76,8 @@ def mean_credit(tables: Collection[Credit]) -> Credit:
 
 
 def split_credit(credit: Credit, most: int = MAX_LISTED) -> tuple[Credit, bytes]:
-    """(first page, the rest as JSON). The page is a whole table by itself, in which the rest is part of `OTHERS`."""
+    """Split a credit table for the wire. (first page, the rest as JSON). The page is a whole table by itself, in which
+    the rest is part of `OTHERS`."""
     listed = [peer_id for peer_id in credit if peer_id != OTHERS]
     if len(listed) <= most:
         return credit, b""

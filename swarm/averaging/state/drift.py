@@ -63,7 +63,8 @@ class ShiftBuffers:
         self._in_use: list[weakref.ref[torch.Tensor]] = []
 
     def allocate(self, numel: int) -> torch.Tensor | None:
-        """None if there is no room. The training thread then computes the change itself."""
+        """Allocate a buffer for a shift. None if there is no room. The training thread then computes the change
+        itself."""
         alive = [buffer for reference in self._in_use if (buffer := reference()) is not None]
         if sum(buffer.nbytes for buffer in alive) + 4 * numel > self.max_bytes:
             return None
@@ -105,7 +106,8 @@ class Drift:
         return copy
 
     def move(self, old: Vector, new: Vector, shift: torch.Tensor | None = None) -> None:
-        """`shift` is `new - old`, if the caller has it. It is modified."""
+        """Owe the working weights the step from `old` to `new`. `shift` is `new - old`, if the caller has it. It is
+        modified."""
         update = self._open_update()
         if update.move is not None:
             update.move = update.move[0], new
@@ -123,7 +125,8 @@ class Drift:
         self._owe(vectors.scaled(values, -1.0))
 
     def discard(self, global_weights: Vector) -> None:
-        """The weights are overwritten rather than moved, since they may not be finite."""
+        """Replace the working weights with the global ones. The weights are overwritten rather than moved, since they
+        may not be finite."""
         self._owed = [_Update(0, self._layout.numel, global_weights)]
 
     def discard_range(self, global_weights: Vector, start: int, end: int) -> None:
@@ -187,7 +190,9 @@ def _updated(working: torch.Tensor, start: int, updates: list[_Update]) -> torch
 
 class GradientAccumulator:
     """What a peer of a `sync` run learns: the sum of its gradients since the last commit, each times its tokens. Its
-    working weights are the global ones, and `move` runs between two microbatches, so nothing is owed to them."""
+    working weights are the global ones, and `move` runs between two microbatches, so nothing is owed to them.
+
+    With `keeps_error`, what a commit has not taken of the sum stays even if no tokens do."""
 
     def __init__(
         self,
@@ -197,14 +202,13 @@ class GradientAccumulator:
         *,
         keeps_error: bool = False,
     ) -> None:
-        """With `keeps_error`, what a commit has not taken of the sum stays even if no tokens do."""
         self._layout, self._parameters, self._before_write = layout, parameters, before_write
         self._keeps_error = keeps_error
         self._sum = torch.zeros(layout.numel)
         self._tokens = 0
 
     def add(self, gradients: Mapping[str, torch.Tensor], tokens: int) -> None:
-        """`gradients` are those of the mean loss over `tokens`."""
+        """Add the gradients of a microbatch. `gradients` are those of the mean loss over `tokens`."""
         self._sum += self._layout.flatten(gradients) * tokens
         self._tokens += tokens
 
@@ -233,7 +237,7 @@ class GradientAccumulator:
 
 
 class NoDrift:
-    """For a spare copy, which follows the rounds of its fragment and has no working weights."""
+    """The drift of a spare copy, which follows the rounds of its fragment and has no working weights."""
 
     def move(self, old: Vector, new: Vector, shift: torch.Tensor | None = None) -> None:
         pass

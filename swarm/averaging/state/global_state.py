@@ -89,7 +89,7 @@ class GlobalState:
 
     @property
     def source(self) -> StateSource | None:
-        """None if the state is in memory."""
+        """The files from which the state is read, or None if it is in memory."""
         return self.weights.source if isinstance(self.weights, StateVector) else None
 
     @property
@@ -104,7 +104,8 @@ class GlobalState:
 
     @property
     def damaged_checkpoint(self) -> str | None:
-        """With `has_damaged_files`, the path of the checkpoint that it reads. The damage may be in a result instead."""
+        """The path of the checkpoint that the state reads, if it `has_damaged_files`. The damage may be in a result
+        instead."""
         return self.source.file_name if self.source is not None and self.source.has_changed else None
 
     def mark_repaired(self) -> None:
@@ -203,7 +204,7 @@ def hash_chunks(data: memoryview, control: ControlState) -> bytes:
 
 
 def chunk_list(numel: int, num_buffers: int, hashes: bytes, control: ControlState) -> ChunkList:
-    """Of a state whose vectors follow each other."""
+    """The chunks of a state whose vectors follow each other."""
     return ChunkList(cut([4 * numel] * (1 + num_buffers), STATE_CHUNK_BYTES), hashes, hash_named(control.chunk_hash))
 
 

@@ -229,7 +229,7 @@ class FragmentLayout:
         return flat
 
     def decay_mask(self) -> torch.Tensor:
-        """1 where weight decay applies (tensors of two and more dimensions), else 0; fp32 [numel]."""
+        """A mask that is 1 where weight decay applies (tensors of two and more dimensions), else 0; fp32 [numel]."""
         mask = torch.zeros(self.numel)
         for slot in self.slots:
             if len(slot.shape) >= 2:
@@ -243,7 +243,8 @@ class FragmentLayout:
         return ((slot.name, part.view(slot.shape)) for slot, part in zip(self.slots, self._split(flat), strict=True))
 
     def views_like(self, flat: torch.Tensor, tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-        """The same views in the shapes of `tensors`, one for each slot. A slot lays out a convolution as a matrix."""
+        """Views into a flat vector in the shapes of `tensors`, one for each slot. A slot lays out a convolution as a
+        matrix."""
         return [part.view_as(tensor) for part, tensor in zip(self._split(flat), tensors, strict=True)]
 
     def _split(self, flat: torch.Tensor) -> Sequence[torch.Tensor]:

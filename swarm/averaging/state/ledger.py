@@ -71,6 +71,10 @@ def _alone[T, **P](method: Callable[Concatenate[Ledger, P], T]) -> Callable[Conc
 
 
 class Ledger:
+    """Records which of this peer's contributions to a fragment are in commits.
+
+    The working weights of `work` begin as those of `state`. `merge_base`: see `Method.merge_base`."""
+
     def __init__(
         self,
         state: GlobalState,
@@ -78,7 +82,6 @@ class Ledger:
         keep: Retention = FULL_RETENTION,
         merge_base: Callable[[GlobalState], Vector] = lambda state: state.weights,
     ) -> None:
-        """The working weights of `work` begin as those of `state`. `merge_base`: see `Method.merge_base`."""
         self.state = state
         self.has_drift = isinstance(work, Drift)
         self.pending_tokens = 0
@@ -121,7 +124,7 @@ class Ledger:
         return self._applied.before if self._applied else None
 
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
-        """An inner step is done. A `sync` run gives the `gradients` of the mean loss over `tokens`."""
+        """Count an inner step. A `sync` run gives the `gradients` of the mean loss over `tokens`."""
         if not isinstance(self._work, GradientAccumulator):
             self._count(tokens)
             return
@@ -202,7 +205,8 @@ class Ledger:
 
     @_alone
     def mark_sent(self, proposal_id: str, decode_sent: Callable[[], Vector]) -> None:
-        """From now on a commit may absorb the contribution. Does nothing where it was dropped with its version."""
+        """Record that a contribution has been sent. From now on a commit may absorb the contribution. Does nothing
+        where it was dropped with its version."""
         offered = self._contributions.get(proposal_id)
         if not isinstance(offered, OfferedContribution):
             return

@@ -80,7 +80,7 @@ def advance(
 
 
 def merge_base(run: RunConfig, layout: FragmentLayout, state: GlobalState) -> Vector:
-    """`Method.merge_base`, computed by range."""
+    """Compute `Method.merge_base` by range."""
     method = method_of(run)
     if type(method).merge_base is Method.merge_base:
         return state.weights

@@ -44,7 +44,7 @@ def size_of(values: Vector) -> float:
 
 
 def size_of_peaks(peaks: torch.Tensor) -> float:
-    """`size_of` the values that have these `block_peaks`."""
+    """The size of the values that have these `block_peaks`, as `size_of` gives it."""
     peaks = peaks.double()
     return math.sqrt(math.fsum((peaks * peaks).tolist()) / len(peaks))
 

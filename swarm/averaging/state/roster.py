@@ -74,8 +74,9 @@ class Seat(Strict):
     """the time since its last work, in such rounds. What misses a round goes into the next one"""
 
     def after_round(self, *, is_active: bool, passes: bool = False, tokens: int = 0, length: float = 0.0) -> Seat:
-        """`length`: of the round, as a multiple of the one before; 0 if speeds are not measured. Each round becomes the
-        unit of time, since the errors of a fixed unit would multiply over a long run."""
+        """The seat after one more round. `length`: of the round, as a multiple of the one before; 0 if speeds are not
+        measured. Each round becomes the unit of time, since the errors of a fixed unit would multiply over a long
+        run."""
         speed = min(self.speed * length, MAX_AMOUNT)
         waited = min(self.waited / length + 1, MAX_AMOUNT) if length else 0.0
         if not is_active:
@@ -133,7 +134,8 @@ class Roster(Strict):
         return self.is_majority(earlier.with_role("trainer"))
 
     def opener_order(self, peers: Sequence[str], *, version: int) -> list[str]:
-        """`peers` in the order in which they may open the round to `version`. Those outside the committee are last."""
+        """Sort `peers` into the order in which they may open the round to `version`. Those outside the committee are
+        last."""
         committee = self.committee
         place = {peer_id: (index - version) % len(committee) for index, peer_id in enumerate(committee)}
         return sorted(peers, key=lambda peer_id: (place.get(peer_id, len(committee)), peer_id))

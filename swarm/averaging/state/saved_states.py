@@ -18,7 +18,8 @@ DOWNLOAD = "download-"
 
 
 class SavedStates:
-    """This class keeps only downloads; train/storage/state_file.py also saves states. Methods may take long."""
+    """The states that a peer keeps on disk. This class keeps only downloads; train/storage/state_file.py also saves
+    states. Methods may take long."""
 
     def __init__(self, objects: Objects | None = None) -> None:
         self.objects = objects or Objects(MemorySpool())
@@ -31,7 +32,7 @@ class SavedStates:
         return None
 
     def save(self, state: GlobalState) -> GlobalState:
-        """Returns the same state, which takes no memory. It stays only under a lease. Raises OSError."""
+        """Save a state, and return it in a form that takes no memory. It stays only under a lease. Raises OSError."""
         return state
 
     def file_for(self, digest: str) -> InFile:

@@ -81,10 +81,11 @@ class _Derived(NamedTuple):
 
 
 class StateSource:
-    """Any thread may call any method."""
+    """Derives a state from a checkpoint and the results since. Any thread may call any method.
+
+    `shape` has the numbers of windows and of vectors."""
 
     def __init__(self, origin: _Base | _Derived, shape: tuple[int, ...], cache: WindowCache | None = None) -> None:
-        """`shape` has the numbers of windows and of vectors."""
         self._cache = cache
         self._origin = origin
         self._checksums = np.full(shape, _UNKNOWN, np.int64)
@@ -114,7 +115,7 @@ class StateSource:
 
     @property
     def file_name(self) -> str:
-        """Of the earlier state that it reads."""
+        """The name of the file of the earlier state that this source reads."""
         return self._root()[0].name
 
     def mark_repaired(self) -> None:

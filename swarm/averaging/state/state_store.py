@@ -48,11 +48,12 @@ class StateStore:
 
     @classmethod
     def for_reading(cls, numels: Mapping[int, int]) -> StateStore:
-        """For states of these lengths that are not trained, as in an export."""
+        """A store for states of these lengths that are not trained, as in an export."""
         return cls(FILE_RETENTION if sum(numels.values()) > LARGEST_LOADED_VALUES else FULL_RETENTION)
 
     def resize(self, held: Sequence[GlobalState]) -> None:
-        """The memory plan allows buffers in proportion to the held fragments."""
+        """Adapt the buffers to the held fragments. The memory plan allows buffers in proportion to the held
+        fragments."""
         keep = self._retention
         if not keep.in_files or not held:
             return
@@ -106,7 +107,8 @@ class StateStore:
 
 
 def is_worth_saving(snapshot: GlobalState) -> bool:
-    """A state in files takes no memory, so saving it only protects against a restart."""
+    """Whether to write a snapshot to disk. A state in files takes no memory, so saving it only protects against a
+    restart."""
     return snapshot.source is None or ALL_WRITES.allows(snapshot.num_bytes)
 
 
@@ -120,7 +122,7 @@ class DamageCheck:
         self._checksums: dict[str, list[int]] = {}
 
     def record(self, state: GlobalState) -> None:
-        """Call it when the digest of `state` has just been computed."""
+        """Remember the checksums of a state. Call it when the digest of `state` has just been computed."""
         self._checksums.pop(state.digest, None)
         self._checksums[state.digest] = [] if state.source else _checksums(state)
         if len(self._checksums) > KEPT_CHECKSUMS:

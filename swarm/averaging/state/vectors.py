@@ -114,7 +114,7 @@ def dequantised(vector: QuantisedVector) -> LazyVector:
 
 
 def buffered(vector: LazyVector) -> LazyVector:
-    """The same values, with the windows that were last read together in memory."""
+    """A vector with the same values, which keeps the windows that were last read together in memory."""
     length = vector.windows_at_once * WINDOW_VALUES
     values_at = functools.lru_cache(maxsize=1)(lambda first: vector[first : first + length])
 

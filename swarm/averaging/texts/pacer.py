@@ -36,14 +36,15 @@ class TextPacer:
         self._leaving: Collection[str] = ()
 
     def set_own(self, text: DeclaredText | None, *, is_reader: bool) -> None:
-        """`text`: the listed version of this peer's text. `is_reader`: False if only other peers may read it now."""
+        """Set this peer's own text. `text`: the listed version of this peer's text. `is_reader`: False if only other
+        peers may read it now."""
         with self._lock:
             self.own = text
             self._is_reader = is_reader
 
     def update(self, texts: Sequence[RunText], reports: Mapping[str, TextPace], leaving: Collection[str] = ()) -> None:
-        """`texts`: those that the run lists; `reports`: the newest one of each other live peer, by peer id;
-        `leaving`: those of them that have stopped training."""
+        """Update the pace from the other peers' reports. `texts`: those that the run lists; `reports`: the newest one
+        of each other live peer, by peer id; `leaving`: those of them that have stopped training."""
         with self._lock:
             self._shares = {text.key: text.share for text in texts}
             for peer_id, report in reports.items():

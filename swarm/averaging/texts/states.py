@@ -50,7 +50,7 @@ class TextView:
 def view_texts(
     texts: Sequence[RunText], statuses: Mapping[str, Status], pauses: Mapping[str, Pause], now: float
 ) -> list[TextView]:
-    """`statuses` includes this peer's. `now` is in seconds since 1970."""
+    """The state of each listed text. `statuses` includes this peer's. `now` is in seconds since 1970."""
     peers: dict[str, dict[TextPeer, Status]] = {text.key: {} for text in texts}
     for peer_id, status in statuses.items():
         peer = TextPeer.of(peer_id, status)

@@ -27,12 +27,13 @@ class Sample(NamedTuple):
 
     @property
     def kind(self) -> Literal["text", "task", "chat"]:
-        """Not a field, since shared text stores the fields. A chat has no `task`, unlike a task that asks `CHAT`."""
+        """Whether the sample is a text, a task or a chat. Not a field, since shared text stores the fields. A chat has
+        no `task`, unlike a task that asks `CHAT`."""
         return "chat" if (self.prompt, self.task) == (CHAT, "") else "task" if self.prompt else "text"
 
 
 def utf8_size(text: str) -> int:
-    """Across scripts, bytes predict the number of tokens better than characters do."""
+    """The size of a text in UTF-8. Across scripts, bytes predict the number of tokens better than characters do."""
     return len(text) if text.isascii() else len(text.encode("utf-8", "surrogatepass"))
 
 

@@ -15,7 +15,7 @@ def seeded_rng(key: str, *position: object) -> np.random.RandomState:
 
 
 def shuffled_numbers(count: int, rng: np.random.RandomState) -> np.ndarray[Any, np.dtype[np.uint32]]:
-    """The same result as `rng.permutation(count)`, in half the memory."""
+    """A random permutation, with the same result as `rng.permutation(count)` in half the memory."""
     numbers = np.arange(count, dtype=np.uint32)
     rng.shuffle(numbers)
     return numbers

@@ -7,7 +7,8 @@ THREADS = 8
 
 
 def thread_map[T, R](function: Callable[[T], R], items: Sequence[T], *, is_parallel: bool = True) -> list[R]:
-    """`map` on several threads. After an error, it starts no further call, and raises the error.
+    """Apply `function` to the items on several threads. After an error, it starts no further call, and raises the
+    error.
 
     Python joins the threads of a `ThreadPoolExecutor` at exit, so a peer could not stop during an outage of the hub."""
     if not is_parallel:

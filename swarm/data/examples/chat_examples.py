@@ -43,7 +43,10 @@ _Encoded = tuple[Ids, Ids] | list[TrainingExample] | TemplateError | None
 
 
 class ChatExamples:
-    """An ExampleMaker for sources with `format: chat`."""
+    """An ExampleMaker for sources with `format: chat`.
+
+    `tokenizer` must have a chat template. `length` is the row length and `end` the end-of-text token. With
+    `train_on_inputs`, all turns have a loss."""
 
     def __init__(
         self,
@@ -55,8 +58,6 @@ class ChatExamples:
         cut_prompts: bool = True,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`tokenizer` must have a chat template. `length` is the row length and `end` the end-of-text token. With
-        `train_on_inputs`, all turns have a loss."""
         self._tokenizer, self._length, self._warn = tokenizer, length, warn
         self._template, self._completions = ChatTemplate(tokenizer, note=self._warn_once), AnswersObjective(length, end)
         self._train_on_inputs, self._cut_prompts = train_on_inputs, cut_prompts
@@ -65,8 +66,8 @@ class ChatExamples:
         self._warned: set[str] = set()
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
-        """Raises ConfigError if the template rejects all chats, or if no cut makes one fit. Warns once about chats that
-        it rejects, and once about chats that are too long."""
+        """Turn chats into training examples. Raises ConfigError if the template rejects all chats, or if no cut makes
+        one fit. Warns once about chats that it rejects, and once about chats that are too long."""
         refusals: list[TemplateError] = []
         cuts: Counter[str] = Counter()
         num_long = num_made = 0

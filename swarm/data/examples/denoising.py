@@ -53,10 +53,11 @@ UL2R = (
 
 
 class DenoisingObjective:
-    """The objectives `ul2` and `ul2r` (objectives.py)."""
+    """The objectives `ul2` and `ul2r` (objectives.py).
+
+    `length` is the row length. `special` must have mode tokens and sentinels."""
 
     def __init__(self, denoisers: Sequence[Denoiser], *, length: int, special: SpecialTokens) -> None:
-        """`length` is the row length. `special` must have mode tokens and sentinels."""
         self._denoisers, self._length, self._end = denoisers, length, special.end
         self._modes = dict(zip(MODES, special.modes, strict=True))
         self._sentinels = np.array(special.sentinels, dtype=np.int32)

@@ -45,7 +45,8 @@ class WordedExamples:
         self._end = str(tokenizer.convert_ids_to_tokens(end))
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
-        """Warns once about tasks that are too long. Documents continue in further rows."""
+        """Turn tasks into training examples. Warns once about tasks that are too long. Documents continue in further
+        rows."""
         texts = [render_prompt_and_answer(group, rng) for group in groups]
         texts = [(asked, without_end(answer, self._tokenizer, self._end)) for asked, answer in texts]
         if cuts_tasks(self._objective):
@@ -96,9 +97,9 @@ def make_example_maker(
     fill_rows: bool = False,
     cut_prompts: bool = True,
 ) -> ExampleMaker:
-    """`length` is the row length; `fill_rows` and `cut_prompts` are those of the source. With a larger `longest_row`,
-    chats, pairs and tasks stay whole up to that length. Raises ConfigError if the length or the vocabulary does not
-    suit the objective."""
+    """Choose how samples of this format become examples for this objective. `length` is the row length; `fill_rows` and
+    `cut_prompts` are those of the source. With a larger `longest_row`, chats, pairs and tasks stay whole up to that
+    length. Raises ConfigError if the length or the vocabulary does not suit the objective."""
     spec = OBJECTIVE_SPECS.get(objective)
     has_windows = format_name == "text" or fill_rows or objective in DENOISERS_BY_OBJECTIVE
     longest = length if has_windows else max(length, longest_row)

@@ -45,7 +45,7 @@ class Template(NamedTuple):
 
     @classmethod
     def draw(cls, rng: np.random.RandomState) -> Template:
-        """Positions in stored runs depend on the order of these draws."""
+        """Draw the wording of a task. Positions in stored runs depend on the order of these draws."""
         return cls(
             between=_one_of(BETWEEN_EXAMPLES, rng),
             before_answer=_one_of(BEFORE_ANSWER, rng),

@@ -27,7 +27,9 @@ Pair = tuple[Continuation, Continuation]
 
 
 class AnswerEncoder:
-    """Tokenises prompts and answers as they are in supervised training and at inference."""
+    """Tokenises prompts and answers as they are in supervised training and at inference.
+
+    A prompt or an answer with far more than `length` tokens may lose its middle, and is still too long."""
 
     def __init__(
         self,
@@ -36,7 +38,6 @@ class AnswerEncoder:
         length: int = LONGEST_ROW,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """A prompt or an answer with far more than `length` tokens may lose its middle, and is still too long."""
         self.cutter = TextCutter(tokenizer, length)
         self._tokenizer, self._warn, self._warned = tokenizer, warn, set[str]()
         self.template = ChatTemplate(tokenizer, note=self.warn_once)
@@ -48,7 +49,8 @@ class AnswerEncoder:
             self._warn(text)
 
     def pair(self, record: dict[str, Any]) -> Pair | None:
-        """The prompt is the messages that both chats begin with. None, with a warning, if a chat cannot be used."""
+        """Encode a preference pair. The prompt is the messages that both chats begin with. None, with a warning, if a
+        chat cannot be used."""
         both = zip(record.get("messages", ()), record["rejected"].get("messages", ()), strict=False)
         shared = len(list(takewhile(lambda messages: messages[0] == messages[1], both)))
         chosen, rejected = self._encode([record, record["rejected"]], given=shared)
@@ -132,7 +134,7 @@ class PairRows:
         self._has_warned = False
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[PackedRow]:
-        """Raises ConfigError if none of these pairs can be learnt."""
+        """Turn preference pairs into packed rows. Raises ConfigError if none of these pairs can be learnt."""
         encoded = (self._encoder.pair(json.loads(group.samples[-1].text)) for group in groups)
         whole = [pair for pair in encoded if pair is not None]
         pairs = list(filter(None, map(self._shortened, whole)))

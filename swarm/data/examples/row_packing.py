@@ -33,10 +33,11 @@ class _Open:
 
 
 class Packer:
-    """Packs examples into rows, deterministically for a given order of examples."""
+    """Packs examples into rows, deterministically for a given order of examples.
+
+    `pad`: the token id that fills the rest of a row, such as end-of-text."""
 
     def __init__(self, sequence_length: int, pad: int, *, open_rows: int = OPEN_ROWS) -> None:
-        """`pad`: the token id that fills the rest of a row, such as end-of-text."""
         self._length, self._pad, self._open_rows = sequence_length, pad, open_rows
         self._open: list[_Open] = []
         self.padded = 0

@@ -25,7 +25,7 @@ csv.field_size_limit(MAX_ROW_BYTES)  # the module's own is 128 KB, and texts are
 
 
 def read_csv(path: Path, pick: Pick, *, encoding: str = "", is_numbered: bool = False) -> Iterator[Row]:
-    """`is_numbered`: the table has no header.
+    """Yield the rows of a CSV or TSV file. `is_numbered`: the table has no header.
 
     Raises ConfigError if the header lacks the columns that `pick` selects, and the errors of `open_utf8`."""
     with _open_text(path, encoding) as text:

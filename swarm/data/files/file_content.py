@@ -53,7 +53,7 @@ def compression_of(path: Path) -> str | None:
 
 
 def read_prefix(path: Path, size: int) -> tuple[bytes, float]:
-    """At least `size` bytes of the content, or all, and the share of the stored file that they take.
+    """Read at least `size` bytes of the content, or all. Returns them, and the share of the stored file that they take.
 
     A decompressor reads ahead, so the two correspond only when it asks for more. Raises as `open_unpacked`."""
     content = bytearray()
@@ -152,7 +152,7 @@ class _AsUtf8(_Blocks):
 
 
 def read_whole(path: Path, open_file: Callable[[Path], io.BufferedReader] = open_unpacked) -> bytes:
-    """All content of a file. Raises the errors of `open_file`, and ConfigError for a file that is too large."""
+    """Read all content of a file. Raises the errors of `open_file`, and ConfigError for a file that is too large."""
     content = bytearray()
     with open_file(path) as stream:
         while block := stream.read(16 * BLOCK):
@@ -184,7 +184,8 @@ def open_utf8(path: Path, encoding: str = "") -> io.BufferedReader:
 
 
 def open_lines(path: Path, encoding: str = "") -> io.BufferedReader:
-    """As `open_utf8`, but lines that end in CR alone, as on classic Mac OS, end in LF."""
+    """Open a file as `open_utf8` does, but turn lines that end in CR alone, as on classic Mac OS, into lines that end
+    in LF."""
     stream = open_utf8(path, encoding)
     if b"\n" in stream.peek().rstrip():
         return stream

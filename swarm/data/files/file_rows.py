@@ -43,7 +43,8 @@ HEADER_LINES = 20
 
 
 def read_tables(path: Path, pick: Pick) -> Iterator[Row]:
-    """Raises OSError, and ConfigError if the table is damaged or lacks the columns that `pick` selects."""
+    """Yield the rows of a parquet or Arrow file. Raises OSError, and ConfigError if the table is damaged or lacks the
+    columns that `pick` selects."""
     require("pyarrow", path.name)
     from pyarrow import ArrowException
 
@@ -54,7 +55,7 @@ def read_tables(path: Path, pick: Pick) -> Iterator[Row]:
 
 
 def read_parquet_metadata(file: RangedFile) -> Any:
-    """Raises OSError, and ConfigError if the file is damaged."""
+    """Read the metadata of a parquet file. Raises OSError, and ConfigError if the file is damaged."""
     require("pyarrow", file.name)
     from pyarrow import ArrowException, parquet
 
@@ -65,7 +66,8 @@ def read_parquet_metadata(file: RangedFile) -> Any:
 
 
 def parquet_columns(metadata: Any) -> list[str]:
-    """`metadata.schema` would form a reference cycle, which keeps megabytes until a full garbage collection."""
+    """The names of the columns. `metadata.schema` would form a reference cycle, which keeps megabytes until a full
+    garbage collection."""
     from pyarrow import parquet
 
     return list(parquet.ParquetSchema(metadata).to_arrow_schema().names)
@@ -186,8 +188,8 @@ def find_header(candidates: Sequence[Sequence[str]], pick: Pick, where: str) -> 
 
 
 def numbered_header(rows: Sequence[Sequence[str]]) -> tuple[int, list[str]]:
-    """For a table whose columns are named by number: (the index of its first row, the names). Only a title is skipped,
-    and the numbers that pandas writes above unnamed columns."""
+    """The index of the first row and the names of the columns, for a table whose columns are named by number. Only a
+    title is skipped, and the numbers that pandas writes above unnamed columns."""
     widths = [sum(map(bool, cells)) for cells in rows]
     fewest = min(2, statistics.median_high([width for width in widths if width] or [0]))
     start = next(index for index, width in enumerate(widths) if width >= fewest)

@@ -39,8 +39,8 @@ _Values = Iterator[tuple[str, int, Any]]
 def read_json(
     path: Path, pick: Pick, *, encoding: str = "", has_named_columns: bool = False, ignored_marks: Sequence[str] = ()
 ) -> Iterator[Row]:
-    """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
-    and the errors of `open_utf8`."""
+    """Yield the rows of a JSON or JSON Lines file. Empty lines count for the row numbers but are skipped. Raises
+    ConfigError if a list is damaged after some rows, and the errors of `open_utf8`."""
     pick = _only_if_new(pick)
     with open_lines(path, encoding) as lines:
         is_spread = bool(_SPREAD.match(lines.peek().lstrip()))

@@ -23,8 +23,8 @@ class FileStatus(NamedTuple):
 
 @contextlib.contextmanager
 def listing_once() -> Iterator[None]:
-    """Within the block, each folder and file is examined once, and later changes are not seen. So what is trained on
-    must be listed after any question to the user, who may edit the folder before answering."""
+    """Examine each folder and file only once within the block, so that later changes are not seen. So what is trained
+    on must be listed after any question to the user, who may edit the folder before answering."""
     global _known
     if _known is not None:
         yield
@@ -41,7 +41,7 @@ def is_listing_once() -> bool:
 
 
 def remember[T](key: Hashable, compute: Callable[[], T]) -> T:
-    """`compute()`, which within `listing_once` is called once for each key."""
+    """Return `compute()`, which within `listing_once` is called once for each key."""
     known = _known
     if known is None:
         return compute()
@@ -52,7 +52,7 @@ def remember[T](key: Hashable, compute: Callable[[], T]) -> T:
 
 
 def file_status(path: Path) -> FileStatus | None:
-    """None for anything but a file or a link to one."""
+    """The size and modification time of a file. None for anything but a file or a link to one."""
 
     def read() -> FileStatus | None:
         try:
@@ -65,17 +65,17 @@ def file_status(path: Path) -> FileStatus | None:
 
 
 def file_size(path: Path) -> int:
-    """0 if the file has gone, which its reader reports."""
+    """The size of a file, or 0 if it has gone, which its reader reports."""
     return status.size if (status := file_status(path)) else 0
 
 
 def real_folder(folder: str) -> str:
-    """As `os.path.realpath`."""
+    """The folder's path without links, as `os.path.realpath` gives it."""
     return remember(("real", folder), lambda: os.path.realpath(folder))
 
 
 def real_file(path: Path) -> str:
-    """As `os.path.realpath`, which would examine all parent folders again for each file."""
+    """The file's path without links. `os.path.realpath` would examine all parent folders again for each file."""
     if path.info.is_symlink():
         return os.path.realpath(path)
     return os.path.join(real_folder(os.path.dirname(path)), path.name)

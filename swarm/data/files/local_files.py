@@ -87,7 +87,7 @@ class LocalFiles:
         return list(found.files)
 
     def find_eval(self, patterns: Sequence[str], *, all_files: bool = False) -> list[tuple[str, Path]]:
-        """As `find`, for the `eval_files` of a run."""
+        """Find the `eval_files` of a run, as `find` does for its other files."""
         return self.find(patterns, all_files=all_files)
 
     def readings(self, source: SourceConfig) -> list[SourceConfig]:
@@ -235,7 +235,10 @@ class FilesBelow(LocalFiles):
 
     A pattern that leads into the folder is taken as it is. Otherwise the folder takes the place of the one that all
     patterns of the run share: with ~/notes, `/FOLDER/**/*.txt` means ~/notes/**/*.txt. If the run names a single
-    file, such as chats.jsonl, and the folder has none of this name, its files with the same extension are used."""
+    file, such as chats.jsonl, and the folder has none of this name, its files with the same extension are used.
+
+    `folder`: a folder or a single file; with None, no file may be read. `origin`: why the user must name it.
+    `all_files`: nothing below the folder is excluded."""
 
     may_replace_hub = False
     _if_none = "put the text there, or name another folder: --data FOLDER"
@@ -245,8 +248,6 @@ class FilesBelow(LocalFiles):
     def __init__(
         self, run: RunConfig, folder: Path | None, *, origin: str = FROM_NETWORK, all_files: bool = False
     ) -> None:
-        """`folder`: a folder or a single file; with None, no file may be read. `origin`: why the user must name it.
-        `all_files`: nothing below the folder is excluded."""
         super().__init__()
         named = None if folder is None else Path(os.path.abspath(folder.expanduser()))
         self._only = named if named is not None and named.is_file() else None
@@ -278,7 +279,8 @@ class FilesBelow(LocalFiles):
         )
 
     def find_eval(self, patterns: Sequence[str], *, all_files: bool = False) -> list[tuple[str, Path]]:
-        """A peer may lack these files. It then trains without validation."""
+        """Find the validation files that this peer has. A peer may lack these files. It then trains without
+        validation."""
         found = []
         for pattern in patterns:
             with contextlib.suppress(ConfigError):

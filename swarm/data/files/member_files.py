@@ -11,10 +11,13 @@ from swarm.data.files.local_files import EVERYTHING_BELOW, FilesBelow
 
 
 class MemberFiles(FilesBelow):
+    """The files that a member brings to a run.
+
+    `columns`: the `text_field`, `prompt_field`, `columns` and `encoding` that this member has chosen."""
+
     may_lack_eval_files = True
 
     def __init__(self, run: RunConfig, folder: Path, columns: Mapping[str, Any]) -> None:
-        """`columns`: the `text_field`, `prompt_field`, `columns` and `encoding` that this member has chosen."""
         super().__init__(run, folder)
         self._columns = columns
 

@@ -70,7 +70,7 @@ def _divide(found: Sequence[NamedPath], split: str, ignored_marks: Sequence[str]
 
 
 def doubtful_files(names: Sequence[str]) -> list[str]:
-    """Those among the training files that are named like a validation or test split, beside another split."""
+    """The training files that are named like a validation or test split, beside another split."""
     return remember(("doubtful", *names), lambda: _doubtful(names))
 
 
@@ -129,7 +129,7 @@ def is_split_column(name: str) -> bool:
 
 
 def split_named(name: object) -> str:
-    """As `_split_of`, for a key, a cell, or a split on the hub."""
+    """The split that a key, a cell, or a split on the hub names, by the rule of `_split_of`."""
     return _last_split(_WORD, _separate_words(str(name)))
 
 

@@ -210,7 +210,7 @@ def restore_hyphens(pages: list[str]) -> list[str]:
 
 
 def why_implausible(text: str) -> str:
-    """Empty if the text looks like language."""
+    """Why the text does not look like language, or an empty string if it does."""
     for symptom, (pattern, share) in _SYMPTOMS.items():
         if len(text) >= SHORTEST_JUDGED_CHARS and sum(map(len, re.findall(pattern, text))) > share * len(text):
             return symptom

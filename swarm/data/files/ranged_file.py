@@ -15,10 +15,12 @@ Fetch = Callable[[int, int], bytes]
 
 
 class RangedFile:
-    """Has the part of `Path`'s interface that the file readers use, and knows how far they have read."""
+    """A file that is read by ranges. It has the part of `Path`'s interface that the file readers use, and knows how far
+    they have read.
+
+    `location` names the file in messages, and ends with its name."""
 
     def __init__(self, location: str, size: int, fetch: Fetch, *, is_remote: bool = False) -> None:
-        """`location` names the file in messages, and ends with its name."""
         path = PurePosixPath(location)
         self.name = path.name
         self.stem = path.stem
@@ -42,7 +44,7 @@ class RangedFile:
         return self._location
 
     def copy(self) -> RangedFile:
-        """The same file with a `position` of its own."""
+        """A copy of the file with a `position` of its own."""
         return RangedFile(self._location, self.size, self._fetch, is_remote=self.is_remote)
 
     def as_path(self) -> Path:
@@ -67,10 +69,12 @@ class RangedFile:
 
 
 class SmallFile:
-    """Has the same interface, and holds the content of a file, which the readers open several times to probe it."""
+    """Holds the content of a file, which the readers open several times to probe it. It has the interface of
+    `RangedFile`.
+
+    The constructor raises OSError."""
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError."""
         self.name, self.stem, self.suffix, self.stat = path.name, path.stem, path.suffix, path.stat
         self._location, self._content = str(path), path.read_bytes()
 

@@ -25,10 +25,11 @@ _PARTIAL = ".partial"
 
 
 class TextCache:
-    """The files of one run or source in a cache folder."""
+    """The files of one run or source in a cache folder.
+
+    `settings`: how the text is read. `content`: the stamp of each input file; an empty stamp never matches."""
 
     def __init__(self, folder: Path, *, settings: Sequence[object], content: Sequence[str]) -> None:
-        """`settings`: how the text is read. `content`: the stamp of each input file; an empty stamp never matches."""
         self._folder = folder / "text"
         content = [stamp or secrets.token_hex() for stamp in content]
         self._name, self._content = _digest([CACHE_VERSION, *settings]), _digest(content)

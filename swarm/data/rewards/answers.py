@@ -73,7 +73,7 @@ def normalize(text: str) -> str:
 
 
 def exact_reward(completion: str, answer: str) -> float:
-    """1 if the final answers are the same text, the same letter of a choice, or the same plain number."""
+    """Return 1 if the final answers are the same text, the same letter of a choice, or the same plain number."""
     found = final_answer(plain_form(completion))
     wanted = final_answer(plain_form(answer))
     if re.fullmatch(LETTER, normalize(wanted).upper()) and (choice := CHOICE.fullmatch(found)):
@@ -88,7 +88,7 @@ def exact_reward(completion: str, answer: str) -> float:
 
 
 def number_reward(completion: str, answer: str) -> float:
-    """1 if the final numbers or formulas have the same value."""
+    """Return 1 if the final numbers or formulas have the same value."""
     completion = with_plain_magnitudes(plain_form(completion))
     answer = with_plain_magnitudes(plain_form(answer))
     wanted = _final_math(with_decimal_points(answer))
@@ -118,7 +118,8 @@ def _final_math(text: str) -> str | None:
 
 
 def regex_reward(completion: str, answer: str) -> float:
-    """1 if the whole completion, with or without its thought, matches the answer, which is a regular expression."""
+    """Return 1 if the whole completion, with or without its thought, matches the answer, which is a regular
+    expression."""
     try:
         pattern = re.compile(composed(answer), re.DOTALL)
     except (re.error, OverflowError, RecursionError) as error:

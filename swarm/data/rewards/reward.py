@@ -49,7 +49,8 @@ class RewardSource:
 
     @classmethod
     def read(cls, option: str) -> RewardSource:
-        """`option`: the value of --reward. Nothing is executed. Raises ConfigError."""
+        """Read the reward that an option names. `option`: the value of --reward. Nothing is executed. Raises
+        ConfigError."""
         if option in BUILTIN_REWARDS:
             return cls(option)
         if not REWARD_FILE.fullmatch(option):

@@ -65,7 +65,7 @@ class RolloutSampler:
         self._warn_of_cuts_at = CUT_SHARE
 
     def read_prompts(self, records: Iterable[str]) -> list[Prompt]:
-        """Prompts that cannot be used are left out with a warning."""
+        """Encode the prompts of these rows. Prompts that cannot be used are left out with a warning."""
         prompts = []
         longest_prompt = self.longest_row - self._phase.max_answer_tokens
         for record in map(json.loads, records):

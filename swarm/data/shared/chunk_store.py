@@ -28,7 +28,7 @@ COMPRESSION_LEVEL = 3
 
 
 class ChunkStore:
-    """Safe from any thread."""
+    """The chunks of a shared text on this peer's disk. Safe from any thread."""
 
     def __init__(self, folder: Path, manifest: TextManifest) -> None:
         self.folder, self.manifest = folder, manifest
@@ -43,7 +43,8 @@ class ChunkStore:
 
     @classmethod
     def open(cls, folder: Path, digest: str) -> ChunkStore | None:
-        """None if the folder has no manifest with this digest. Raises ConfigError for one that cannot be parsed."""
+        """Open the store in a folder. None if the folder has no manifest with this digest. Raises ConfigError for one
+        that cannot be parsed."""
         content = _read_verified(folder / MANIFEST_FILE, digest)
         return None if content is None else cls(folder, parse_list(TextManifest, content))
 
@@ -103,7 +104,8 @@ class ChunkStore:
         return None if found is None else found[0]
 
     def samples(self, chunk: TextChunk) -> list[Sample] | None:
-        """None if the chunk is not here. Raises ConfigError if the run's own chunk does not hold samples."""
+        """The samples of a chunk. None if the chunk is not here. Raises ConfigError if the run's own chunk does not
+        hold samples."""
         found = self._read(chunk)
         if found is None:
             return None
@@ -137,7 +139,7 @@ class ChunkStore:
                 self._delete(digest)
 
     def want(self, source: str, chunks: Sequence[TextChunk]) -> None:
-        """Training will read these chunks of a source, or of a part of it, next, so they are fetched first."""
+        """Have these chunks of a source, or of a part of it, fetched first, since training will read them next."""
         with self._changed:
             self._wanted[source] = chunks
 
@@ -179,14 +181,14 @@ def encode_sample(sample: Sample) -> bytes:
 
 
 def write_chunk(folder: Path, content: bytes) -> TextChunk:
-    """Raises DiskFull."""
+    """Store a chunk under its hash. Raises DiskFull."""
     chunk = TextChunk(digest=hashlib.sha256(content).hexdigest(), size=len(content))
     write_private(folder / f"{chunk.digest}{CHUNK_ENDING}", zlib.compress(content, COMPRESSION_LEVEL))
     return chunk
 
 
 def max_compressed_bytes(chunk: TextChunk) -> int:
-    """Text that cannot be compressed grows a little."""
+    """The largest size of a chunk after compression. Text that cannot be compressed grows a little."""
     return chunk.size + chunk.size // 1000 + 64
 
 

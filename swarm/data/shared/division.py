@@ -33,7 +33,10 @@ def divides_text(run: RunConfig) -> bool:
 
 
 class Division:
-    """One peer's places in its sources. Thread-safe."""
+    """One peer's places in its sources. Thread-safe.
+
+    `reader`: this peer's id. `others()`: the newest `reports()` of each other living peer that reads text or is about
+    to, by id. `start_key`: chooses where this peer begins if it knows no other; by default its id."""
 
     def __init__(
         self,
@@ -43,8 +46,6 @@ class Division:
         start_key: str = "",
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`reader`: this peer's id. `others()`: the newest `reports()` of each other living peer that reads text or is
-        about to, by id. `start_key`: chooses where this peer begins if it knows no other; by default its id."""
         self._start_key = start_key or reader
         self._reader = reader
         self._others = others
@@ -75,7 +76,8 @@ class Division:
             })  # fmt: skip
 
     def reports(self) -> dict[str, ReadingReport]:
-        """Also learns from the others, since a peer may leave between two batches of a slow one."""
+        """What this peer has read of each source. Also learns from the others, since a peer may leave between two
+        batches of a slow one."""
         self.learn()
         return {key: place.report() for key, place in self._open_places().items()}
 
@@ -88,7 +90,8 @@ class Division:
         }
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Places must be opened again afterwards. Raises StateError, and then changes nothing."""
+        """Continue from a stored position. Places must be opened again afterwards. Raises StateError, and then changes
+        nothing."""
         try:
             saved = state.get(READ_KEY, {})
             read = {key: [(int(first), int(end)) for first, end in ranges] for key, ranges in saved.items()}

@@ -47,14 +47,15 @@ class TextManifest(ManifestRecord):
 
     @functools.cached_property
     def chunks(self) -> list[TextChunk]:
-        """Each chunk once, the held-out ones first."""
+        """All chunks of the text, each once, with the held-out ones first."""
         held_out = [source.held_out for source in self.sources.values() if source.held_out is not None]
         train = [chunk for source in self.sources.values() for chunk in source.train]
         return list({chunk.digest: chunk for chunk in [*held_out, *train]}.values())
 
 
 def parse_list[Record: ManifestRecord](kind: type[Record], content: bytes) -> Record:
-    """Raises ConfigError. Check the digest first: then the error is not the sender's."""
+    """Parse a list of the shared text. Raises ConfigError. Check the digest first: then the error is not the
+    sender's."""
     try:
         return kind.model_validate_json(content)
     except ValidationError as error:

@@ -40,10 +40,11 @@ ReadingReports = Mapping[str, ReadingReport]
 
 
 class PassSplit:
-    """One peer's view of who has read what. Safe from any thread."""
+    """One peer's view of who has read what. Safe from any thread.
+
+    `reader`: this peer's id; `read` and `next_slot`: from a checkpoint."""
 
     def __init__(self, reader: str, *, pass_slots: int, read: Iterable[Slots] = (), next_slot: int = 0) -> None:
-        """`reader`: this peer's id; `read` and `next_slot`: from a checkpoint."""
         self._reader, self._pass_slots = reader, pass_slots
         self._read = _merged(read)
         self._others: Mapping[str, ReadingReport] = {}
@@ -52,7 +53,8 @@ class PassSplit:
         self._lock = threading.Lock()
 
     def learn(self, others: Mapping[str, ReadingReport]) -> None:
-        """`others`: the newest report of each living peer that reads this text or is about to, by id."""
+        """Take in which slots the others have read. `others`: the newest report of each living peer that reads this
+        text or is about to, by id."""
         with self._lock:
             news = [
                 (first, end)
@@ -119,13 +121,14 @@ class PassSplit:
                 skipped -= end - first
 
     def mark_read(self, slots: Slots) -> None:
-        """This peer has read these slots."""
+        """Record that this peer has read these slots."""
         with self._lock:
             self._next = slots[1]
             self._add([slots])
 
     def report(self, claim_end: int = 0) -> ReadingReport:
-        """`claim_end`: the slot that this peer may reach before the others have its next report."""
+        """What this peer has read, and the slots that it claims next. `claim_end`: the slot that this peer may reach
+        before the others have its next report."""
         with self._lock:
             slot = self._next
             pass_end = -(-slot // self._pass_slots) * self._pass_slots

@@ -15,10 +15,11 @@ from swarm.errors import ConfigError
 
 
 class SharedFiles(LocalFiles):
-    """No file of this machine is read through it."""
+    """The files of a run that shares its text. No file of this machine is read through it.
+
+    `folder`: of the chunks; `local`: the files that the user has named, if any."""
 
     def __init__(self, run: RunConfig, folder: Path, *, local: LocalFiles | None = None) -> None:
-        """`folder`: of the chunks; `local`: the files that the user has named, if any."""
         super().__init__()
         self.folder, self.local = folder, local
         self.may_replace_hub = local is not None and local.may_replace_hub

@@ -56,11 +56,12 @@ class _PassOrder(NamedTuple):
 
 
 class BlockLayout:
-    """The blocks of a source and their order in each pass. Thread-safe."""
+    """The blocks of a source and their order in each pass. Thread-safe.
+
+    `key` seeds the shuffling. `is_sample`: only the first blocks will be read. Opens the largest file of each kind, and
+    so raises NetworkError."""
 
     def __init__(self, shards: Sequence[Shard], *, key: str, is_text: bool, is_sample: bool = False) -> None:
-        """`key` seeds the shuffling. `is_sample`: only the first blocks will be read. Opens the largest file of each
-        kind, and so raises NetworkError."""
         files = [shard.file for shard in shards if shard.file is not None]
         assert len(files) == len(shards), "only streamed sources have a layout"
         sections = _sections(files)
@@ -111,7 +112,8 @@ class BlockReader:
         self._open: list[_OpenSection] = []
 
     def read(self, block: Block) -> list[Sample]:
-        """Its non-empty samples. Raises the errors of the shards; the next call then opens them again."""
+        """Read the non-empty samples of a block. Raises the errors of the shards; the next call then opens them
+        again."""
         last = self._last
         self._last = None
         if last is None or last.bundle != block.bundle or last.step >= block.step:

@@ -96,7 +96,7 @@ def write_shared_text(
 
 
 def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]], shared: ChunkStore) -> str:
-    """The same for the text that a peer adds to a shared one, by source. Copies of shared files and of held-out
+    """Write the chunks of the text that a peer adds to a shared one, by source. Copies of shared files and of held-out
     prompts are left out, since training on those would spoil the measurements of all peers."""
     sources = {}
     for name, found in shards.items():
@@ -239,8 +239,8 @@ class SampleSpool:
             self._ends.append(self._ends[-1] + len(line))
 
     def write_chunks(self, key: str, factor: int, *, bundles: bool = False) -> list[TextChunk]:
-        """All samples in a random order, in chunks of about equal size. `factor` is the `chunk_factor`. With `bundles`,
-        each `TASK_BUNDLE` consecutive samples stay together."""
+        """Write all samples in a random order, in chunks of about equal size. `factor` is the `chunk_factor`. With
+        `bundles`, each `TASK_BUNDLE` consecutive samples stay together."""
         count = math.ceil(self._ends[-1] / (factor * TEXT_CHUNK_BYTES))
         if count * factor > MAX_CHUNKS:
             raise _too_much_text()

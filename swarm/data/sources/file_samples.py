@@ -41,8 +41,8 @@ BINARY = {".parquet", ".arrow", ".xlsx", *EXTRACTORS, *CONVERTERS}
 def read_samples(
     path: Path, name: str, source: SourceConfig, note: Note = ignore_note
 ) -> Iterator[Sample | ConfigError]:
-    """Each sample of a file, or an error for a bad one. Samples are named after `name`. `note` receives
-    a remark for each part of a row that is not learnt.
+    """Yield each sample of a file, or an error for a bad one. Samples are named after `name`. `note` receives a remark
+    for each part of a row that is not learnt.
 
     Raises ConfigError if the file cannot be read to its end."""
     try:
@@ -87,7 +87,7 @@ def without_credentials(
 
 
 def encoding_of(path: Path, source: SourceConfig, note: Note = ignore_note) -> str:
-    """See `find_encoding`. `note` receives the name of a detected encoding."""
+    """The encoding of a source's file, by `find_encoding`. `note` receives the name of a detected encoding."""
     file: object = path
     if ending(path) in BINARY or (isinstance(file, SmallFile) and file.is_utf8()):
         return ""

@@ -94,15 +94,16 @@ class Divisible(Protocol):
 
 
 def content_size(stored_size: int, suffix: str) -> int:
-    """See `Divisible.size`."""
+    """Estimate the size of a file's content from its stored size and its suffix."""
     return stored_size * COMPRESSION_RATIOS.get(suffix.lower(), 1)
 
 
 class FileSections:
-    """A `Divisible` for the file types that swarm reads itself."""
+    """A `Divisible` for the file types that swarm reads itself.
+
+    `source()` says how the rows are read. It is called late, since it may have to open the file."""
 
     def __init__(self, file: RangedFile, name: str, size: int, source: Callable[[], SourceConfig]) -> None:
-        """`source()` says how the rows are read. It is called late, since it may have to open the file."""
         self.kind = file.suffix.lower()
         self.size = size
         self.is_remote = file.is_remote
@@ -277,7 +278,8 @@ def _in_pieces(samples: Iterator[Sample]) -> Iterator[Sample]:
 
 
 def release_memory(num_files: int) -> None:
-    """Call it between two bundles of a source with so many files. Each fetching thread has had a heap of its own."""
+    """Free the cached footers and the heaps of the fetching threads. Call it between two bundles of a source with so
+    many files. Each fetching thread has had a heap of its own."""
     if num_files > CACHED_FOOTERS:  # the next bundle has other files
         _footer.cache_clear()
     trim_heaps()

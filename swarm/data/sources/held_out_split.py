@@ -121,7 +121,7 @@ class SplitSample(NamedTuple):
 
 
 def content_key(sample: Sample, *, of_opening: bool = False) -> bytes:
-    """The same for samples with the same prompt, apart from case and spacing, or else with the same text.
+    """A key that is the same for samples with the same prompt, apart from case and spacing, or else with the same text.
 
     `of_opening`: a chat counts only up to its first long answer, so that its continuations have the same key."""
     prompt = _questions(json.loads(sample.text), of_opening) if sample.kind == "chat" else sample.prompt
@@ -177,7 +177,7 @@ class HeldOutRule:
         files: LocalFiles | None = None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> HeldOutRule:
-        """Raises the errors of `find_eval_shards`."""
+        """Build the rule of a source. Raises the errors of `find_eval_shards`."""
         shards = find_eval_shards(source, cache=cache, files=files, warn=warn)
         if shards is None and not knows_held_out(source, files):
             warn(UNKNOWN_HELD_OUT)
@@ -425,7 +425,7 @@ def _document_chars(shards: Sequence[ReadSamples], rule: HeldOutRule) -> Counter
 
 
 def hash_rank(key: bytes) -> int:
-    """From 0 to 9,999. Documents with the lowest ranks are held out."""
+    """A key's rank, from 0 to 9,999. Documents with the lowest ranks are held out."""
     return int.from_bytes(key, "big") % 10_000
 
 

@@ -104,7 +104,7 @@ def validation_split(source: SourceConfig, cache: Path | None) -> str | None:
 
 @contextlib.contextmanager
 def opened(source: SourceConfig, cache: Path | None) -> Iterator[DatasetBuilder]:
-    """Also explains the library's errors while the builder is used."""
+    """Open a data set's builder, and explain the library's errors while it is used."""
     hub, subset = str(source.hub), source.subset
     files: list[str] | dict[str, str] | None = source.files or None
     if source.revision == PARQUET and subset is not None and not files:
@@ -141,7 +141,8 @@ def _read_wanted_columns(builder: DatasetBuilder, source: SourceConfig) -> None:
 
 
 def check_leads_to_hub(source: SourceConfig) -> None:
-    """Raises ConfigError if a source with `hub` would read anything but a data set of the hub."""
+    """Check that a source on the hub stays on the hub. Raises ConfigError if a source with `hub` would read anything
+    but a data set of the hub."""
     outside = [name for name in source.files if leaves_folder(name) or "::" in name or "://" in name]
     if is_path(str(source.hub)) or leaves_folder(str(source.hub)) or is_local(str(source.hub)) or outside:
         raise ConfigError(

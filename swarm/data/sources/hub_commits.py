@@ -20,8 +20,8 @@ class Pin(NamedTuple):
 
 
 def current_commits(run: RunConfig, *, renew: bool = False) -> dict[str, Pin]:
-    """By source, the commits that its revisions stand for now. Pinned sources are included only with `renew`, and none
-    in offline mode, where earlier downloads are read. Raises ConfigError and NetworkError."""
+    """The commit that each source's revision stands for now. Pinned sources are included only with `renew`, and none in
+    offline mode, where earlier downloads are read. Raises ConfigError and NetworkError."""
     commits = {}
     for name, source in run.named_sources().items():
         if source.hub is not None and (renew or not source.commit) and not constants.HF_HUB_OFFLINE:

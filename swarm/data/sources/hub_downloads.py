@@ -40,12 +40,13 @@ class StoredSplit(NamedTuple):
 
 
 def split_names(source: SourceConfig) -> list[str]:
-    """ "train[:10%]+test" -> ["train", "test"]"""
+    """The names of the splits in a split expression. "train[:10%]+test" -> ["train", "test"]"""
     return [part.partition("[")[0].strip() for part in source.split.split("+")]
 
 
 def find_downloaded_parts(source: SourceConfig, cache: Path | None) -> list[HubPart] | None:
-    """None if only `datasets` can read the files. Raises SwarmError."""
+    """The parts of a source, after downloading its files. None if only `datasets` can read the files. Raises
+    SwarmError."""
     parts = []
     for name, instruction in zip(split_names(source), source.split.split("+"), strict=True):
         split = replace(source, split=name)
@@ -61,7 +62,7 @@ def find_downloaded_parts(source: SourceConfig, cache: Path | None) -> list[HubP
 
 
 def download_split(source: SourceConfig, cache: Path | None) -> StoredSplit | None:
-    """As `find_downloaded_parts`, for one whole split."""
+    """Download one whole split. Returns None if only `datasets` can read the files. Raises SwarmError."""
     stored = _read_list(source)
     if stored is not None and source.commit:
         return stored

@@ -67,7 +67,8 @@ class HubFile(RangedFile):
         return hf_hub_url(self._repository, self._path, repo_type="dataset", revision=self._revision)
 
     def download_range(self, start: int, end: int) -> bytes:
-        """Even a refusal is a NetworkError. Otherwise the file would count as damaged, and its rows as read."""
+        """Download a range of the file's bytes. Even a refusal is a NetworkError. Otherwise the file would count as
+        damaged, and its rows as read."""
         revision = self._revision
         try:
             return b"".join(stream_range(self.url(), start, end))
@@ -119,7 +120,7 @@ _validation_splits: dict[str, str | None] = {}
 
 
 def find_streamed_parts(source: SourceConfig, cache: Path | None) -> list[HubPart]:
-    """Raises the errors of `hub.open_rows`."""
+    """The parts of a streamed source. Raises the errors of `hub.open_rows`."""
     files, needs_library = list_files(source, cache)
     if not needs_library:
         return [
@@ -185,7 +186,8 @@ def _is_readable(path: Path, source: SourceConfig) -> bool:
 
 
 def validation_split(source: SourceConfig, cache: Path | None) -> str | None:
-    """Like `hub.validation_split`. For a pinned source it also searches converted subsets, and asks only once."""
+    """The name of a source's validation split, as `hub.validation_split` finds it. For a pinned source it also searches
+    converted subsets, and asks only once."""
     if not source.commit:
         return hub.validation_split(source, cache)
     key = _key(source)

@@ -12,7 +12,7 @@ from swarm.errors import ConfigError
 
 
 def find_parts(source: SourceConfig, cache: Path | None, warn: Callable[[str], None]) -> list[HubPart]:
-    """Raises SwarmError."""
+    """The parts of a source on the hub. Raises SwarmError."""
     source = hub_files.with_readable_branch(source)
     parts = _at_existing_commit(_find_parts, source, cache)
     if source.revision == hub.PARQUET and any("/partial-" in part.location for part in parts):

@@ -23,7 +23,8 @@ class _Kept:
 
 
 def read_once(key: Hashable, read: ReadAll, note: Note) -> Iterator[Sample | ConfigError]:
-    """`read(note)`. Within `listing_once`, a file that was read to its end is not read again for the same `key`."""
+    """Yield what `read(note)` does. Within `listing_once`, a file that was read to its end is not read again for the
+    same `key`."""
     kept = remember("samples", lambda: _Kept(KEPT_BYTES if is_listing_once() else 0))
     if key in kept.files:
         for item in kept.files[key]:

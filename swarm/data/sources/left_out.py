@@ -57,7 +57,11 @@ class Tally(NamedTuple):
 
 
 class LeftOut:
-    """Skips and counts the bad rows and files of one source. Thread-safe."""
+    """Skips and counts the bad rows and files of one source. Thread-safe.
+
+    `names`: of all files. `warn` is called once after all are read; for a streamed source, at the first problem and
+    rarely afterwards. `max_tried`: give up if this many files are bad and none is good. `weights`: of all files, to
+    refuse a source that has lost most of its data, or with `may_lose_most`, all of it."""
 
     def __init__(
         self,
@@ -69,9 +73,6 @@ class LeftOut:
         weights: Sequence[Weight],
         may_lose_most: bool = False,
     ) -> None:
-        """`names`: of all files. `warn` is called once after all are read; for a streamed source, at the first problem
-        and rarely afterwards. `max_tried`: give up if this many files are bad and none is good. `weights`: of all
-        files, to refuse a source that has lost most of its data, or with `may_lose_most`, all of it."""
         self._names, self._is_streamed, self._warn = names, is_streamed, warn
         self._max_tried = len(names) if max_tried is None else min(max_tried, len(names))
         self._lock = threading.Lock()

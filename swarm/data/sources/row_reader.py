@@ -25,8 +25,11 @@ MOST_LINE_COLUMNS = 2
 
 
 class RowReader:
+    """Turns the rows of one table into samples.
+
+    `read_again(pick)` yields the rows from the first one on, for what a single row does not show."""
+
     def __init__(self, source: SourceConfig, read_again: Callable[[Pick], Iterable[Row]]) -> None:
-        """`read_again(pick)` yields the rows from the first one on, for what a single row does not show."""
         self._source, self._read_again = source, read_again
         self._is_verdict: dict[str, bool] = {}
         self._columns: Columns | None = None
@@ -90,13 +93,15 @@ class RowReader:
             self.boundary = row_boundary(cells, is_only_column=self._num_fields == 1)
 
     def join_lines(self, rows: Iterable[Row], span: range = range(2**62)) -> Iterable[Row]:
-        """See `join_lines` in document_ends.py. Without a `boundary`, the rows stay as they are."""
+        """Join rows that are single lines into documents, with `join_lines` of document_ends.py. Without a `boundary`,
+        the rows stay as they are."""
         if self.boundary is None or self._columns is None:
             return rows
         return join_lines(rows, self._columns.text, self.boundary, span)
 
     def with_joined_lines(self, rows: Iterator[Row]) -> Iterator[Row]:
-        """Both of the above for all rows of a table, whose columns are known only after its first good row."""
+        """Apply `detect_lines` and `join_lines` to all rows of a table, whose columns are known only after its first
+        good row."""
         for first in rows:
             if isinstance(first[2], ConfigError):
                 yield first
@@ -105,7 +110,7 @@ class RowReader:
                 yield from self.join_lines(chain([first], rows))
 
     def samples(self, rows: Iterable[Row], name: str, note: Note) -> Iterator[Sample | ConfigError]:
-        """`rows`: from a reader that calls `pick`."""
+        """Turn rows into samples, or into errors. `rows` must come from a reader that calls `pick`."""
         for where, number, row in self._with_joined_trees(iter(rows)):
             if isinstance(row, ConfigError):
                 yield row

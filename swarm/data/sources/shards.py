@@ -79,8 +79,8 @@ def find_shards(
     warn: Callable[[str], None] = lambda text: None,
     files: LocalFiles | None = None,
 ) -> list[Shard]:
-    """`cache`: folder for what is downloaded from the hub; `warn` receives warnings about skipped data; `files`: those
-    of this machine that may be read (default: all).
+    """Find the shards of a source. `cache`: folder for what is downloaded from the hub; `warn` receives warnings about
+    skipped data; `files`: those of this machine that may be read (default: all).
 
     Files are sorted within each pattern, and one that matches again under the same name is read once. Those of a
     `ConcatenatedSource` are sorted over all patterns, and each is read once. Stored positions depend on these orders.

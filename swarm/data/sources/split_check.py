@@ -18,7 +18,8 @@ PROBED_ROWS = 1_000
 
 
 def check_split(run: RunConfig, files: LocalFiles) -> None:
-    """Raises ConfigError. Files that cannot be read are reported when the text is opened."""
+    """Refuse validation data that overlaps most of the training data. Raises ConfigError. Files that cannot be read are
+    reported when the text is opened."""
     for source in run.named_sources().values():
         is_trained = is_held_out = False
         with contextlib.suppress(ConfigError):

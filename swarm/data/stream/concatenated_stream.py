@@ -101,7 +101,7 @@ def tokenise_parts(
 
 
 def token_dtype(tokenizer: PreTrainedTokenizerBase) -> torch.dtype:
-    """Two bytes per token if the vocabulary allows, else four."""
+    """The type of cached tokens: two bytes if the vocabulary allows, else four."""
     return torch.uint16 if len(tokenizer) <= 2**16 else torch.int32
 
 
@@ -146,7 +146,8 @@ class ConcatenatedStream:
         return _windows(self._tokens, starts, self._length)
 
     def state(self) -> dict[str, int]:
-        """`pass` (from 0) and `position` (number of its windows that have been drawn), as JSON data."""
+        """The stream's place: `pass` (from 0) and `position` (number of its windows that have been drawn), as JSON
+        data."""
         return {"pass": self._pass, "position": self._position}
 
     def load_state(self, state: dict[str, Any]) -> None:
@@ -230,8 +231,8 @@ class DividedWindows:
 
 
 def held_out_windows(tokens: TokenIds, *, sequence_length: int, num_sequences_max: int) -> Batch:
-    """At most `num_sequences_max` windows, spread evenly over `tokens`: the same on all machines that have the same
-    text.
+    """Take at most `num_sequences_max` windows, spread evenly over `tokens`: the same on all machines that have the
+    same text.
 
     Raises ConfigError if the text is shorter than one sequence.
     """
@@ -270,7 +271,7 @@ class PartialTokenStream:
         """Position at which to resume in the whole text"""
 
     def next_batch(self, num_sequences: int) -> Batch:
-        """Raises errors from the background reader."""
+        """Draw a batch, from the whole text once that is ready. Raises errors from the background reader."""
         if self._whole.cancelled():
             raise TextClosed
         if self._stream is self._prefix and self._whole.done():
@@ -343,7 +344,7 @@ def open_data(
 
 
 def read_split(samples: SampleSource) -> Iterator[SplitSample]:
-    """`samples.split()` for the only source of a run, which cannot continue with other text if this one fails.
+    """Yield `samples.split()` for the only source of a run, which cannot continue with other text if this one fails.
 
     Raises ConfigError for text that cannot be read, no text at all, or too little to split."""
     sides = set()

@@ -21,7 +21,7 @@ LOADING_CLAIM_SLOTS = CHUNK_SLOTS // 256
 
 
 class DividedFeed(Feed):
-    """Blocks are numbered through all passes."""
+    """Supplies the rows of a source that peers divide among them. Blocks are numbered through all passes."""
 
     def __init__(
         self,

@@ -74,7 +74,10 @@ class ActivePhase:
 
 
 class Mixture:
-    """A TextStream. Only one thread may draw batches; `close` and `state` may be called from any."""
+    """A TextStream. Only one thread may draw batches; `close` and `state` may be called from any.
+
+    `sources(phase number, source name)` gives the rows of a source, `phase_at(swarm tokens)` the number of the phase.
+    `open_mixture` makes one for a run."""
 
     may_wait = True
 
@@ -91,8 +94,6 @@ class Mixture:
         clock: Callable[[], float] = time.monotonic,
         pause: Pause = threading.Event.wait,
     ) -> None:
-        """`sources(phase number, source name)` gives the rows of a source, `phase_at(swarm tokens)` the number of the
-        phase. `open_mixture` makes one for a run."""
         self._phases, self._sources, self._length = phases, sources, sequence_length
         self._swarm_tokens, self._phase_at = swarm_tokens, phase_at
         self._warn, self._clock, self._pause = warn, clock, pause
@@ -134,7 +135,8 @@ class Mixture:
             return self._division.state() | {"phases": phases}
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Can be called before `start` and after it; rows that are ready are then dropped."""
+        """Continue from a stored position. Can be called before `start` and after it; rows that are ready are then
+        dropped."""
         try:
             # a state from a mailbox says only what others have read
             phases = state.get("phases", {})

@@ -34,11 +34,11 @@ Pause = Callable[[threading.Event, float], object]
 
 
 class Feed(abc.ABC):
-    """The thread of a source, with its retries. `next_row` is for the training thread only."""
+    """The thread of a source, with its retries. `next_row` is for the training thread only.
+
+    `changed` is notified when there are rows, and when the source fails. Its lock guards all feeds of a mixture."""
 
     def __init__(self, name: str, *, clock: Callable[[], float], changed: threading.Condition, pause: Pause) -> None:
-        """`changed` is notified when there are rows, and when the source fails. Its lock guards all feeds of a
-        mixture."""
         self.name = name
         self.error: Exception | None = None
         """The error of the last attempt to read the source; None if it succeeded"""

@@ -42,7 +42,9 @@ COPY_ENDING = ".samples"
 
 
 class SampleSource:
-    """The samples of one source, shared by all phases. Safe from any thread."""
+    """The samples of one source, shared by all phases. Safe from any thread.
+
+    `files`: those of this machine that may be read (default: all)."""
 
     def __init__(
         self,
@@ -53,7 +55,6 @@ class SampleSource:
         warn: Callable[[str], None] = lambda text: None,
         files: LocalFiles | None = None,
     ) -> None:
-        """`files`: those of this machine that may be read (default: all)."""
         self.name, self.source = name, source
         self._cache, self._files = cache, files
         prefix = "" if isinstance(source, ConcatenatedSource) else f"the source {name!r}: "
@@ -69,18 +70,21 @@ class SampleSource:
         return isinstance(self._files, SharedFiles) and self._files.is_shared(self.name)
 
     def shards(self) -> list[Shard]:
-        """Raises ConfigError and NetworkError. The next call then tries again."""
+        """The source's shards, which are found once. Raises ConfigError and NetworkError. The next call then tries
+        again."""
         with self._lock:
             return self._found()
 
     def rule(self) -> HeldOutRule:
-        """Raises ConfigError for validation files that are missing, and the errors of `shards`."""
+        """The rule that says which samples are held out. Raises ConfigError for validation files that are missing, and
+        the errors of `shards`."""
         if self._rule is None:
             self._rule = HeldOutRule.of(self.source, cache=self._cache, files=self._files, warn=self.warn)
         return self._rule
 
     def check_first_sample(self) -> None:
-        """Raises ConfigError if the source is empty or no sample fits its format, and the errors of `shards`."""
+        """Read the first sample, to find errors early. Raises ConfigError if the source is empty or no sample fits its
+        format, and the errors of `shards`."""
         if not any(sample.text for shard in self.shards() for sample in shard.samples()):
             raise empty_source(self.name)
         any(next(shard.samples(), None) for shard in self.rule().eval_shards or ())
@@ -150,7 +154,10 @@ class SampleSource:
 
 
 class RowSource:
-    """The packed rows of one source in one phase."""
+    """The packed rows of one source in one phase.
+
+    `key` seeds the order of the rows. Raises ConfigError if the run's sequence length or vocabulary does not suit the
+    objective."""
 
     def __init__(
         self,
@@ -163,8 +170,6 @@ class RowSource:
         key: str,
         longest_row: int = 0,
     ) -> None:
-        """`key` seeds the order of the rows. Raises ConfigError if the run's sequence length or vocabulary does not
-        suit the objective."""
         length = run.train.sequence_length
         self.name = samples.name
         self._samples, self._key = samples, key
@@ -184,15 +189,15 @@ class RowSource:
         self._settings = make_read_settings(run, samples.source, tokenizer)
 
     def check_first_sample(self) -> None:
-        """See `SampleSource.check_first_sample`."""
+        """Read the first sample to find errors early, as `SampleSource.check_first_sample` does."""
         self._samples.check_first_sample()
 
     def open_blocks(self) -> SampleBlocks:
-        """Raises ConfigError, NetworkError and OSError."""
+        """Open the source's blocks. Raises ConfigError, NetworkError and OSError."""
         return self._samples.open_blocks(self._key, self._settings)
 
     def read_block(self, blocks: SampleBlocks, pass_number: int, number: int) -> list[PackedRow]:
-        """Raises the errors of `open_blocks`."""
+        """Read a block, and return its packed rows in a random order. Raises the errors of `open_blocks`."""
         found = blocks.read(pass_number, number)
         rng = seeded_rng(self._key, "rows", pass_number, number)
         rows = pack_rows(self._examples.make(found, rng), length=self._length, pad=self._pad)

@@ -39,7 +39,7 @@ class SampleBlocks(Protocol):
         """The blocks at which reading is cheapest to begin. Thread-safe."""
 
     def read(self, pass_number: int, number: int) -> list[SampleGroup]:
-        """Raises ConfigError and NetworkError."""
+        """Read the samples of one block in a pass. Raises ConfigError and NetworkError."""
 
     def is_outdated(self) -> bool:
         """Whether these blocks have only the beginning of a text whose rest is ready by now. Raises the error
@@ -78,8 +78,8 @@ class StreamedBlocks:
 
 
 class TaskBlocks:
-    """For streamed tasks that each have a file, as those of P3 do. A block reads a random place in each of a few files.
-    These are drawn uniformly, whereas `StreamedBlocks` would read little else than the largest tasks."""
+    """The blocks of streamed tasks that each have a file, as those of P3 do. A block reads a random place in each of a
+    few files. These are drawn uniformly, whereas `StreamedBlocks` would read little else than the largest tasks."""
 
     def __init__(self, shards: Sequence[Shard], rule: HeldOutRule, *, key: str, settings: ReadSettings) -> None:
         self._shards = shards

@@ -89,10 +89,11 @@ class ShuffledTexts:
 
 
 class ShuffledReader:
-    """Reads samples that are in memory, or plain text in a file."""
+    """Reads samples that are in memory, or plain text in a file.
+
+    `samples`: without those that are held out."""
 
     def __init__(self, samples: list[Sample] | SampleFile, *, key: str, settings: ReadSettings) -> None:
-        """`samples`: without those that are held out."""
         self._samples, self._key, self._settings = samples, key, settings
         self._pass = -1
         self._groups: list[SampleGroup] | ShuffledTexts = []

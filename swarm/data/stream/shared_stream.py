@@ -40,7 +40,10 @@ _OTHER_SOURCES = ""
 
 class TextRows:
     """The rows of all sources in a chunk store, in all phases. Simulated peers can share one, and then tokenise each
-    pass once."""
+    pass once.
+
+    `vocabulary`: rows of the model's embedding. `longest_row`: as in `make_example_maker`. Raises ConfigError for an
+    objective that does not fit it."""
 
     def __init__(
         self,
@@ -52,8 +55,6 @@ class TextRows:
         warn: Callable[[str], None] = lambda text: None,
         longest_row: int = 0,
     ) -> None:
-        """`vocabulary`: rows of the model's embedding. `longest_row`: as in `make_example_maker`.
-        Raises ConfigError for an objective that does not fit it."""
         self.run, self.manifest = run, store.manifest
         special = SpecialTokens.of(tokenizer, vocabulary)
         self._rows = partial(ChunkRows, run, store, tokenizer, special, warn=warn, longest_row=longest_row)
@@ -65,7 +66,7 @@ class TextRows:
         }
 
     def of_part(self, part: AddedPart) -> dict[str, ChunkRows]:
-        """Like `by_key`, of added text."""
+        """The rows of an added text, with keys like those of `by_key`."""
         name = part.source
         return {
             _key(number, part_name(name, part.text)): self._rows(name=name, phase=number, part=part.text)
@@ -75,7 +76,11 @@ class TextRows:
 
 
 class SharedStream:
-    """A TextStream. Only one thread may draw batches; the other methods are safe from any."""
+    """A TextStream. Only one thread may draw batches; the other methods are safe from any.
+
+    `reader`: this peer's id; `others()`: the newest `reports()` of each other living peer that reads the text, by id,
+    and empty ones for peers that are about to; `swarm_tokens()`: the run's progress; `own`: the text that this peer
+    adds; `unshared`: the run's other sources."""
 
     may_wait = True
     _readers: dict[str, SplitReader]
@@ -92,9 +97,6 @@ class SharedStream:
         unshared: TextStream | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`reader`: this peer's id; `others()`: the newest `reports()` of each other living peer that reads the text,
-        by id, and empty ones for peers that are about to; `swarm_tokens()`: the run's progress; `own`: the text that
-        this peer adds; `unshared`: the run's other sources."""
         self._run, self._shared, self._own, self._unshared = shared.run, shared, own, unshared
         self._reader, self._others, self._swarm_tokens, self._clock = reader, others, swarm_tokens, clock
         self._phases = self._run.all_phases()

@@ -36,7 +36,7 @@ CLOSE_CHECK_S = 0.25
 
 
 def part_name(source: str, part: SharedSource | None) -> str:
-    """The same at all peers; the source's own name for its first text."""
+    """The name of a part of a source, which is the same at all peers. The first text has the source's own name."""
     return source if part is None else f"{source}+{part.train[0].digest[:8]}"
 
 
@@ -65,7 +65,10 @@ class ChunkRows:
     samples anew.
 
     The rows of one source, or of a part that was added to it, in one phase. Safe from any thread, and simulated peers
-    can share one."""
+    can share one.
+
+    `part`: text that was added to the source; by default its first text. Raises ConfigError for an objective that the
+    run's sequence length or vocabulary does not allow."""
 
     def __init__(
         self,
@@ -80,8 +83,6 @@ class ChunkRows:
         warn: Callable[[str], None] = lambda text: None,
         longest_row: int = 0,
     ) -> None:
-        """`part`: text that was added to the source; by default its first text. Raises ConfigError for an objective
-        that the run's sequence length or vocabulary does not allow."""
         source, self._length = run.named_sources()[name], run.train.sequence_length
         self.name, self.store = part_name(name, part), store
         self.chunks = (part or store.manifest.sources[name]).train
@@ -113,7 +114,8 @@ class ChunkRows:
         return order
 
     def rows(self, pass_number: int, chunk: TextChunk) -> _Rows | None:
-        """None if the chunk is not on this machine. Raises ConfigError for samples that cannot be trained on."""
+        """The rows of a chunk in a pass. None if the chunk is not on this machine. Raises ConfigError for samples that
+        cannot be trained on."""
         key = pass_number, chunk.digest
         with self._making:
             if key not in self._cache:
@@ -146,12 +148,13 @@ class ChunkRows:
 
 
 class SplitReader:
-    """Only one thread may draw rows; `split` and `report` are safe from any."""
+    """Reads this peer's part of a shared text. Only one thread may draw rows; `split` and `report` are safe from any.
+
+    `read`: the slots that were read before a restart; `is_closed()` ends a wait for the first chunk."""
 
     def __init__(
         self, rows: ChunkRows, *, reader: str, read: Iterable[Slots] = (), is_closed: Callable[[], bool] = lambda: False
     ) -> None:
-        """`read`: the slots that were read before a restart; `is_closed()` ends a wait for the first chunk."""
         self._source, self._store, self._is_closed = rows, rows.store, is_closed
         self._pass_slots = len(rows.chunks) * CHUNK_SLOTS
         self.split = PassSplit(reader, pass_slots=self._pass_slots, read=read)
@@ -164,7 +167,8 @@ class SplitReader:
         """a chunk with unread rows of an earlier pass, which this peer turns to as soon as it arrives"""
 
     def next_row(self) -> PackedRow:
-        """Waits if no chunk is here. Raises TextClosed, and ConfigError if the text gives no rows."""
+        """Draw the next row. Waits if no chunk is here. Raises TextClosed, and ConfigError if the text gives no
+        rows."""
         self.open_chunk()
         start, index, count = self._position
         self.split.mark_read((start + first_slot(index, count), start + first_slot(index + 1, count)))
@@ -193,7 +197,8 @@ class SplitReader:
         return False
 
     def report(self, *, rows_ahead: int) -> ReadingReport:
-        """`rows_ahead`: how many rows this peer may read before the others have its next report."""
+        """What this peer has read, and the slots that it claims next. `rows_ahead`: how many rows this peer may read
+        before the others have its next report."""
         start, index, count = self._position
         return self.split.report(start + first_slot(index + rows_ahead, count))
 

@@ -29,12 +29,13 @@ def ignore_note(remark: str) -> None:
 
 
 def normalise_key(name: object) -> str:
-    """ "System Prompt" -> "system_prompt"."""
+    """Normalize a column's name. "System Prompt" -> "system_prompt"."""
     return str(name).strip().lower().replace(" ", "_").replace("-", "_")
 
 
 def cell_text(value: object) -> str:
-    """Numbers and structures are written as in JSON. Null and NaN are empty. Raises ConfigError for binary data."""
+    """A cell's value as text. Numbers and structures are written as in JSON. Null and NaN are empty. Raises ConfigError
+    for binary data."""
     if isinstance(value, str):
         return value
     if value is None or (isinstance(value, float) and math.isnan(value)):
@@ -100,7 +101,7 @@ def is_verdict_column(labels: Iterable[object]) -> bool:
 
 
 def without_nulls(value: Any) -> Any:
-    """Arrow gives each dictionary of a column the keys of all others, with null values. This removes them."""
+    """Remove the null values that Arrow adds when it gives each dictionary of a column the keys of all others."""
     if isinstance(value, dict):
         return {key: without_nulls(item) for key, item in value.items() if item is not None}
     return [without_nulls(item) for item in value] if isinstance(value, list) else value

@@ -92,10 +92,11 @@ def find_field(name: str, fields: Sequence[str]) -> str:
 
 
 class FreeColumns:
-    """The columns that have no part yet."""
+    """The columns that have no part yet.
+
+    `named`: the column of each part that the user has chosen; "" for none."""
 
     def __init__(self, fields: Sequence[str], named: Mapping[str, str]) -> None:
-        """`named`: the column of each part that the user has chosen; "" for none."""
         self._free, self._named = [field for field in fields if field not in named.values()], named
 
     def has(self, *names: str) -> bool:

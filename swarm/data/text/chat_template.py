@@ -42,8 +42,11 @@ class ChatText(NamedTuple):
 
 
 class ChatTemplate:
+    """Renders chats with a tokenizer's template.
+
+    `tokenizer`: with a chat template. `note` receives each change that the user should know about."""
+
     def __init__(self, tokenizer: PreTrainedTokenizerBase, *, note: Note = ignore_note) -> None:
-        """`tokenizer`: with a chat template. `note` receives each change that the user should know about."""
         self._tokenizer, self._note, self._traits = tokenizer, note, TemplateTraits(tokenizer)
         self.tokens = ChatTokens(tokenizer, lambda: self._traits.two_turns)
 

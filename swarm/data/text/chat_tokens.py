@@ -29,12 +29,15 @@ class EncodedText(NamedTuple):
 
 
 class ChatTokens:
+    """Encodes rendered chats, and keeps control tokens inside messages as text.
+
+    `plain_chat()`: an ordinary chat as the tokenizer's template writes it."""
+
     def __init__(self, tokenizer: PreTrainedTokenizerBase, plain_chat: Callable[[], str]) -> None:
-        """`plain_chat()`: an ordinary chat as the tokenizer's template writes it."""
         self._tokenizer, self._plain_chat = tokenizer, plain_chat
 
     def escape(self, value: Any) -> Any:
-        """`value` with a `BREAK` in each control token of its texts."""
+        """A copy of `value` with a `BREAK` in each control token of its texts."""
         if isinstance(value, str):
             return self._control.sub(lambda found: found[0][0] + BREAK + found[0][1:], value)
         if isinstance(value, dict):
@@ -50,7 +53,7 @@ class ChatTokens:
         return self.encode_chats([(text, answers)])[0]
 
     def encode_chats(self, chats: Sequence[tuple[str, Spans]]) -> list[tuple[list[int], Spans]]:
-        """`encode_answers` of each, with few calls of the tokenizer."""
+        """Apply `encode_answers` to each chat, with few calls of the tokenizer."""
         encodings = self._encodings([text for text, _ in chats])
         return [self._with_answers(*chat, encoding) for chat, encoding in zip(chats, encodings, strict=True)]
 

@@ -19,7 +19,8 @@ GO_TEMPLATE = (
 
 
 def completion_template(original: str, *, start: bool) -> str:
-    """`start`: texts begin with the tokenizer's start token."""
+    """Wrap a chat template, so that it writes plain prompts by default. `start`: texts begin with the tokenizer's start
+    token."""
     first = "bos_token" if start else "''"
     return f"{{% set start = {first} %}}{_BEFORE}" + original.removesuffix("\n") + _AFTER  # as Jinja reads a file
 

@@ -23,5 +23,5 @@ def general_row(run: RunConfig, tokenizer: PreTrainedTokenizerBase) -> Batch:
 
 
 def is_pretrained(run: RunConfig) -> bool:
-    """False for a model that is known to start from random weights."""
+    """Whether the model is pretrained, unless it is known to start from random weights."""
     return not run.model.from_scratch and (run.model.source is not None or run.tokenizer != BYTES)

@@ -24,7 +24,7 @@ _NO_COLUMN = "\0"
 
 
 def to_pair(columns: ChatColumns, row: dict[str, Any], where: str, note: Note) -> dict[str, Any] | None:
-    """None if the row has no preference. Raises ConfigError."""
+    """Read a preference pair from a row. None if the row has no preference. Raises ConfigError."""
     names = columns.answer, columns.rejected
     texts = [row.get(name) for name in names]
     if texts == [None, None]:

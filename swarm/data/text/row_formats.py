@@ -343,8 +343,9 @@ def _no_columns(
 def to_sample(
     columns: Columns, row: dict[str, Any], where: str, *, name: str, task: str, note: Note = ignore_note
 ) -> Sample:
-    """`name` and `task` are defaults for rows without such columns. The text is empty if the row has no correct answer.
-    `note` receives remarks on what is not learnt. Raises ConfigError for a value that is not text."""
+    """Turn a row into a sample. `name` and `task` are defaults for rows without such columns. The text is empty if the
+    row has no correct answer. `note` receives remarks on what is not learnt. Raises ConfigError for a value that is not
+    text."""
     if columns.remark:
         note(columns.remark)
     for column in columns.missing:

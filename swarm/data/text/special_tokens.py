@@ -42,8 +42,8 @@ class SpecialTokens:
 
     @classmethod
     def of(cls, tokenizer: PreTrainedTokenizerBase, vocabulary: int) -> SpecialTokens:
-        """`vocabulary`: rows of the model's embedding. Without spare rows there are no modes and no sentinels;
-        `make_objective` then refuses the objectives that need them."""
+        """Find a tokenizer's special tokens. `vocabulary`: rows of the model's embedding. Without spare rows there are
+        no modes and no sentinels; `make_objective` then refuses the objectives that need them."""
         assert isinstance(tokenizer.eos_token_id, int), "load_tokenizer checks it"
         known = tokenizer.get_vocab()
         beyond = range(max(known.values()) + 1, vocabulary)

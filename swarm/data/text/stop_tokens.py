@@ -28,7 +28,7 @@ def stop_ids(tokenizer: PreTrainedTokenizerBase) -> frozenset[int]:
 
 
 def read_model_settings(tokenizer: PreTrainedTokenizerBase, name: str) -> dict[str, Any]:
-    """Empty if there is no such file, or if the hub is unreachable."""
+    """Read a JSON file of the tokenizer's model. Empty if there is no such file, or if the hub is unreachable."""
     source = str(tokenizer.name_or_path)
     try:
         if not source or Path(source).is_dir():

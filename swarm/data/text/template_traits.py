@@ -29,7 +29,8 @@ class TemplateTraits:
         self._tokenizer = tokenizer
 
     def render(self, messages: list[Message], tools: Any = None, *, is_question: bool = False, **options: Any) -> str:
-        """Raises TemplateError for a chat that the template refuses, and ConfigError if it refuses a plain one."""
+        """Render a chat with the template. Raises TemplateError for a chat that the template refuses, and ConfigError
+        if it refuses a plain one."""
         return self._render(messages, tools, self.needs_parts, add_generation_prompt=is_question, **options)
 
     @cached_property

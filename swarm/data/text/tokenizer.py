@@ -169,7 +169,8 @@ def _parse(source: str, revision: str, digest: str) -> object:
 
 
 def byte_tokenizer() -> PreTrainedTokenizerFast:
-    """Token b is byte b (0-255), 256 is "<eos>". `decode(encode(x)) == x` for every text, "<eos>" in it included."""
+    """Build the tokenizer `bytes`. Token b is byte b (0-255), 256 is "<eos>". `decode(encode(x)) == x` for every text,
+    "<eos>" in it included."""
     vocabulary = {character: byte for byte, character in enumerate(_byte_characters())} | {EOS: EOS_ID}
     # Byte-level BPE without a single merge. use_regex=False: the text must not be cut into words first
     core = Tokenizer(models.BPE(vocab=vocabulary, merges=[]))
@@ -236,7 +237,7 @@ def has_end(text: str, tokenizer: PreTrainedTokenizerBase, end: str = "") -> boo
 
 
 def without_end(text: str, tokenizer: PreTrainedTokenizerBase, end: str = "") -> str:
-    """For a text to which the token `end` is about to be added."""
+    """Remove the token `end` from the end of a text to which it is about to be added."""
     end = end or str(tokenizer.eos_token)
     return (text.rstrip().removesuffix(end) or text) if has_end(text, tokenizer, end) else text
 

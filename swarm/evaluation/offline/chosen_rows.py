@@ -47,7 +47,8 @@ class ChosenRows:
         max_tokens: int | None,
         warn: Callable[[str], None],
     ) -> ChosenRows:
-        """At most `most` rows and `sequences` sequences of each source. Raises SwarmError."""
+        """Choose a run's held-out text: at most `most` rows and `sequences` sequences of each source. Raises
+        SwarmError."""
         run = model.run
         assert run is not None
         rows = held_out_examples(run, most=most, files=files)
@@ -78,7 +79,8 @@ class ChosenRows:
         return cls(model, chosen, some_windows, max_tokens or answer_limit(model.run), warn)
 
     def loss_report(self, source: str, on_progress: OnProgress) -> dict[str, Any]:
-        """As `held_out_report`: the loss of each row's last answer, or of the text. Empty for rows without answers."""
+        """Measure the loss of each row's last answer, or of the text, as `held_out_report` does. Empty for rows without
+        answers."""
         dataset = self._dataset()
         if not (subset := Subset(dataset.whole.losses, [])).losses:
             return {}
@@ -90,7 +92,7 @@ class ChosenRows:
         return {**overall([loss]), "held_out": [dataclasses.asdict(loss)]}
 
     def ask(self, reward: Reward | None, on_progress: OnProgress) -> tuple[list[task_accuracy.Score], list[Row]]:
-        """See `ask_questions`."""
+        """Generate and score the answers to these rows, with `ask_questions`."""
         dataset = self._dataset(is_scored=True)
         scores, answers = task_accuracy.ask_questions(self.model, dataset, reward=reward, on_progress=on_progress)
         if unscored := [one for one in answers if one["reward"] is None]:
@@ -111,7 +113,8 @@ class ChosenRows:
         is_scored: bool,
         is_original: bool = False,
     ) -> Scorecard:
-        """`other` takes the place of the original; `is_original`: it is that of the model's run. Raises SwarmError."""
+        """Score the model beside another one. `other` takes the place of the original; `is_original`: it is that of the
+        model's run. Raises SwarmError."""
         whole = self._dataset(is_scored=is_scored)
         length = context_length(other.model, other.prompt_format)
         own, translated = translate_dataset(whole, other.tokenizer, length=length, max_tokens=self.max_tokens)

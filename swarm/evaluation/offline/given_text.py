@@ -121,7 +121,7 @@ def read_given_text(
     is_for_reward: bool = False,
     warn: Callable[[str], None] = lambda text: None,
 ) -> GivenText:
-    """All rows of `data`, read like those of the model's run if they have the same columns. `is_for_reward`: as in a
+    """Read all rows of `data`, like those of the model's run if they have the same columns. `is_for_reward`: as in a
     run with rewards, whose rows need no answer. Raises SwarmError."""
     if not (Path(data).expanduser().exists() or glob.has_magic(data)):
         raise ConfigError(f"there is no file or folder {data}", do="check the path")

@@ -90,7 +90,7 @@ def split_shown_and_asked(task: RaftTask) -> tuple[list[RaftRow], list[RaftRow]]
 
 
 def draw_shown_rows(rows: Sequence[RaftRow], trial: int) -> list[RaftRow]:
-    """Up to five examples for a trial, drawn as by HELM: one of each label in turn, the most common label first."""
+    """Draw up to five examples for a trial, as HELM does: one of each label in turn, the most common label first."""
     rng = random.Random(trial)
     by_label: defaultdict[str, list[RaftRow]] = defaultdict(list)
     for row in rows:

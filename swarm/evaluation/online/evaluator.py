@@ -73,7 +73,8 @@ class _Baseline(BaseModel):
 
 
 class Evaluator:
-    """Its methods raise SwarmError, for example if the peer has no held-out text."""
+    """Measures a peer's model on its held-out text. Its methods raise SwarmError, for example if the peer has no
+    held-out text."""
 
     def __init__(self, peer: MeasuredPeer) -> None:
         self._peer, self.budget = peer, TimeBudget(peer)
@@ -241,7 +242,7 @@ class Evaluator:
             self._few_shot_original = self._rank_labels(model, is_original=True)
 
     def scorecard(self, states: Sequence[GlobalState]) -> Scorecard:
-        """From whatever has been measured of these weights."""
+        """Build the scorecard from whatever has been measured of these weights."""
         subset = self.held_out.for_scorecard
         both = [self.original, self.measurement(states)]
         warnings = self._warnings

@@ -51,7 +51,7 @@ def describe_harm(first: Validation, result: Validation) -> str:
 
 
 class RateWatch:
-    """On the network's event loop."""
+    """Lowers a default learning rate that harms the model. It runs on the network's event loop."""
 
     def __init__(self, averager: Averager, store: RunStore) -> None:
         self._averager = averager

@@ -33,7 +33,8 @@ FINAL_SCORES_S = 60.0
 
 
 class ScoreExchange:
-    """Works from `start` until the network stops. Does nothing in an open run, where anyone could lie."""
+    """Sends members' validation totals to the owner. Works from `start` until the network stops. Does nothing in an
+    open run, where anyone could lie."""
 
     def __init__(self, entry: SwarmEntry, network: Network, bus: Bus) -> None:
         self._run = entry.run
@@ -48,7 +49,8 @@ class ScoreExchange:
         """When the members that were waiting for this owner's return have sent their first scores"""
 
     def start(self, name: str, *, reads_text: bool) -> None:
-        """`name` is this peer's. `reads_text` is False for the later stages of a pipeline."""
+        """Begin to send or to receive scores. `name` is this peer's. `reads_text` is False for the later stages of a
+        pipeline."""
         access = self._run.access
         if access is None or access.owner is None or not self._run.is_private:
             return
@@ -59,7 +61,8 @@ class ScoreExchange:
             self._start_sending(name, access.owner)
 
     def wait_for_final_scores(self, final_tokens: int | None) -> None:
-        """Call it on the main thread, before the result is chosen. `final_tokens` is None if the run is incomplete."""
+        """Wait until the members have reported their last scores. Call it on the main thread, before the result is
+        chosen. `final_tokens` is None if the run is incomplete."""
         record = read_validations(self._store)
         if record is not None and record.prefers_best:
             time.sleep(max(0.0, self._all_heard_at - time.monotonic()))

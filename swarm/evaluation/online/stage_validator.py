@@ -38,7 +38,8 @@ log = logging.getLogger(__name__)
 
 
 class StageValidator:
-    """Runs on a thread of its own until `close`. One peer with the first fragment measures, and the others ask it."""
+    """Validates a run in stages through its pipeline. Runs on a thread of its own until `close`. One peer with the
+    first fragment measures, and the others ask it."""
 
     def __init__(
         self, peer: ScoringPeer, trainer: Trainer, budget: TimeBudget, rate_watch: RateWatch | None = None

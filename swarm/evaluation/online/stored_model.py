@@ -61,7 +61,8 @@ class StoredModel:
         return frozen + trained <= MEMORY_SHARE * free_bytes
 
     def load(self, free_bytes: float, *, is_original: bool = False) -> CausalModel | None:
-        """None if it does not fit, or if this machine lacks the original weights. Raises SwarmError."""
+        """Load the whole model. None if it does not fit, or if this machine lacks the original weights. Raises
+        SwarmError."""
         if not self.fits(free_bytes):
             return None
         try:
@@ -75,8 +76,8 @@ class StoredModel:
         return held.model if has_original or not is_original else None
 
     def by_layer(self, dtype: torch.dtype, *, is_original: bool = False) -> LayerwiseModel | None:
-        """For a run that trains all weights. None if this machine lacks the original weights, or could only load them
-        whole. Raises SwarmError."""
+        """Open the model of a run that trains all weights, to be computed layer by layer. None if this machine lacks
+        the original weights, or could only load them whole. Raises SwarmError."""
         run = self.run
         if not is_sliceable(build_skeleton(run)):
             return None

@@ -35,7 +35,7 @@ def skipped_validation(tokens: int, reason: str) -> Check:
 
 
 class TimeBudget:
-    """Only one thread measures at a time."""
+    """Limits the time that scoring takes from training. Only one thread measures at a time."""
 
     def __init__(self, peer: TimedPeer, clock: Callable[[], float] = time.monotonic) -> None:
         self._peer, self._clock, self._began = peer, clock, clock()
@@ -65,7 +65,8 @@ class TimeBudget:
 
     @property
     def scorecard_s(self) -> float:
-        """It follows the tokens that were trained, since the owner may have stopped the run early."""
+        """The time limit of the scorecard. It follows the tokens that were trained, since the owner may have stopped
+        the run early."""
         trained_s = self._duration_s(self._trained_tokens)
         return min(LONGEST_SCORECARD_S, max(SHORTEST_S, TOTAL_SHARE * trained_s - self.spent_s))
 

@@ -96,7 +96,9 @@ class _Snapshot(NamedTuple):
 
 
 class Validator:
-    """A context manager around a peer's training. Does nothing if the peer cannot measure the model."""
+    """A context manager around a peer's training. Does nothing if the peer cannot measure the model.
+
+    `should_stop` is asked before each forward pass, so that a peer that leaves need not wait for a result."""
 
     def __init__(
         self,
@@ -105,7 +107,6 @@ class Validator:
         *,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`should_stop` is asked before each forward pass, so that a peer that leaves need not wait for a result."""
         self._peer = peer
         self._should_stop = should_stop
         self._evaluator = evaluator or Evaluator(peer)

@@ -79,8 +79,9 @@ def copies_async(device: torch.device | str) -> bool:
 
 @functools.cache
 def rehearse_on_rocm(code: str) -> str:
-    """On a card that it does not support, ROCm ends the process instead of raising an error. So with that build of
-    torch, this runs `code` in a child process, and returns how it crashed. Otherwise it returns ""."""
+    """Try code that may crash on ROCm. On a card that it does not support, ROCm ends the process instead of raising an
+    error. So with that build of torch, this runs `code` in a child process, and returns how it crashed. Otherwise it
+    returns ""."""
     if not torch.version.hip:
         return ""
     command = [sys.executable, "-c", f"import sys; sys.path[:] = {list(map(str, sys.path))!r}; import torch; {code}"]

@@ -13,7 +13,8 @@ def existing_folder(path: Path) -> Path:
 
 
 def folder_bytes(folders: Iterable[Path], *, exclusive: bool = False) -> int:
-    """With `exclusive`, count only the space that deleting these folders would free."""
+    """The disk space that these folders take. With `exclusive`, count only the space that deleting these folders would
+    free."""
     links = defaultdict[tuple[int, int], list[os.stat_result]](list)
     for parent, _, names in (entry for folder in folders for entry in os.walk(folder)):
         for name in names:

@@ -324,7 +324,7 @@ def sampling_bytes(plan: MemoryPlan, *, on_gpu: bool) -> int:
 
 
 def check_fits(plan: MemoryPlan) -> None:
-    """Raises ConfigError, with the table, if the plan does not fit."""
+    """Raise ConfigError, with the table, if the plan does not fit."""
     if not plan.fits:
         raise ConfigError(
             "these fragments do not fit into this peer's memory", why="\n" + plan.table(),

@@ -28,7 +28,8 @@ log = logging.getLogger(__name__)
 
 @contextlib.contextmanager
 def stay_awake() -> Iterator[None]:
-    """Works on macOS, on Linux desktops and under WSL2, and does nothing elsewhere."""
+    """Prevent idle sleep within the block. Works on macOS, on Linux desktops and under WSL2, and does nothing
+    elsewhere."""
     done = threading.Event()
     thread = threading.Thread(target=_inhibit_sleep, args=(done,), name="stay awake", daemon=True)
     thread.start()

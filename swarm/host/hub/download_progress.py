@@ -16,7 +16,8 @@ _listeners: list[Callable[[str], object]] = [lambda text: print_stderr(f"downloa
 
 @contextlib.contextmanager
 def redirect_download_progress(listener: Callable[[str], object]) -> Iterator[None]:
-    """`listener` receives the reports of all threads, and an empty text when a reported download has ended."""
+    """Send the progress of downloads to a listener within the block. `listener` receives the reports of all threads,
+    and an empty text when a reported download has ended."""
     _listeners.append(listener)
     try:
         yield

@@ -20,7 +20,7 @@ _copies: dict[str, str] = {}
 
 
 def use_local_copy(hub_id: str, folder: str) -> None:
-    """From now on, this process reads the config and the tokenizer of `hub_id` from `folder`."""
+    """Read the config and the tokenizer of `hub_id` from `folder` from now on, in this process."""
     _copies[hub_id] = str(Path(folder).expanduser().absolute())
 
 

@@ -18,8 +18,8 @@ _LOCK = threading.Lock()
 
 @functools.cache
 def import_bitsandbytes() -> Any:
-    """Takes 2 s and 120 MB. Warnings about missing kernels are hidden, since callers test those that they need.
-    Raises ImportError."""
+    """Import bitsandbytes, which takes 2 s and 120 MB. Warnings about missing kernels are hidden, since callers test
+    those that they need. Raises ImportError."""
     logger = logging.getLogger("bitsandbytes")
     with _LOCK, _hidden_module("kernels"):
         level = logger.level
@@ -31,7 +31,7 @@ def import_bitsandbytes() -> Any:
 
 
 def import_peft() -> Any:
-    """peft imports bitsandbytes if that is installed."""
+    """Import peft. peft imports bitsandbytes if that is installed."""
     with contextlib.suppress(ImportError):
         import_bitsandbytes()
     return importlib.import_module("peft")

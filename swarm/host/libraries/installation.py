@@ -46,8 +46,8 @@ _PACKAGE_ENDINGS = (".py", ".json", ".html", ".cpp", ".typed", ".txt")
 
 
 def require(package: str, purpose: str, *, distribution: str = "") -> None:
-    """Raises ConfigError if an optional package is not installed. `purpose`: the feature that needs it;
-    `distribution`: its name for pip, if that differs."""
+    """Raise ConfigError if an optional package is not installed. `purpose`: the feature that needs it; `distribution`:
+    its name for pip, if that differs."""
     if importlib.util.find_spec(package) is None:
         raise ConfigError(
             f"{purpose} needs the package {distribution or package}",

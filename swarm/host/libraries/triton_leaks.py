@@ -12,7 +12,8 @@ STDERR = 2
 
 
 def hide_leak_report() -> None:
-    """Call it before importing libraries. Exit handlers run in reverse order, so theirs can still print."""
+    """Hide the report of leaks that Triton prints at exit. Call it before importing libraries. Exit handlers run in
+    reverse order, so theirs can still print."""
     atexit.register(_silence_stderr)
 
 

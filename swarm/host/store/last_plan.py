@@ -19,7 +19,7 @@ class MemoryLimits(NamedTuple):
 
 
 def needed_memory(store: RunStore) -> str:
-    """Such as `3.6 GB of memory`; empty if it is unknown."""
+    """The memory of the last plan, such as `3.6 GB of memory`; empty if it is unknown."""
     found = re.search(rf"[,;] needs ({_SIZE})([\w. ]*)", _last_plan(store))
     return f"{found[1]} of memory{found[2]}" if found else ""
 

@@ -63,8 +63,8 @@ class StoredProgress:
 
     @classmethod
     def of(cls, run: RunConfig, fragments: Sequence[tuple[int, Schedule]], store: RunStore | None) -> StoredProgress:
-        """`fragments` has the tokens of each available state, and the schedule that it has applied.
-        `store` is None for the states of a live swarm."""
+        """Compute how far a run is from its states. `fragments` has the tokens of each available state, and the
+        schedule that it has applied. `store` is None for the states of a live swarm."""
         amended = store.schedule() if store else Schedule()
         applied = [schedule for _, schedule in fragments]
         newest = max([amended, *applied], key=lambda schedule: schedule.number)
@@ -103,7 +103,8 @@ class StoredProgress:
 
 @dataclass(frozen=True)
 class RunStore:
-    """Each declared `File` is a `StoredFile` in `store`, and each `Folder` is a path. Creating a store is free."""
+    """The files of one run in a home folder. Each declared `File` is a `StoredFile` in `store`, and each `Folder` is a
+    path. Creating a store is free."""
 
     folder: Path
 
@@ -234,7 +235,7 @@ class RunStore:
 
     @classmethod
     def of(cls, home: Path, run_id: str) -> RunStore:
-        """For an id that is known to be valid. `Home.run_folder` checks one from the network."""
+        """The store of a run whose id is known to be valid. `Home.run_folder` checks one from the network."""
         return cls(home / RUNS_FOLDER / run_id)
 
     @classmethod
@@ -244,13 +245,14 @@ class RunStore:
         return sorted(stores, key=lambda store: store.config.path.stat().st_mtime, reverse=True)
 
     def schedule(self) -> Schedule:
-        """According to the stored amendment. A damaged one is left for the peer to report when it starts."""
+        """The schedule of the stored amendment. A damaged one is left for the peer to report when it starts."""
         with contextlib.suppress(HomeError):
             return self.amendment.read(lambda content: Schedule.of(json.loads(content)["changes"])) or Schedule()
         return Schedule()
 
     def result_signature(self) -> str | None:
-        """Empty for a proposal. None if there is no result, or if the owner has changed the run since."""
+        """The owner's signature of the stored result. Empty for a proposal. None if there is no result, or if the owner
+        has changed the run since."""
         found = self.result.read_dict() or {}
         number = found.get("amendment")
         is_current = isinstance(number, int) and number >= self.schedule().number

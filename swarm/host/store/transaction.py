@@ -23,7 +23,8 @@ LOCK_TIMEOUT_S = 60.0
 
 
 class Transaction:
-    """`scratch` is a new folder on the same file system as `folder`. Methods raise OSError."""
+    """Changes several files of a folder together. `scratch` is a new folder on the same file system as `folder`.
+    Methods raise OSError."""
 
     def __init__(self, folder: Path, scratch: Path) -> None:
         self._folder = folder

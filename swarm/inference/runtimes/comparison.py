@@ -37,7 +37,7 @@ class ComparedAnswer:
 
 
 def probe_prompts(target: OpenedModel, count: int) -> list[ProbePrompt]:
-    """Up to `count` prompts: the run's held-out ones if this machine has them, then general ones."""
+    """Choose up to `count` prompts: the run's held-out ones if this machine has them, then general ones."""
     found: list[ProbePrompt] = []
     if target.run is not None and target.files.problem() is None:
         with contextlib.suppress(SwarmError):  # the data may have moved, which must not prevent an export

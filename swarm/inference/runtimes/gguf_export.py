@@ -51,7 +51,8 @@ class Quantization(NamedTuple):
 
 
 def choose_quantization(bits: int) -> Quantization:
-    """llama.cpp is used if it is installed, since only it can write the more accurate Q4_K_M."""
+    """Choose the GGUF format for these bits. llama.cpp is used if it is installed, since only it can write the more
+    accurate Q4_K_M."""
     has_llama_cpp = shutil.which(QUANTIZER_PROGRAM) is not None
     if bits == 8:
         return Quantization("Q8_0", 1.1, has_llama_cpp)
@@ -75,7 +76,7 @@ def _run_llama_quantize(source: Path, target: Path, type_name: str) -> None:
 
 
 def check_gguf_replaceable(file: Path) -> None:
-    """Raises ConfigError if `file` exists and is not a GGUF file."""
+    """Raise ConfigError if `file` exists and is not a GGUF file."""
     with contextlib.suppress(OSError), file.open("rb") as existing:
         if existing.read(4) in (b"GGUF", b""):
             return
@@ -99,6 +100,12 @@ def ollama_options(run: RunConfig, base: str | None) -> str | None:
 
 
 class GgufExport:
+    """Converts a run's model to GGUF.
+
+    Without `file`, a temporary one is written in the folder `scratch`. The default `dtype` is fp16, which keeps three
+    more bits of the training's small changes than bf16. `bits`, `converter`: the values of --quantize and --converter.
+    Raises ConfigError if the model cannot be converted, or would become another one."""
+
     def __init__(
         self,
         found: GlobalWeights,
@@ -110,9 +117,6 @@ class GgufExport:
         converter: Path | None = None,
         say: Say,
     ) -> None:
-        """Without `file`, a temporary one is written in the folder `scratch`. The default `dtype` is fp16, which keeps
-        three more bits of the training's small changes than bf16. `bits`, `converter`: the values of --quantize and
-        --converter. Raises ConfigError if the model cannot be converted, or would become another one."""
         self._file, self._place, self._dtype = file, file or scratch / "swarm.gguf", dtype or torch.float16
         self._quantization = None if bits is None else choose_quantization(bits)
         config = checkpoint_config(found.run)
@@ -127,7 +131,7 @@ class GgufExport:
         self._converter = find_converter(converter, config, self._tokenizer)
 
     def check_space(self, ollama: OllamaModel | None) -> None:
-        """Raises DiskFull if the conversion or Ollama would run out of disk space."""
+        """Raise DiskFull if the conversion or Ollama would run out of disk space."""
         count = skeleton_from_config(architecture(self._found.run)).model.num_parameters()
         plain = count * self._dtype.itemsize
         final = count * self._quantization.bytes_per_weight if self._quantization else plain
@@ -138,7 +142,7 @@ class GgufExport:
 
     @contextlib.contextmanager
     def written(self) -> Iterator[Path]:
-        """Yields the GGUF file. Raises SwarmError."""
+        """Convert the model, and yield the GGUF file. Raises SwarmError."""
         file, place, dtype = self._file, self._place, self._dtype
         self._say("converting the model to GGUF")
         with contextlib.ExitStack() as stack:
@@ -164,7 +168,7 @@ class GgufExport:
             yield made
 
     def add_to_ollama(self, model: OllamaModel, file: Path) -> None:
-        """Raises SwarmError."""
+        """Create the Ollama model from a GGUF file. Raises SwarmError."""
         template = self._template_for(model)
         if model.exists:
             self._say(f"the earlier model is kept. To get it back: ollama cp {model.keep_previous()} {model.name}")

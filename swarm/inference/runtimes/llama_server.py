@@ -46,7 +46,7 @@ class LlamaServer:
             return False
 
     def request(self, route: str, body: dict[str, Any] | None = None) -> Any:
-        """Raises SwarmError."""
+        """Send a request to the server, and return its JSON answer. Raises SwarmError."""
         content = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(self.url + route, content, {"Content-Type": "application/json"})
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -59,7 +59,7 @@ class LlamaServer:
 
 
 def find_llama_program(program: str = SERVER_PROGRAM) -> str:
-    """Raises ConfigError."""
+    """The path of one of llama.cpp's programs. Raises ConfigError."""
     if found := shutil.which(program):
         return found
     raise ConfigError(
@@ -71,7 +71,8 @@ def find_llama_program(program: str = SERVER_PROGRAM) -> str:
 
 @contextlib.contextmanager
 def running_llama_server(file: Path, program: str = SERVER_PROGRAM) -> Iterator[LlamaServer]:
-    """Raises SwarmError if the server is missing, cannot load the file, or fails to answer."""
+    """Run llama.cpp's server on a GGUF file within the block. Raises SwarmError if the server is missing, cannot load
+    the file, or fails to answer."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     server, deadline = LlamaServer(f"http://127.0.0.1:{port}"), time.monotonic() + SERVER_TIMEOUT_S

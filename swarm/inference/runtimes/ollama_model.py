@@ -25,10 +25,11 @@ _MODELS_FOLDERS = ("/usr/share/ollama", "~/.ollama/models")
 
 
 class OllamaModel:
-    """All methods raise SwarmError."""
+    """A model in the running Ollama. All methods raise SwarmError.
+
+    Checks the name and that Ollama is running, so call it before a long export."""
 
     def __init__(self, name: str) -> None:
-        """Checks the name and that Ollama is running, so call it before a long export."""
         if not _NAME.fullmatch(name) or re.search(r"[:-]cloud$", name, re.IGNORECASE):
             raise ConfigError(
                 f"{name!r} is not a name for a local Ollama model",

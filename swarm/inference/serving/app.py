@@ -52,9 +52,10 @@ def make_app(
     page: ResultPage | None = None,
     page_key: str = "",
 ) -> Starlette:
-    """`name`: the model's id in responses. `is_local`: the server listens on loopback. Without an `api_key` it then
-    refuses other host names, by which a web page could reach it through DNS rebinding. `origins`: the web pages that
-    may use the server. `page_key`: the secret in the link of the page, without which it has only numbers."""
+    """Build the web application of `swarm serve`. `name`: the model's id in responses. `is_local`: the server listens
+    on loopback. Without an `api_key` it then refuses other host names, by which a web page could reach it through DNS
+    rebinding. `origins`: the web pages that may use the server. `page_key`: the secret in the link of the page, without
+    which it has only numbers."""
     api = _Api(target, name, context_length, api_key, is_local, page or ResultPage(target, default_home()), page_key)
     return Starlette(
         routes=[

@@ -32,10 +32,13 @@ def default_sampling(target: OpenedModel) -> dict[str, Any]:
 
 
 class ServedAnswer:
+    """The answer to one request.
+
+    `defaults`: from `default_sampling`. Raises RequestError for an unusable prompt or schema."""
+
     def __init__(
         self, encoder: PromptEncoder, request: ChatRequest | CompletionRequest, defaults: dict[str, Any]
     ) -> None:
-        """`defaults`: from `default_sampling`. Raises RequestError for an unusable prompt or schema."""
         self._target, self._parser, self._request = encoder.target, encoder.parser, request
         self._format = dataclasses.replace(self._target.prompt_format, sequence_length=encoder.context_length)
         self._prompt = encoder.encode(request)

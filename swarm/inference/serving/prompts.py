@@ -26,7 +26,8 @@ class PromptEncoder:
         self._max_chars = context_length * max(map(len, target.tokenizer.get_vocab()))
 
     def encode(self, request: ChatRequest | CompletionRequest) -> list[int]:
-        """Raises RequestError if the prompt cannot be rendered, or leaves no room for an answer."""
+        """Turn a request into the token ids of its prompt. Raises RequestError if the prompt cannot be rendered, or
+        leaves no room for an answer."""
         is_chat = isinstance(request, ChatRequest)
         with self._lock:  # tokenizing takes hundreds of bytes per character
             text = self._render(request) if isinstance(request, ChatRequest) else request.prompt

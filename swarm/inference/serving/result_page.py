@@ -17,8 +17,11 @@ from swarm.ui.stored_run import stored_status
 
 
 class ResultPage:
+    """The page that compares the original and the trained model.
+
+    `home`: the home folder that may have the model's run. `device` and `base` are as in `open_model`."""
+
     def __init__(self, target: OpenedModel, home: Path, *, device: str = "auto", base: str | None = None) -> None:
-        """`home`: the home folder that may have the model's run. `device` and `base` are as in `open_model`."""
         self._target, self._home, self._device, self._base = target, home, device, base
 
     def document(self) -> dict[str, Any]:

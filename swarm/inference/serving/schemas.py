@@ -200,7 +200,7 @@ class CompletionRequest(GenerationRequest):
 
 
 def parse_request[Request: GenerationRequest](kind: type[Request], body: bytes) -> Request:
-    """Raises RequestError, which names the first wrong field."""
+    """Parse the body of a request. Raises RequestError, which names the first wrong field."""
     try:
         request = kind.model_validate_json(body)
     except ValidationError as error:

@@ -82,7 +82,10 @@ def is_linear(module: nn.Module) -> bool:
 
 
 class FrozenLayer(StreamableModule):
-    """One or several frozen matrices [out_features, in_features], each with an adapter unless `rank` is 0."""
+    """One or several frozen matrices [out_features, in_features], each with an adapter unless `rank` is 0.
+
+    The tensors of `stored` are those of one matrix, or have a further dimension for `count` experts. `is_transposed`:
+    the model stores the matrices as [in, out]."""
 
     base: torch.Tensor
     base_scales: torch.Tensor | None
@@ -90,8 +93,6 @@ class FrozenLayer(StreamableModule):
     base_down: torch.Tensor | None
 
     def __init__(self, stored: Matrix, count: int, *, rank: int, scale: float, is_transposed: bool) -> None:
-        """The tensors of `stored` are those of one matrix, or have a further dimension for `count` experts.
-        `is_transposed`: the model stores the matrices as [in, out]."""
         super().__init__()
         self.num_matrices, (self.out_features, self.in_features) = count, stored.shape
         self.scale, self.is_transposed, self.is_enabled = scale if rank else 0.0, is_transposed, True
@@ -147,13 +148,14 @@ class FrozenLayer(StreamableModule):
 
 
 class LoraLinear(FrozenLayer):
-    """Replaces an `nn.Linear`, or a `Conv1D` of GPT-2, which is a linear layer with a transposed matrix."""
+    """Replaces an `nn.Linear`, or a `Conv1D` of GPT-2, which is a linear layer with a transposed matrix.
+
+    `rank` 0: no adapter. Call `draw_adapter` to set the initial values of an adapter."""
 
     cast_factors: tuple[torch.Tensor, torch.Tensor] | None = None
     """A and B in the autocast type, during the forward pass of the block (block_cast.py)"""
 
     def __init__(self, layer: Any, lora: LoraConfig, *, rank: int) -> None:
-        """`rank` 0: no adapter. Call `draw_adapter` to set the initial values of an adapter."""
         is_transposed = isinstance(layer, Conv1D)
         weight = layer.weight.T.contiguous() if is_transposed else layer.weight
         matrix = corrected_matrix(weight, lora.base, lora.correction_rank or 0)

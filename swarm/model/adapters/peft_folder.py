@@ -101,7 +101,7 @@ class PeftAdapter:
             base.resize_token_embeddings(rows, mean_resizing=not saved)
 
     def merge_into(self, base: PreTrainedModel) -> PreTrainedModel:
-        """Changes `base`. Raises ConfigError if the adapter does not fit it."""
+        """Merge the adapter into `base`, which it changes. Raises ConfigError if the adapter does not fit it."""
         peft = import_peft()
         try:
             with self._with_peft_names() as folder, warnings.catch_warnings():

@@ -36,7 +36,8 @@ def trained_rows(layer: Any) -> tuple[torch.Tensor, torch.Tensor] | None:
 
 
 def logit_shift(lm_head: Any, hidden: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor | None]:
-    """For code that reads `lm_head.weight`: (token ids [n], what their trained rows add to its logits [..., n])."""
+    """The ids [n] of the trained tokens, and what their rows add to the logits [..., n], for code that reads
+    `lm_head.weight`."""
     if (trained := trained_rows(lm_head)) is None:
         return None, None
     ids, rows = trained

@@ -26,7 +26,7 @@ FP64_BITS = 53
 
 
 def corrected_matrix(weight: torch.Tensor, kind: str, rank: int) -> Matrix:
-    """As `freeze_matrix`, with a correction of at most this rank unless `kind` is fp32."""
+    """Freeze a matrix as `freeze_matrix` does, with a correction of at most this rank unless `kind` is fp32."""
     rows, columns = weight.shape
     rank = min(rank, rows, columns)
     if kind == "fp32" or not rank:

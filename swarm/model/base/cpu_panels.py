@@ -29,11 +29,11 @@ class Panels(NamedTuple):
     transposed: torch.ScriptObject
 
     def product(self, inputs: torch.Tensor) -> torch.Tensor:
-        """`inputs @ matrix.T`"""
+        """Compute `inputs @ matrix.T`."""
         return _multiply(inputs, self.plain)
 
     def input_gradient(self, gradient: torch.Tensor) -> torch.Tensor:
-        """`gradient @ matrix`"""
+        """Compute `gradient @ matrix`."""
         return _multiply(gradient, self.transposed)
 
 
@@ -56,7 +56,7 @@ def add_decoded_panels(codes: torch.Tensor, decoded: torch.Tensor) -> None:
 
 
 def panels_of(values: torch.Tensor) -> list[Panels]:
-    """Those of each slice; empty if the matrix has none."""
+    """The panels of each slice of a matrix; empty if it has none."""
     return getattr(values, "panels", [])
 
 

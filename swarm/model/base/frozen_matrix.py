@@ -67,7 +67,8 @@ def plain_matrix(weight: torch.Tensor) -> Matrix:
 
 
 def freeze_matrix(weight: torch.Tensor, kind: str) -> Matrix:
-    """`weight`: [rows, columns] in 16 or 32 bits, on the CPU or the meta device; `kind`: nf4, bf16 or fp32."""
+    """Store a weight matrix in the format of a frozen base. `weight`: [rows, columns] in 16 or 32 bits, on the CPU or
+    the meta device; `kind`: nf4, bf16 or fp32."""
     shape = (weight.shape[0], weight.shape[1])
     if kind != "nf4":
         return Matrix(weight.detach().to(torch.bfloat16 if kind == "bf16" else torch.float32), None, shape)
@@ -103,7 +104,7 @@ def linear(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None) -> t
 
 
 def product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None = None) -> torch.Tensor:
-    """`inputs @ matrix.T + bias` in the type of `inputs`, for use outside of autograd."""
+    """Compute `inputs @ matrix.T + bias` in the type of `inputs`, for use outside of autograd."""
     outputs = _stored_product(inputs, matrix, bias)
     if matrix.correction is None:
         return outputs
@@ -112,7 +113,7 @@ def product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None = No
 
 
 def input_gradient(gradient: torch.Tensor, matrix: Matrix) -> torch.Tensor:
-    """`gradient @ matrix` in the type of `gradient`: the backward pass of `product`."""
+    """Compute `gradient @ matrix` in the type of `gradient`: the backward pass of `product`."""
     found = _stored_input_gradient(gradient, matrix)
     if matrix.correction is None:
         return found
@@ -121,7 +122,7 @@ def input_gradient(gradient: torch.Tensor, matrix: Matrix) -> torch.Tensor:
 
 
 def with_correction(values: torch.Tensor, matrix: Matrix) -> torch.Tensor:
-    """`values` of the matrix, on any device, plus its correction."""
+    """Add the matrix's correction to its `values`, on any device."""
     if matrix.correction is None:
         return values
     up, down = (factor.to(values) for factor in matrix.correction)

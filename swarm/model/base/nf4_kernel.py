@@ -38,8 +38,8 @@ def dequantize(
 def fused_product(
     inputs: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor, shape: tuple[int, int], *, block: int
 ) -> torch.Tensor:
-    """`inputs @ matrix.T` without writing the decoded matrix, where bitsandbytes has a kernel for that. Rows of the
-    matrix must be whole blocks. Raises as `dequantize` does."""
+    """Compute `inputs @ matrix.T` without writing the decoded matrix, where bitsandbytes has a kernel for that. Rows of
+    the matrix must be whole blocks. Raises as `dequantize` does."""
     state = _library().QuantState(
         scales.float(), shape=torch.Size(shape), blocksize=block, quant_type="nf4", dtype=inputs.dtype
     )

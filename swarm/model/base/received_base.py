@@ -22,8 +22,8 @@ def is_received(folder: str | None) -> bool:
 
 
 def base_layouts(run: RunConfig) -> list[dict[str, torch.Tensor]]:
-    """For each fragment, its frozen tensors by name, without values. Empty for a model whose checkpoint also has
-    buffers, unless the run's extras have them: the digests of the base do not cover those."""
+    """The frozen tensors of each fragment by name, without values. Empty for a model whose checkpoint also has buffers,
+    unless the run's extras have them: the digests of the base do not cover those."""
     model = build_skeleton(run)
     if not run.extras_digest and persistent_buffers(model):
         return []

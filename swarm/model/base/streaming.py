@@ -31,7 +31,7 @@ Fetch = Callable[[], Stored]
 
 
 class StreamableModule(nn.Module):
-    """`to` leaves its streamed tensors in main memory."""
+    """A module whose streamed tensors stay in main memory when `to` moves it."""
 
     def _apply(self, fn: Callable[[torch.Tensor], torch.Tensor], recurse: bool = True) -> Any:
         return super()._apply(  # type: ignore[no-untyped-call]
@@ -45,7 +45,8 @@ def slot_bytes(tensor_bytes: Sequence[int]) -> int:
 
 
 def stream_blocks(blocks: Sequence[Sequence[Stored]], lm_head: torch.Tensor | None, device: torch.device) -> None:
-    """From now on these tensors, which are in main memory, are streamed. `blocks`: in the order of a forward pass."""
+    """Stream these tensors, which are in main memory, to the device from now on. `blocks`: in the order of a forward
+    pass."""
     size = max(slot_bytes([one.nbytes for one in _tensors(block)]) for block in blocks)
     slices = [] if lm_head is None else torch.split(lm_head, max(1, size // lm_head[0].nbytes))
     streamer = _Streamer([*blocks, *([(rows, None)] for rows in slices)], device)
@@ -59,12 +60,12 @@ def stream_blocks(blocks: Sequence[Sequence[Stored]], lm_head: torch.Tensor | No
 
 
 def fetcher_of(values: torch.Tensor) -> Fetch | None:
-    """None unless these are the values of a layer in a streamed block."""
+    """The function that fetches these values, or None unless they are of a layer in a streamed block."""
     return getattr(values, "fetch", None)
 
 
 def streamed_slices(values: torch.Tensor) -> list[Fetch]:
-    """For the consecutive slices of rows of a streamed LM head; empty for any other tensor."""
+    """The functions that fetch the consecutive slices of rows of a streamed LM head; empty for any other tensor."""
     return getattr(values, "streamed_slices", [])
 
 

@@ -65,7 +65,7 @@ def table_names(model: Any) -> tuple[str, str] | None:
 
 
 def have_equal_values(one: torch.Tensor, other: torch.Tensor) -> bool:
-    """`torch.equal` for tensors that may be on different devices, without a second copy of either."""
+    """Compute `torch.equal` for tensors that may be on different devices, without a second copy of either."""
     if (one.shape, one.dtype) != (other.shape, other.dtype):
         return False
     one, other = one.detach().reshape(-1), other.detach().reshape(-1)

@@ -39,7 +39,10 @@ Compute = Callable[[], Iterable[torch.Tensor]]
 
 
 class CompileTrials:
-    """For the training thread. A kind of work is identified by its description for the user."""
+    """Decides by timing which kinds of work the training thread compiles. A kind of work is identified by its
+    description for the user.
+
+    Without a `home` folder for the cache, nothing is compiled."""
 
     def __init__(
         self,
@@ -50,7 +53,6 @@ class CompileTrials:
         emit: Callable[[Event], None] = lambda event: None,
         is_forced: bool = False,
     ) -> None:
-        """Without a `home` folder for the cache, nothing is compiled."""
         self._is_forced = is_forced
         self._kinds: list[str] = []
         self._counted_s = 0.0
@@ -76,8 +78,8 @@ class CompileTrials:
 
     @contextlib.contextmanager
     def timing(self, *, tokens: int = 0) -> Iterator[list[str]]:
-        """Yields the list of the work that is `running` in the block, which trains `tokens`. The block's time, without
-        that of nested ones, is divided equally among that work."""
+        """Time a block of training. Yields the list of the work that is `running` in the block, which trains `tokens`.
+        The block's time, without that of nested ones, is divided equally among that work."""
         outer = self._kinds
         self._kinds = []
         began = self._clock() - self._counted_s

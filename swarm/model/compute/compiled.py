@@ -82,7 +82,7 @@ def missing_tool(device: torch.device) -> str:
 
 
 def compile_static[**P, T](function: Callable[P, T]) -> Callable[P, T]:
-    """`torch.compile` for each shape by itself."""
+    """Compile a function with `torch.compile`, for each shape by itself."""
     warnings.filterwarnings("ignore", "Dynamo detected a call to a `functools.lru_cache`")  # NF4's constant table
     warnings.filterwarnings("ignore", "TensorFloat32 tensor cores")
     options: dict[str, Any] = {

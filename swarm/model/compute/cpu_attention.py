@@ -27,13 +27,13 @@ def has_fp32_attention() -> bool:
 
 
 def set_fp32_attention(enabled: bool) -> None:
-    """Applies to all models of this process."""
+    """Choose whether attention computes in fp32. Applies to all models of this process."""
     if enabled != has_fp32_attention():
         AttentionInterface.register("sdpa", _attention if enabled else sdpa_attention_forward)
 
 
 def slice_compiled_attention() -> None:
-    """Applies to all models of this process."""
+    """Make compiled attention compute in slices. Applies to all models of this process."""
     if not has_fp32_attention():
         AttentionInterface.register("sdpa", _sliced_attention)
 

@@ -29,7 +29,7 @@ Parts = Mapping[str, torch.dtype]
 
 
 def use_fp32_parts(model: Any, parts: Parts) -> None:
-    """These modules compute in fp32 from now on, and no others. A stage ignores those that it does not hold."""
+    """Make these modules compute in fp32 from now on, and no others. A stage ignores those that it does not hold."""
     for name, module in model.named_modules():
         is_held = name in parts and any(True for _ in (*module.parameters(), *module.buffers()))
         if is_held and not is_fp32_part(module):
@@ -50,7 +50,8 @@ def is_fp32_part(module: nn.Module) -> bool:
 
 @contextmanager
 def precision_of(module: nn.Module, inputs: torch.Tensor) -> Iterator[torch.Tensor]:
-    """For code that uses a module's weights without calling it. Yields the inputs to compute with."""
+    """Enter a module's precision, for code that uses its weights without calling it. Yields the inputs to compute
+    with."""
     if not is_fp32_part(module) or _has_float16_products(module, inputs):
         yield inputs
         return

@@ -16,7 +16,8 @@ from swarm.model.compute.flash_attention import has_flash_attention
 
 
 def fuse_grouped_attention() -> None:
-    """Applies to all models of this process. Those on other devices compute as before."""
+    """Let attention with grouped heads use a fused kernel. Applies to all models of this process. Those on other
+    devices compute as before."""
     AttentionInterface.register("sdpa", _attention)
     # Some cards prefer cuDNN's attention, which takes up to a second to plan for each new length.
     torch.backends.cuda.enable_cudnn_sdp(False)

@@ -42,7 +42,7 @@ Attend = Callable[[Sequence[torch.Tensor], dict[str, Any]], torch.Tensor]
 def packed_mask(
     segments: Sequence[Row], mask_of: Callable[[Sequence[Row]], torch.Tensor], dtype: torch.dtype, device: torch.device
 ) -> torch.Tensor:
-    """`mask_of(segments)`, which has this dtype and device, as a `PackedMask` if that is faster."""
+    """Return `mask_of(segments)`, which has this dtype and device, as a `PackedMask` if that is faster."""
     if not takes_one_call(segments, device):
         return _mask_in_pieces(segments, mask_of, dtype, device)
     varlen = VarlenAttention([_tokens(text) for row in segments for text in _split_texts(row)], device)
@@ -68,7 +68,7 @@ def takes_one_call(segments: Sequence[Row], device: torch.device) -> bool:
 
 
 def are_causal_texts(segments: Sequence[Row]) -> bool:
-    """False if a text has a prefix whose tokens see each other. Padding at the end of a row and forks have none."""
+    """Whether no text has a prefix whose tokens see each other. Padding at the end of a row and forks have none."""
     return all(
         prefix <= 1 or not length or (prefix == length and index == len(row) - 1)
         for row in segments

@@ -85,7 +85,7 @@ def mask_suffices(model: Any, segments: Segments) -> bool:
 def attention_inputs(
     segments: Segments | None, *, dtype: torch.dtype, device: torch.device | str = "cpu"
 ) -> dict[str, Any]:
-    """`attention_mask` and `position_ids` for a forward pass in this dtype; empty if all rows are causal.
+    """Build `attention_mask` and `position_ids` for a forward pass in this dtype; empty if all rows are causal.
 
     The mask has the attribute `segments`, so that unpacking (support/unpacking.py) need not read it from a GPU."""
     if segments is None or are_causal(segments):
@@ -97,7 +97,7 @@ def attention_inputs(
 
 
 def model_inputs(model: Any, segments: Segments | None) -> dict[str, Any]:
-    """`attention_inputs` for a whole Hugging Face model, to pass with its token ids."""
+    """Build the `attention_inputs` for a whole Hugging Face model, to pass with its token ids."""
     if are_causal(segments):
         return {}
     found = attention_inputs(segments, dtype=activation_dtype(model), device=model.device)

@@ -21,7 +21,7 @@ LOG2_E = math.log2(math.e)
 
 
 def is_frozen_head(lm_head: nn.Module) -> bool:
-    """False also for a frozen head with some trained rows."""
+    """Whether the whole LM head is frozen, without any trained rows."""
     return all(name in ("weight", "bias") and not one.requires_grad for name, one in lm_head.named_parameters())
 
 

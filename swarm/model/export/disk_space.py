@@ -10,7 +10,7 @@ from swarm.units import format_bytes
 
 
 def check_disk_space(*needs: tuple[Path, float], do: str = "free some space, or export to another disk") -> None:
-    """Raises DiskFull unless all (path, bytes) fit at the same time. The paths need not exist yet."""
+    """Raise DiskFull unless all (path, bytes) fit at the same time. The paths need not exist yet."""
     by_disk = Counter[int]()
     for path, num_bytes in needs:
         folder = existing_folder(path)

@@ -39,7 +39,7 @@ def run_of_export(folder: Path) -> RunConfig | None:
 
 
 def run_id_of_export(folder: Path) -> str | None:
-    """None if the folder records no run that can be read."""
+    """The id of an export's run, or None if the folder records no run that can be read."""
     with contextlib.suppress(OSError, ValueError):
         if re.fullmatch("[a-z0-9-]{1,60}", run_id := (folder / RUN_ID_FILE).read_text("ascii").strip()):
             return run_id
@@ -65,8 +65,9 @@ def base_of_export(folder: Path, home: Path) -> str | None:
 def run_of_model(
     source: str, revision: str | None = None, warn: Callable[[str], object] = lambda text: None
 ) -> RunConfig | None:
-    """As `run_of_export`, for any folder or hub id. Another program may have written a file of that name, so one that
-    cannot be read is no error. Raises NewerFormat, since the model may then need a mask that is unknown here."""
+    """The run of any folder or hub id, as `run_of_export` reads it. Another program may have written a file of that
+    name, so one that cannot be read is no error. Raises NewerFormat, since the model may then need a mask that is
+    unknown here."""
     folder = Path(source).expanduser()
     try:
         if not folder.is_dir():

@@ -87,7 +87,7 @@ def write_gguf(folder: Path, file: Path, *, name: str, dtype: torch.dtype, conve
 
 
 def why_converter_is_needed(config: Any, tokenizer: PreTrainedTokenizerBase) -> str:
-    """Empty if swarm itself can convert the model."""
+    """Why the model needs llama.cpp's converter, or an empty string if swarm itself can convert it."""
     if config.model_type not in GGUF_FAMILIES:
         return f"it is a {config.model_type} model, and swarm itself converts {', '.join(GGUF_FAMILIES)}"
     rope = config.rope_parameters

@@ -44,7 +44,8 @@ def pre_tokenizer_name(tokenizer: PreTrainedTokenizerBase) -> str | None:
 
 
 def add_vocabulary(writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, *, rows: int, stops: Sequence[int]) -> None:
-    """`rows`: the size of the embedding. `stops`: the ids of the tokens that end an answer."""
+    """Write a tokenizer into a GGUF file. `rows`: the size of the embedding. `stops`: the ids of the tokens that end an
+    answer."""
     model, name, added = _core(tokenizer)["model"], pre_tokenizer_name(tokenizer), tokenizer.added_tokens_decoder
     assert name is not None
     is_sentencepiece = name == "default"

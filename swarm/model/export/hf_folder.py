@@ -67,7 +67,7 @@ def export(
 def new_folder(
     folder: Path, before_replacing: Callable[[Path], None] = lambda folder: None, *, is_private: bool = False
 ) -> Iterator[Path]:
-    """Yields a temporary folder for an export, which replaces `folder` if the block succeeds. Just before that,
+    """Yield a temporary folder for an export, which replaces `folder` if the block succeeds. Just before that,
     `before_replacing(folder)` may move the earlier export away. `is_private`: only this user may read it.
 
     Raises ConfigError if `folder` holds anything but an earlier export, HomeError if it cannot be written."""
@@ -115,7 +115,7 @@ def scratch_folder(beside: Path) -> Iterator[Path]:
 
 
 def check_replaceable(folder: Path) -> None:
-    """Raises ConfigError if `folder` holds anything but an earlier export. Call it before a long download."""
+    """Raise ConfigError if `folder` holds anything but an earlier export. Call it before a long download."""
     if not folder.exists():
         return
     what, do = f"{folder} is not an earlier export: not overwritten", "choose another folder, or empty this one first"

@@ -43,7 +43,8 @@ class PlainWeights(NamedTuple):
 
     @classmethod
     def in_slices(cls, model: PreTrainedModel, read: ReadValues) -> PlainWeights:
-        """`model` needs values only for the tensors that are not trained."""
+        """Describe a model's plain weights, which `read` supplies in slices. `model` needs values only for the tensors
+        that are not trained."""
         names = table_names(model)
         is_tied = False
         if names is not None and model._tied_weights_keys:

@@ -57,7 +57,7 @@ class Provenance(BaseModel):
         return Provenance(metadata=metadata.model_copy(update={"language": languages}), history=self.history)
 
     def safe_history(self) -> str:
-        """Without control characters, HTML, images and links."""
+        """The history without control characters, HTML, images and links."""
         lines = (printable(line, max_chars=MAX_LINE_CHARS) for line in self.history.splitlines())
         return re.sub(r"[<>\[\]]|```|~~~", "?", "\n".join(lines))
 
@@ -77,7 +77,8 @@ def stored_provenance(store: RunStore) -> Provenance | None:
 
 
 def store_provenance(run: RunConfig, model_folder: str | None, store: RunStore) -> None:
-    """At the peer that starts a run, since an export may have neither the folder nor the hub. Raises HomeError."""
+    """Store what the original model's card says of its origin. The peer that starts a run does that, since an export
+    may have neither the folder nor the hub. Raises HomeError."""
     card = None
     if model_folder is not None:
         card = Path(model_folder, CARD_FILE).expanduser()

@@ -17,10 +17,11 @@ from swarm.model.weights.weight_files import INDEX, ONE
 
 class ShardWriter:
     """Writes model.safetensors or, above `max_shard_bytes`, model-00001-of-0000N.safetensors with an index. A tensor
-    above that size gets a file of its own. All methods raise OSError."""
+    above that size gets a file of its own. All methods raise OSError.
+
+    `layout`: name -> a tensor of that shape and type, usually on the meta device."""
 
     def __init__(self, folder: Path, layout: Mapping[str, torch.Tensor], *, max_shard_bytes: int) -> None:
-        """`layout`: name -> a tensor of that shape and type, usually on the meta device."""
         self._layout = layout
         self._unwritten: dict[str, tuple[Path, int]] = {}
         shards = _shards(layout, max_shard_bytes)

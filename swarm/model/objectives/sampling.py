@@ -35,7 +35,7 @@ def sample_answers(
     generator: torch.Generator | None,
     between: Callable[[], None] = lambda: None,
 ) -> list[list[SampledAnswer]]:
-    """`per_prompt` answers to each of the non-empty `prompts`, at temperature 1; greedy without a `generator`.
+    """Sample `per_prompt` answers to each of the non-empty `prompts`, at temperature 1; greedy without a `generator`.
 
     `num_tokens`: size of the tokenizer, since further rows of the vocabulary decode to nothing. `between` is called
     before each token, and may raise to abort."""

@@ -106,7 +106,7 @@ class PairLoss(ABC):
         """The loss of each pair, in training and in validation."""
 
     def margins(self, predictions: Predictions, batch: LossBatch) -> torch.Tensor:
-        """For each pair, the implicit reward of the chosen answer minus that of the rejected one."""
+        """The implicit reward of each pair's chosen answer, minus that of its rejected one."""
         reference = predictions.reference_log_probs()  # first, so that no graph is in memory during this pass
         sizes = [size for row in batch.answer_lengths for size in row]
         answers = torch.split(predictions.log_probs() - reference, sizes)
@@ -176,7 +176,7 @@ def prepare_for_loss(model: Any, loss: TrainingLoss) -> None:
 
 @contextmanager
 def as_reference(model: nn.Module) -> Iterator[None]:
-    """Within the block the model computes what its frozen base does, without a gradient."""
+    """Make the model compute what its frozen base does, without a gradient, within the block."""
     with adapters_off(model), torch.no_grad():
         yield
 

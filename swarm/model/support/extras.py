@@ -96,8 +96,8 @@ def composite_prefixes(run: RunConfig, *, dequantizes: str = "") -> dict[str, st
 
 
 def open_extras(run: RunConfig, base: str | None) -> Extras:
-    """`base`: this machine's folder with the run's model, or with what it has received from peers. Raises ConfigError,
-    NetworkError and StateError."""
+    """Open the modules of a checkpoint that are not part of its language model. `base`: this machine's folder with the
+    run's model, or with what it has received from peers. Raises ConfigError, NetworkError and StateError."""
     config = checkpoint_config(run)
     if not is_multimodal(config):
         return Extras()

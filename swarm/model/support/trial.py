@@ -65,7 +65,7 @@ class _Result(NamedTuple):
 
 
 def find_structure(config: PreTrainedConfig) -> Structure:
-    """Each architecture is tried once in a process."""
+    """Find out what an architecture supports. Each architecture is tried once in a process."""
     values = {key: value for key, value in config.get_text_config().to_dict().items() if key not in IRRELEVANT_KEYS}
     kind = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
     key = json.dumps([str(kind), config._attn_implementation == "eager", values], default=str)
@@ -110,7 +110,7 @@ def check_structure(run: RunConfig) -> Structure:
 
 
 def check_wrapper(run: RunConfig) -> None:
-    """Raises ConfigError if the run trains the language model of a wrapper that computes other logits from text."""
+    """Raise ConfigError if the run trains the language model of a wrapper that computes other logits from text."""
     config, published = architecture(run), checkpoint_config(run)
     if published.model_type == config.model_type:
         return

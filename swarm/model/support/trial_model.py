@@ -36,7 +36,7 @@ class TrialModel(NamedTuple):
 
 
 def build_trial_model(config: PreTrainedConfig) -> TrialModel:
-    """Raises what transformers raises for this config."""
+    """Build the small model on which an architecture is tried. Raises what transformers raises for this config."""
     config = copy.deepcopy(config)
     config._experts_implementation = "eager"  # the others copy a whole fused tensor
     for key in chunk_sizes(config):

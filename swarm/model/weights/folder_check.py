@@ -24,7 +24,7 @@ _ADAPTER_TENSOR = re.compile(r"\.lora_(embedding_)?[ABab]\b")
 
 
 def check_folder(folder: Path) -> None:
-    """Raises ConfigError if a file is damaged, if the weights do not fit the folder's config, or if the folder has
+    """Raise ConfigError if a file is damaged, if the weights do not fit the folder's config, or if the folder has
     further weights that loading it would leave out. Reads only headers, unless there are two sets of weights."""
     sets = weight_sets(folder)
     if not sets:

@@ -29,10 +29,11 @@ HEADER, TENSOR = "header.json", "tensor"
 
 
 class HubFile:
-    """A safetensors file on the hub, with the subset of the `safetensors.safe_open` interface that is needed here."""
+    """A safetensors file on the hub, with the subset of the `safetensors.safe_open` interface that is needed here.
+
+    `header` is from `_fetch_header`. Raises ValueError."""
 
     def __init__(self, url: str, folder: Path, header: dict[str, Any]) -> None:
-        """`header` is from `_fetch_header`. Raises ValueError."""
         self._url = url
         self._folder = folder
         self._begin: int = header["begin"]
@@ -60,7 +61,7 @@ class HubFile:
         return Download(self._url, span.start, span.stop, path, path.with_suffix(".lock"), prefix)
 
     def get_tensor(self, name: str) -> torch.Tensor:
-        """Raises SwarmError if it cannot be downloaded."""
+        """Read a tensor, after downloading it if necessary. Raises SwarmError if it cannot be downloaded."""
         self.download([name])
         path = self._download_of(name).path
         with safe_open(path, framework="pt", device="cpu", backend="pread") as file:

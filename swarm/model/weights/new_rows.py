@@ -37,7 +37,7 @@ def with_new_rows(table: torch.Tensor, count: int) -> torch.Tensor:
 
 
 def with_new_stored_rows(table: StoredTensor, count: int) -> StoredTensor:
-    """The same for a matrix that stays in its file."""
+    """Append `count` new rows to a matrix that stays in its file."""
     width = table.shape[1]
     rows = _mixed_rows(lambda row: table.read(row * width, (row + 1) * width), table.shape, count)
     return table._replace(appended=rows.view(-1))

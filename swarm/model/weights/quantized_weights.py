@@ -25,7 +25,7 @@ _EXPONENT_BIAS = 127
 
 
 def quantization_method(config: PreTrainedConfig) -> str | None:
-    """None for a model with plain weights."""
+    """The name of the model's quantization, or None if it has plain weights."""
     settings = getattr(config, "quantization_config", None)
     return None if settings is None else str(settings.get("quant_method"))
 
@@ -74,10 +74,11 @@ def decode(stored: Sequence[torch.Tensor], dtype: torch.dtype, block: Sequence[i
 
 
 class Mxfp4Tensor:
-    """Experts that stay in their file. One at a time is decoded, since a layer of gpt-oss-20b has 3.2 GB in fp32."""
+    """Experts that stay in their file. One at a time is decoded, since a layer of gpt-oss-20b has 3.2 GB in fp32.
+
+    The constructor raises ValueError if they do not belong together."""
 
     def __init__(self, blocks: StoredTensor, scales: StoredTensor) -> None:
-        """Raises ValueError if they do not belong together."""
         self.shape = _mxfp4_shape(blocks.shape, scales.shape)
         self._stored = blocks, scales
 

@@ -44,7 +44,7 @@ CONVERT = (
 
 
 def check_has_safetensors(source: str, *, revision: str | None) -> None:
-    """Raises ConfigError if the hub id `source` is known to have no safetensors. Downloads nothing."""
+    """Raise ConfigError if the hub id `source` is known to have no safetensors. Downloads nothing."""
     for name in (ONE, INDEX):
         if isinstance(try_to_load_from_cache(source, name, revision=revision), str):
             return
@@ -63,8 +63,8 @@ def check_has_safetensors(source: str, *, revision: str | None) -> None:
 
 
 def download_weights(source: str, *, revision: str | None = None) -> None:
-    """Call it before `from_pretrained`, whose own download is silent and cannot be resumed. Does nothing for a folder,
-    or for a model without safetensors. Raises SwarmError."""
+    """Download a model's weights from the hub. Call it before `from_pretrained`, whose own download is silent and
+    cannot be resumed. Does nothing for a folder, or for a model without safetensors. Raises SwarmError."""
     if is_folder(source):
         return
     with suppress(OSError, ValueError):  # `from_pretrained` reports these
@@ -80,11 +80,12 @@ def download_weights(source: str, *, revision: str | None = None) -> None:
 
 
 class SafetensorsCheckpoint:
-    """The tensors of a checkpoint by name. The constructor reads only the names, from the header or the index."""
+    """The tensors of a checkpoint by name. The constructor reads only the names, from the header or the index.
+
+    `source`: a folder or a hub id. `new_rows`: what `read_tensors` adds to the vocabulary. Raises ConfigError if there
+    are no safetensors, or if they are damaged; NetworkError if the hub is unreachable."""
 
     def __init__(self, source: str, *, revision: str | None = None, new_rows: int = 0) -> None:
-        """`source`: a folder or a hub id. `new_rows`: what `read_tensors` adds to the vocabulary. Raises ConfigError if
-        there are no safetensors, or if they are damaged; NetworkError if the hub is unreachable."""
         self.source = source
         self.new_rows = new_rows
         self._folder = Path(source).expanduser() if is_folder(source) else None
@@ -174,7 +175,7 @@ class SafetensorsCheckpoint:
         return found
 
     def download(self) -> None:
-        """For a peer that will read all tensors: fetch whole files, which is faster and fills the cache that other
+        """Fetch whole files, for a peer that will read all tensors. That is faster and fills the cache that other
         programs use. Files that were already fetched in parts are skipped. Raises SwarmError."""
         if self._folder is not None:
             return
@@ -282,8 +283,8 @@ def read_tensors(
 def locate_tensors(
     checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel, names: Collection[str], *, tied: tuple[str, str] | None
 ) -> tuple[dict[str, StoredTensor | Mxfp4Tensor], list[str]]:
-    """Those of these tensors that are stored as the model has them, and the names of the missing ones. The rest need
-    `read_tensors`, which has the same arguments. Raises SwarmError."""
+    """Locate those of these tensors that are stored as the model has them. Returns them, and the names of the missing
+    ones. The rest need `read_tensors`, which has the same arguments. Raises SwarmError."""
     stored: dict[str, torch.Tensor] = whole.state_dict(keep_vars=True)
     aliases = _aliases(stored, tied)
     part_of = checkpoint.parts(whole)

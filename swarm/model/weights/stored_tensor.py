@@ -51,6 +51,6 @@ def float_tensors(path: Path) -> dict[str, StoredTensor]:
 
 
 def torch_dtype(entry: TensorEntry) -> torch.dtype:
-    """Raises KeyError for a type that swarm does not read."""
+    """The torch type of a stored tensor. Raises KeyError for a type that swarm does not read."""
     dtype: torch.dtype = getattr(torch, DTYPES[entry.dtype])
     return dtype

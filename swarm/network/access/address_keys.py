@@ -63,8 +63,8 @@ class AddressKeys:
         return any(hmac.compare_digest(proof, right) for proof in proofs for right in expected)
 
     def add(self, keys: Iterable[str]) -> bool:
-        """Returns whether one of them is new. Beside the printed key the lowest ones are kept, so that all peers of a
-        large run end up with the same."""
+        """Accept further keys. Returns whether one of them is new. Beside the printed key the lowest ones are kept, so
+        that all peers of a large run end up with the same."""
         merged = list(dict.fromkeys([*self.known, *keys]))
         kept = merged[:1] + sorted(merged[1:])[: MAX_KEYS - 1]
         if kept == self.known:

@@ -106,7 +106,7 @@ def encode_invitation(invitation: Invitation) -> str:
 
 
 def decode_invitation(word: str) -> Invitation:
-    """Raises ConfigError."""
+    """Read an invitation from its word. Raises ConfigError."""
     if not word.startswith((WORD_VERSION, KEYED_VERSION)):
         raise ConfigError(
             "this invitation cannot be read",

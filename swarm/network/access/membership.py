@@ -74,10 +74,11 @@ class AccessMemory(Strict):
 
 
 class Membership:
-    """One peer's view of who is admitted. Use it only on the network's event loop."""
+    """One peer's view of who is admitted. Use it only on the network's event loop.
+
+    `ticket`: this peer's ticket, if it has one. Until the run is known, every peer is admitted."""
 
     def __init__(self, *, ticket: str = "", clock: Callable[[], float] = time.time) -> None:
-        """`ticket`: this peer's ticket, if it has one. Until the run is known, every peer is admitted."""
         self.ticket, self._clock = ticket, clock
         self._run_id = ""
         self.is_open = True

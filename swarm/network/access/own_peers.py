@@ -11,7 +11,8 @@ OWN_PEERS_VARIABLE = "STARTED_BY_SWARM_WITH_PEERS"
 
 
 def own_peers_environment(homes: Iterable[Path]) -> dict[str, str]:
-    """For the peers of these home folders, whose identities are created if necessary. Raises HomeError."""
+    """The variables that name each other's ids to the peers of these home folders, whose identities are created if
+    necessary. Raises HomeError."""
     peer_ids = []
     for folder in homes:
         with Home.open(folder) as home:
@@ -20,5 +21,6 @@ def own_peers_environment(homes: Iterable[Path]) -> dict[str, str]:
 
 
 def own_peers() -> frozenset[str]:
-    """Their ids, including this peer's; empty for a peer that was started alone."""
+    """The ids of the peers that were started together with this one, including its own; empty for a peer that was
+    started alone."""
     return frozenset(os.environ.get(OWN_PEERS_VARIABLE, "").split())

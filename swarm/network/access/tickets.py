@@ -83,8 +83,8 @@ class Ticket(Strict):
         return next((grant.key for grant in reversed(self.grants) if grant.kind == "peer"), self.owner)
 
     def entries(self) -> Iterator[tuple[str, Grant, list[str]]]:
-        """For each peer in the chain: its id, the invitation that it used, and the keys that it depends on. These are
-        all earlier keys except the owner's, and the last of them is the invitation's."""
+        """Yield, for each peer in the chain, its id, the invitation that it used, and the keys that it depends on.
+        These are all earlier keys except the owner's, and the last of them is the invitation's."""
         keys = [grant.key for grant in self.grants]
         for index, grant in enumerate(self.grants):
             if grant.kind == "peer":
@@ -99,7 +99,7 @@ class Ticket(Strict):
         return _checked(parse(Ticket, {**dict(self), "grants": (*self.grants, parse(Grant, grant))}))
 
     def check_dates(self, now: float) -> None:
-        """Raises BadMessage if an invitation was used after it expired, or if a date is in the future."""
+        """Raise BadMessage if an invitation was used after it expired, or if a date is in the future."""
         used_at = now
         for grant in reversed(self.grants):
             if grant.kind == "peer":

@@ -82,8 +82,9 @@ class CheckedCalls:
 
 
 def leave_out_lapsed_records() -> None:
-    """hivemind refuses all records under a key if one is invalid. An honest peer sends such a record if it has not
-    heard of a removal yet, or if its clock is behind the receiver's."""
+    """Make hivemind leave out the records that have lapsed. hivemind refuses all records under a key if one is invalid.
+    An honest peer sends such a record if it has not heard of a removal yet, or if its clock is behind the
+    receiver's."""
 
     def validate(protocol: Any, key: bytes, dictionary: Any) -> bool:
         with dictionary.freeze():
@@ -164,6 +165,10 @@ def _plain(data: bytes, kind: type) -> Any:
 
 
 class Dht:
+    """This peer's node in the Kademlia DHT.
+
+    `initial_peers`: ids of the peers through which this one has joined."""
+
     def __init__(
         self,
         node: DHTNode,
@@ -173,7 +178,6 @@ class Dht:
         initial_peers: Sequence[str],
         membership: Membership,
     ) -> None:
-        """`initial_peers`: ids of the peers through which this one has joined."""
         self._node, self._keypair, self._clock, self.initial_peers = node, keypair, clock, initial_peers
         self._membership = membership
         self.depth_hint: Callable[[], int] = lambda: 0
@@ -319,7 +323,8 @@ class Dht:
         return await count_records(_peers_key(run_id), read, rng=random.Random())
 
     async def stop(self) -> None:
-        """The handlers end with the daemon. hivemind's own shutdown would wait forever for a daemon that is dead."""
+        """Stop the DHT node. The handlers end with the daemon. hivemind's own shutdown would wait forever for a daemon
+        that is dead."""
         self._node.is_alive = False
 
 

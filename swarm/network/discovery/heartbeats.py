@@ -110,7 +110,7 @@ class Heartbeats:
         return new.status
 
     def news(self, to: str, contacts: Mapping[str, list[str]]) -> list[str]:
-        """Those of `contacts` (peer id -> addresses) that were not sent to the peer `to` recently."""
+        """The `contacts` (peer id -> addresses) that were not sent to the peer `to` recently."""
         passed_on, now = self._passed_on.get(to, {}), self._clock()
         return [
             peer

@@ -117,7 +117,7 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
 
 
 async def try_once(endpoint: Endpoint, maddrs: list[str], *, named: Sequence[str] = ()) -> list[str]:
-    """Like `connect`, for a peer that can continue alone: the result is empty if none answers.
+    """Connect as `connect` does, for a peer that can continue alone: the result is empty if none answers.
 
     A refusal usually comes from a peer that is in another run by now. So it is an error only if this peer was removed,
     or if it comes from one of the addresses that the user has `named`."""
@@ -175,8 +175,8 @@ def _reason_for(maddr: str, text: str) -> str:
 
 
 def check_clock(skews_s: Collection[float], *, is_last: bool = False) -> None:
-    """Raises JoinError if this machine's clock is off, by most of the other peers' clocks, if these agree. A single
-    peer may be wrong itself. It counts only if `is_last`: no further peer can be asked."""
+    """Raise JoinError if this machine's clock is off, by most of the other peers' clocks, if these agree. A single peer
+    may be wrong itself. It counts only if `is_last`: no further peer can be asked."""
     off = sorted(skew for skew in skews_s if abs(skew) > MAX_SKEW_S)
     if not off:
         return

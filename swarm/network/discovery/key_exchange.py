@@ -26,7 +26,8 @@ class _Keys(Strict):
 
 
 class KeyExchange:
-    """On the network's event loop. Create it only after the links that the run does not admit are closed."""
+    """Shares the address keys of an open run between admitted peers. It runs on the network's event loop. Create it
+    only after the links that the run does not admit are closed."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint, self._keys = endpoint, endpoint.membership.keys
@@ -35,7 +36,8 @@ class KeyExchange:
         endpoint.subscribe(on_dialled=lambda peer_id: self._background.spawn(self._exchange(peer_id)))
 
     async def start(self) -> None:
-        """Afterwards this peer has a key, if it needs one: that of the linked peers, or else a new one."""
+        """Begin to exchange keys. Afterwards this peer has a key, if it needs one: that of the linked peers, or else a
+        new one."""
         if not self._keys.known:
             await asyncio.gather(*map(self._exchange, self._endpoint.linked_peers()))
         self._keys.ensure_key()

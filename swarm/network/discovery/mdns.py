@@ -31,12 +31,13 @@ log = logging.getLogger(__name__)
 
 
 def peer_secret(peer_id: str) -> bytes:
-    """Shared by all who know this peer's id."""
+    """The secret by which mDNS recognizes a peer. Shared by all who know this peer's id."""
     return hashlib.sha256(b"swarm mdns peer\0" + peer_id.encode()).digest()
 
 
 def run_secret(run_id: str, owner: str | None) -> bytes:
-    """Shared by the peers of a run. A run id has only 48 unknown bits, so guessing is made expensive."""
+    """The secret by which mDNS recognizes a run. Shared by the peers of a run. A run id has only 48 unknown bits, so
+    guessing is made expensive."""
     return hashlib.scrypt(run_id.encode(), salt=f"swarm mdns run\0{owner}".encode(), n=2**14, r=8, p=1, dklen=32)
 
 
@@ -75,7 +76,10 @@ def _place(hosts: Iterable[str], port: int) -> bytes:
 
 
 class Mdns:
-    """On an event loop. Changes of the attributes and of the machine's addresses take effect within seconds."""
+    """Announces this peer and finds others by multicast DNS, on an event loop. Changes of the attributes and of the
+    machine's addresses take effect within seconds.
+
+    `on_found(peer_id, maddrs)` is called for announcements under one of the `sought` secrets."""
 
     def __init__(
         self,
@@ -84,7 +88,6 @@ class Mdns:
         sought: Mapping[bytes, str | None],
         listen: Sequence[str] = ("/ip4/0.0.0.0/tcp/0",),
     ) -> None:
-        """`on_found(peer_id, maddrs)` is called for announcements under one of the `sought` secrets."""
         self._on_found, self._listen = on_found, listen
         self.sought = dict(sought)
         self.announced: tuple[str, int, tuple[bytes, ...]] | None = None

@@ -128,7 +128,9 @@ def heartbeat_interval_s(slowness: float) -> float:
 
 
 class PeerDirectory(PeerTable):
-    """Lives on the network's event loop; `alive` and `silent` may be called from any thread."""
+    """Lives on the network's event loop; `alive` and `silent` may be called from any thread.
+
+    `is_guest(peer_id)`: whether that peer only observes the run, regardless of the role that it reports."""
 
     def __init__(
         self,
@@ -140,7 +142,6 @@ class PeerDirectory(PeerTable):
         rng: random.Random,
         is_guest: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
-        """`is_guest(peer_id)`: whether that peer only observes the run, regardless of the role that it reports."""
         self._loop = asyncio.get_running_loop()
         super().__init__(endpoint.peer_id, self._loop.time, endpoint.last_heard)
         self._endpoint, self._dht, self._run_id, self._my_status, self._rng = endpoint, dht, run_id, my_status, rng
@@ -167,9 +168,9 @@ class PeerDirectory(PeerTable):
         on_new_address: Callable[[list[str]], None] | None = None,
         on_ended: Callable[[str], None] | None = None,
     ) -> None:
-        """`on_status(peer_id, status)` is called with each status that a peer sends; `on_new_address(maddrs)` if its
-        addresses are others than before; `on_ended(peer_id)` if the link of a live peer has closed and no new one
-        opens, as after the end of its process."""
+        """Register callbacks. `on_status(peer_id, status)` is called with each status that a peer sends;
+        `on_new_address(maddrs)` if its addresses are others than before; `on_ended(peer_id)` if the link of a live peer
+        has closed and no new one opens, as after the end of its process."""
         self._on_ended += [on_ended] if on_ended is not None else []
         self._on_new_status += [on_status] if on_status is not None else []
         self._on_new_address += [on_new_address] if on_new_address is not None else []
@@ -232,13 +233,14 @@ class PeerDirectory(PeerTable):
         return [forwarder for forwarder, _ in forwarders if forwarder in rendezvous or forwarder in self._known]
 
     def add_gossip(self, contacts: Iterable[Contact], *, source: str) -> None:
-        """A linked peer has named others."""
+        """Take in the contacts that a linked peer has named."""
         seen = host_of(self._endpoint.observed_maddr(source))
         for contact in contacts:
             self.add_hearsay(contact.peer_id, contact.maddrs, contact.reach, source=source, seen=seen)
 
     def add_record(self, peer_id: str, maddrs: list[str], reach: str = "") -> None:
-        """The DHT names a peer. Its records come from anybody, through the peers by which this one has joined it."""
+        """Take in a peer that the DHT names. Its records come from anybody, through the peers by which this one has
+        joined it."""
         doors = [host_of(self._endpoint.observed_maddr(door)) for door in self._dht.initial_peers]
         seen = next((host for host in doors if host is not None), None)
         self.add_hearsay(peer_id, maddrs, reach, source="DHT", seen=seen)

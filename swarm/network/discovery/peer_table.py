@@ -81,8 +81,11 @@ class KnownPeer:
 
 
 class PeerTable:
+    """What this peer knows of the other peers.
+
+    `last_heard(peer_id)`: when anything last arrived from that peer, by the same clock."""
+
     def __init__(self, me: str, clock: Callable[[], float], last_heard: Callable[[str], float]) -> None:
-        """`last_heard(peer_id)`: when anything last arrived from that peer, by the same clock."""
         self._me, self._clock, self._last_heard = me, clock, last_heard
         self._known: dict[str, KnownPeer] = {}
         self._spoken: set[str] = set()
@@ -195,8 +198,9 @@ class PeerTable:
         return self._clock() - known.hearsay_dialled_at >= HEARSAY_S and self._is_alive(source)
 
     def may_be_dialled(self, peer_id: str) -> bool:
-        """False if others have only named that peer, and it was dialled since. One behind a router may always be asked
-        for: a third peer that is linked to it says where it is, or forwards the link."""
+        """Whether a peer is worth dialling. False if others have only named that peer, and it was dialled since. One
+        behind a router may always be asked for: a third peer that is linked to it says where it is, or forwards the
+        link."""
         known = self._known[peer_id]
         vouched_for = known.status is not None or bool(known.maddrs) or known.reach == PUNCHED
         return vouched_for or bool(known.forwarded) or known.hearsay is not None

@@ -39,7 +39,8 @@ OTHER_DEPTH_EVERY = 4
 
 @lru_cache(maxsize=16384)
 def hash_bits(peer_id: str) -> str:
-    """`MAX_DEPTH` characters '0' and '1': the same at every peer."""
+    """The bits of a peer's place in the tree, as `MAX_DEPTH` characters '0' and '1'. They are the same at every
+    peer."""
     bits = int.from_bytes(hashlib.sha256(f"swarm place/{peer_id}".encode()).digest()[:4], "big")
     return f"{bits:032b}"[:MAX_DEPTH]
 
@@ -77,7 +78,10 @@ class Publish(Protocol):
 
 
 class RecordTree:
-    """One peer's view of the tree below one key."""
+    """One peer's view of the tree below one key.
+
+    `entries(key)`: peer id -> payload, signed by that peer; see `Dht`. `depth_hint()`: where other peers say that the
+    records are."""
 
     def __init__(
         self,
@@ -88,8 +92,6 @@ class RecordTree:
         publish: Publish,
         depth_hint: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`entries(key)`: peer id -> payload, signed by that peer; see `Dht`. `depth_hint()`: where other peers say
-        that the records are."""
         self._key, self._me, self._entries, self._publish, self._depth_hint = key, me, entries, publish, depth_hint
         self.depth = depth_hint()
         """bits in this peer's key; 0 if the swarm is small, as far as it knows"""

@@ -25,10 +25,11 @@ REMOVALS = CallRate(1.0, burst=50)
 
 
 class RemovalNotices:
-    """On the network's event loop, once the run and its owner are known."""
+    """Spreads the owner's removals. It runs on the network's event loop, once the run and its owner are known.
+
+    `forget(peer_id)` is called for each peer that does not belong to the run any more."""
 
     def __init__(self, endpoint: Endpoint, *, forget: Callable[[str], None]) -> None:
-        """`forget(peer_id)` is called for each peer that does not belong to the run any more."""
         self._endpoint, self._members, self._forget = endpoint, endpoint.membership, forget
         self._background = BackgroundTasks()
         endpoint.register_handler("notice", self._on_notice, rate=REMOVALS, max_body=MAX_NOTICE_BYTES)

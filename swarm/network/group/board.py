@@ -70,14 +70,14 @@ class _Group:
 
 
 class Board:
-    """On the network's event loop."""
+    """Holds a group's letters until its members fetch them. It runs on the network's event loop."""
 
     def __init__(self, *, only_owner: str | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self._only_owner, self._clock = only_owner, clock
         self._groups: dict[str, _Group] = {}
 
     def serve(self, endpoint: Endpoint) -> None:
-        """`endpoint`: speaks `GROUP_PROTOCOL`."""
+        """Answer the board's requests on `endpoint`, which must speak `GROUP_PROTOCOL`."""
         endpoint.register_handler("group_wait", self._on_wait, rate=BOARD_CALLS)
         endpoint.register_handler("group_post", self._on_post, rate=BOARD_CALLS, max_body=MAX_POST_BYTES)
 

@@ -85,7 +85,7 @@ async def fetch_letter(endpoint: Endpoint, maddrs: list[str], card: Card, proble
 async def post_letters(
     endpoint: Endpoint, maddrs: list[str], *, ticket: str, version: str = "", letters: Mapping[str, str] | None = None
 ) -> Roll:
-    """See `Board.post`. `ticket`: the owner's, or that of its guest."""
+    """Post the owner's letters to a board, as `Board.post` describes. `ticket`: the owner's, or that of its guest."""
     body = b"" if letters is None else Letters(by_member=dict(letters)).model_dump_json().encode()
     header = {"ticket": ticket, "version": version}
     return parse(Roll, parse_json(await _call(endpoint, maddrs, "group_post", header, body, MAX_POST_BYTES)))

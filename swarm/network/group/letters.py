@@ -38,7 +38,8 @@ class Card(Strict):
     signature: Annotated[str, Field(pattern="^[0-9a-f]{128}$")]
 
     def verified_ticket(self) -> Ticket:
-        """Raises BadMessage unless the card is signed by the holder of a group's ticket. Dates are not checked."""
+        """The card's ticket. Raises BadMessage unless the card is signed by the holder of a group's ticket. Dates are
+        not checked."""
         ticket = decode(self.ticket)[0]
         if ticket.run_id != GROUP_ID or ticket.chain != ("member", "peer"):
             raise BadMessage("that is not a ticket for a group")
@@ -73,7 +74,7 @@ def write_card(keypair: Keypair, ticket: str, name: str) -> Card:
 
 
 def seal_letter(letter: Letter, owner: Keypair, card: Card) -> bytes:
-    """Raises BadMessage if the card's key is invalid."""
+    """Sign a letter, and encrypt it for the member of this card. Raises BadMessage if the card's key is invalid."""
     text, ephemeral = letter.model_dump_json().encode(), X25519PrivateKey.generate()
     signature = owner.sign(_letter_bytes(card.verified_ticket().holder, text))
     try:
@@ -84,7 +85,7 @@ def seal_letter(letter: Letter, owner: Keypair, card: Card) -> bytes:
 
 
 def open_letter(sealed: bytes, member: Keypair, *, owner: str) -> Letter:
-    """Raises BadMessage unless `owner` has written it to this member."""
+    """Decrypt and verify a letter. Raises BadMessage unless `owner` has written it to this member."""
     try:
         signed = _cipher(_private_key(member), sealed[:_KEY_BYTES]).decrypt(_NONCE, sealed[_KEY_BYTES:], None)
     except ValueError, InvalidTag:

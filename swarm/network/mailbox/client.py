@@ -102,13 +102,13 @@ class MailboxClient:
         await self._call("mailbox_begin", {"size": num_bytes, "may_evict": may_evict})
 
     async def write(self, content: bytes) -> str:
-        """Returns the id of the piece."""
+        """Upload a piece, and return its id."""
         await asyncio.sleep(1 / PIECE_CALLS.per_s)
         await self._call("mailbox_write", {}, content)
         return piece_id(content)
 
     async def commit(self, *, after: int, pieces: Collection[str], index: bytes) -> bool:
-        """False: another member has changed the box since generation `after`."""
+        """Replace the box's index. Returns False if another member has changed the box since generation `after`."""
         body = bytes.fromhex("".join(pieces)) + index
         answer, _ = await self._call("mailbox_commit", {"after": after, "pieces": len(pieces)}, body)
         return answer.get("is_stored") is True

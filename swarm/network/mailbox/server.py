@@ -68,10 +68,11 @@ class _Commit(Strict):
 
 
 class MailboxServer:
-    """On the network's event loop."""
+    """Answers the requests to a mailbox. It runs on the network's event loop.
+
+    `owners`: the ids of the peers whose runs are kept; empty: anybody's."""
 
     def __init__(self, endpoint: Endpoint, store: MailboxStore, *, owners: Collection[str] = ()) -> None:
-        """`owners`: the ids of the peers whose runs are kept; empty: anybody's."""
         self._endpoint, self._store, self._owners = endpoint, store, owners
         self._opened: dict[str, str] = {}
         """linked peer -> the box that it was admitted to"""

@@ -64,7 +64,8 @@ class _Box:
 
 
 class MailboxStore:
-    """Not thread-safe. Methods raise PeerRefused, and HomeError or OSError if the disk fails."""
+    """The boxes of a mailbox on disk. Not thread-safe. Methods raise PeerRefused, and HomeError or OSError if the disk
+    fails."""
 
     def __init__(self, folder: Path, quota_bytes: int, *, clock: Callable[[], float] = time.time) -> None:
         self._folder, self.quota_bytes, self._clock = folder, quota_bytes, clock
@@ -99,7 +100,8 @@ class MailboxStore:
         return b""
 
     def save_notice(self, name: str, signed: bytes) -> None:
-        """It is stored even if the quota is used up, since a removal must not fail for that."""
+        """Store a box's notice of removals. It is stored even if the quota is used up, since a removal must not fail
+        for that."""
         assert len(signed) <= MAX_NOTICE_BYTES
         if name in self._boxes:
             atomic_write(self._folder / name / "notice", signed)

@@ -8,7 +8,8 @@ from swarm.network.transport.endpoint import Dial, Endpoint
 
 
 def install_dial_chain(endpoint: Endpoint, relayed: RelayedLinks, forwarded: ForwardedLinks | None = None) -> None:
-    """Each way wraps the ones before it and gives them a head start, since a dial through a router may hang."""
+    """Let the endpoint dial directly, then through forwarders, and then through a relay. Each way wraps the ones before
+    it and gives them a head start, since a dial through a router may hang."""
     dial: Dial = endpoint.dial_directly
     if forwarded is not None:
         dial = partial(forwarded.dial, dial)

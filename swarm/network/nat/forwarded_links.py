@@ -45,7 +45,10 @@ FORWARDING_FAILED = "forwarding through"
 
 
 class ForwardedLinks:
-    """Dials and accepts links through forwarders. Use it only on the network's event loop."""
+    """Dials and accepts links through forwarders. Use it only on the network's event loop.
+
+    `find_forwarders(peer_id, maddrs)`: ids of the forwarders that a peer is known to be connected to, for a caller that
+    has these addresses; None if that peer must not be dialled."""
 
     def __init__(
         self,
@@ -55,8 +58,6 @@ class ForwardedLinks:
         *,
         find_forwarders: Callable[[str, list[str]], list[str] | None],
     ) -> None:
-        """`find_forwarders(peer_id, maddrs)`: ids of the forwarders that a peer is known to be connected to, for a
-        caller that has these addresses; None if that peer must not be dialled."""
         self._endpoint, self._rendezvous, self._identity = endpoint, rendezvous, identity
         self._find_forwarders = find_forwarders
         self._accepted = Counter[str]()

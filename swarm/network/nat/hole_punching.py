@@ -41,9 +41,12 @@ CHUNK_BYTES = 64 * 1024
 
 
 class HolePuncher:
+    """Opens direct connections through routers, and introduces other peers for that.
+
+    `inside`: host and port at which p2pd listens, or None if this peer cannot be introduced; `willing`: introduce other
+    peers to each other."""
+
     def __init__(self, endpoint: Endpoint, *, inside: tuple[str, int] | None, willing: bool) -> None:
-        """`inside`: host and port at which p2pd listens, or None if this peer cannot be introduced; `willing`:
-        introduce other peers to each other."""
         self._endpoint, self._inside = endpoint, inside
         self._busy: set[str] = set()
         self._forwarding = BackgroundTasks()

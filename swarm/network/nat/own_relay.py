@@ -18,8 +18,11 @@ _UNREACHABLE = "this machine cannot reach the relay: check your connection and f
 
 
 class OwnRelay:
+    """The relay at which this peer can be reached.
+
+    `run_id`: of the run that the peer expects, if any. Raises SwarmError."""
+
     def __init__(self, config: PeerConfig, home: Home, run_id: str | None, emit: Callable[[Event], None]) -> None:
-        """`run_id`: of the run that the peer expects, if any. Raises SwarmError."""
         self._home, self._maddrs, self._emit = home.path, config.initial_peers, emit
         store_relay(home.path, config.relay)
         stored = stored_relay(home.run_folder(run_id, make=False)) if run_id else ""
@@ -37,7 +40,8 @@ class OwnRelay:
             store_relay(folder, self._invited)
 
     async def stay_online(self, links: RelayedLinks) -> None:
-        """The choice is read again and again, because `swarm invite` changes it."""
+        """Keep this peer connected to its relay. The choice is read again and again, because `swarm invite` changes
+        it."""
         announced, was_online = "", True
         while True:
             if (relay := self.relay) != announced:

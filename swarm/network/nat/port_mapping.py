@@ -16,10 +16,11 @@ MAPPING_LEASE_S, MAPPING_RENEW_S, ROUTER_SEARCH_MS, ROUTER_S = 600, 30.0, 1000, 
 
 
 class PortMapping:
-    """Keeps a port mapped, on a thread of its own, until it is closed."""
+    """Keeps a port mapped, on a thread of its own, until it is closed.
+
+    Waits some seconds for the router's first answer. `say` gets each new result."""
 
     def __init__(self, port: int, say: Callable[[str], None]) -> None:
-        """Waits some seconds for the router's first answer. `say` gets each new result."""
         self.maddrs: list[str] = []
         """the outside address, without a peer id, while the router forwards it"""
         self._port, self._say = port, say

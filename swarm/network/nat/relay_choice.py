@@ -29,7 +29,7 @@ def store_relay(folder: Path, choice: str | None) -> None:
 
 
 def require_iroh(choice: str | None) -> None:
-    """Raises ConfigError if this choice needs the library and it is missing."""
+    """Raise ConfigError if this choice needs the library and it is missing."""
     if choice and choice != "off":
         require("iroh", "connecting through a relay")
 

@@ -25,12 +25,13 @@ ONLINE_S = 10.0
 
 
 class RelayedLinks:
-    """Contacts the relay only when a dial needs it, or at `go_online`. Use it only on the network's event loop."""
+    """Contacts the relay only when a dial needs it, or at `go_online`. Use it only on the network's event loop.
+
+    `known_maddrs(peer_id)`: addresses of a peer besides those that the caller of a dial has."""
 
     def __init__(
         self, keypair: Keypair, identity: TlsIdentity, known_maddrs: Callable[[str], list[str]] = lambda peer_id: []
     ) -> None:
-        """`known_maddrs(peer_id)`: addresses of a peer besides those that the caller of a dial has."""
         self.relay = ""
         self._keypair, self._identity, self._known_maddrs = keypair, identity, known_maddrs
         self._endpoints: dict[str, Endpoint] = {}

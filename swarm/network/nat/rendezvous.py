@@ -39,10 +39,11 @@ def serve_pings(endpoint: Endpoint) -> None:
 
 
 class RendezvousLinks:
-    """Links to rendezvous peers, on the network's event loop. `linked` and `own_maddrs` are thread-safe."""
+    """Links to rendezvous peers, on the network's event loop. `linked` and `own_maddrs` are thread-safe.
+
+    `endpoint`: speaks `RENDEZVOUS_PROTOCOL`. `maddrs`: full addresses. Raises ConfigError for a bad one."""
 
     def __init__(self, endpoint: Endpoint, maddrs: Iterable[str]) -> None:
-        """`endpoint`: speaks `RENDEZVOUS_PROTOCOL`. `maddrs`: full addresses. Raises ConfigError for a bad one."""
         self.endpoint = endpoint
         self._maddrs: dict[str, list[str]] = {}
         for maddr in dict.fromkeys(map(without_key, maddrs)):

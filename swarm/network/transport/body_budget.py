@@ -33,10 +33,11 @@ class BodySender(Protocol):
 
 
 class BodyBudget:
-    """Counts the body bytes of all links of this peer."""
+    """Counts the body bytes of all links of this peer.
+
+    `limit`: bytes of all bodies together. `is_known(peer_id)`: whether that peer takes part in the run."""
 
     def __init__(self, *, limit: int = MAX_BYTES, is_known: Callable[[str], bool] = lambda peer_id: False) -> None:
-        """`limit`: bytes of all bodies together. `is_known(peer_id)`: whether that peer takes part in the run."""
         self.used, self._limit, self._is_known = 0, limit, is_known
         self._held: Counter[BodySender] = Counter()
         self._unfinished: Counter[str] = Counter()

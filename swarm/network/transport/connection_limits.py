@@ -43,7 +43,7 @@ class PeerAddress(Protocol):
 
 
 def raise_open_file_limit() -> None:
-    """For this process and the daemon that it starts, as far as the hard limit allows."""
+    """Raise the limit on open files of this process and the daemon that it starts, as far as the hard limit allows."""
     if sys.platform == "win32":  # it has no limit on sockets
         return
     import resource

@@ -25,7 +25,7 @@ class Daemon(Protocol):
     def is_alive(self) -> bool: ...
 
     async def ping(self) -> None:
-        """Returns once the daemon has answered a request."""
+        """Wait until the daemon has answered a request."""
 
     def protect_links(self, linked_peers: Callable[[], Iterable[str]]) -> None:
         """Keep the connections of these peers when there are too many."""
@@ -37,11 +37,12 @@ class Daemon(Protocol):
         """End the daemon and remove its folder. It may be called twice."""
 
     def end(self) -> None:
-        """The same without the event loop, in case the loop is unresponsive."""
+        """End the daemon without the event loop, in case the loop is unresponsive."""
 
 
 def chosen_transport() -> str:
-    """Raises ConfigError if the environment names one that this system does not have."""
+    """The name of the transport to use. Raises ConfigError if the environment names one that this system does not
+    have."""
     available = [PY_LIBP2P] if sys.platform == "win32" else [P2PD, PY_LIBP2P]
     chosen = os.environ.get(TRANSPORT_VARIABLE, "").strip() or available[0]
     if chosen not in available:

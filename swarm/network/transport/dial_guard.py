@@ -38,8 +38,8 @@ def allowed_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpA
 
 
 def choose_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpAddress]) -> list[str]:
-    """At most two of the addresses that others name for a peer: one on the internet, and the one that is nearest to
-    this machine."""
+    """Choose at most two of the addresses that others name for a peer: one on the internet, and the one that is nearest
+    to this machine."""
     allowed = allowed_maddrs(maddrs, seen=seen, own=own)
     public = [maddr for maddr in allowed if is_public(maddr)]
     local = sorted(set(allowed) - set(public), key=lambda maddr: (-_shared_bits(str(host_of(maddr)), own), maddr))

@@ -20,7 +20,8 @@ WRONG_PROTOCOL = "protocols not supported"
 async def open_stream(
     p2p: P2P, peer_id: str, maddrs: list[str], protocol: str
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, str]:
-    """Returns the stream and the address at the other end of its connection. Raises PeerGone with the reason."""
+    """Open a direct stream to a peer. Returns the stream and the address at the other end of its connection. Raises
+    PeerGone with the reason."""
     why = ""
     try:
         target = PeerID.from_base58(peer_id)

@@ -55,6 +55,12 @@ Dial = Callable[[str, list[str]], Coroutine[Any, Any, Link]]
 
 
 class Endpoint:
+    """Opens and accepts the links to other peers, and carries calls over them.
+
+    `is_known(peer_id)`: whether that peer takes part in the run. `max_upload`: bytes per second, for all links
+    together. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these addresses; it
+    raises PeerGone if that peer is not to be dialled."""
+
     def __init__(
         self,
         daemon: Daemon,
@@ -69,9 +75,6 @@ class Endpoint:
         protocol: str = PROTOCOL,
         mismatches: Mismatches | None = None,
     ) -> None:
-        """`is_known(peer_id)`: whether that peer takes part in the run. `max_upload`: bytes per second, for all links
-        together. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these addresses; it
-        raises PeerGone if that peer is not to be dialled."""
         self.peer_id = peer_id
         self.session = secrets.token_hex(8)
         self.skews_s: dict[str, float] = {}
@@ -126,8 +129,8 @@ class Endpoint:
     def subscribe(
         self, *, on_link_closed: Callable[[str], None] | None = None, on_dialled: Callable[[str], None] | None = None
     ) -> None:
-        """`on_link_closed(peer_id)` is called when the last link to a peer has closed, `on_dialled(peer_id)` when this
-        peer has opened one."""
+        """Register callbacks. `on_link_closed(peer_id)` is called when the last link to a peer has closed,
+        `on_dialled(peer_id)` when this peer has opened one."""
         self._on_link_closed += [on_link_closed] if on_link_closed is not None else []
         self._on_dialled += [on_dialled] if on_dialled is not None else []
 

@@ -46,7 +46,7 @@ def write_greeting(*, session: str, now: float, ticket: str, hints: Mapping[str,
 
 
 def read_greeting(header: dict[str, Any]) -> Greeting:
-    """Raises PeerRefused if the sender has another protocol, or the greeting is malformed."""
+    """Parse a greeting. Raises PeerRefused if the sender has another protocol, or the greeting is malformed."""
     if (theirs := other_protocol(header)) is not None:
         # With this prefix, releases from 0.2 on show the sentence and exit. Otherwise they would train on alone.
         ours = f"{NOT_ADMITTED}: the peer that you dialled has swarm {VERSION} (protocol {PROTOCOL_NUMBER})"
@@ -119,7 +119,7 @@ class Mismatches:
         return text
 
     def forget(self, peer_id: str) -> None:
-        """Call it when a peer has greeted with this peer's protocol."""
+        """Forget the mismatch of a peer that has greeted with this peer's protocol."""
         self._numbers.pop(peer_id, None)
         if peer_id in self._named:
             self._named.remove(peer_id)

@@ -36,8 +36,11 @@ StreamHandler = Callable[[str, str, Stream], Awaitable[None]]
 
 
 class IrohTunnel:
+    """Carries streams through iroh's relays.
+
+    `endpoints`: each with the URL of its relay."""
+
     def __init__(self, endpoints: dict[iroh.Endpoint, str], on_stream: StreamHandler) -> None:
-        """`endpoints`: each with the URL of its relay."""
         self._endpoints = endpoints
         self._endpoint = next(iter(endpoints))
         """The one that has most recently answered first"""
@@ -49,7 +52,7 @@ class IrohTunnel:
 
     @classmethod
     async def start(cls, keypair: Keypair, relay: str, on_stream: StreamHandler) -> IrohTunnel:
-        """Raises PeerGone."""
+        """Start iroh, and connect to the relays. Raises PeerGone."""
         iroh.iroh_ffi._UniffiRustBufferBuilder.write = _write_at_once  # type: ignore[method-assign]
         endpoints = {}
         try:

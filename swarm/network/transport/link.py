@@ -54,7 +54,10 @@ class _Call:
 
 
 class Link:
-    """One stream to one peer, with the tasks that read and write it."""
+    """One stream to one peer, with the tasks that read and write it.
+
+    `lines`: this machine's upload and download. They are shared by all links, as are `membership`, `budget`, `rates`
+    and `throttle`."""
 
     def __init__(
         self,
@@ -70,8 +73,6 @@ class Link:
         lines: tuple[BandwidthEstimator, BandwidthEstimator] | None = None,
         throttle: Throttle | None = None,
     ) -> None:
-        """`lines`: this machine's upload and download. They are shared by all links, as are `membership`, `budget`,
-        `rates` and `throttle`."""
         self.peer_id = peer_id
         self.observed_maddr = observed_maddr
         self.is_forwarded = is_forwarded(observed_maddr)

@@ -67,7 +67,7 @@ class P2pd:
     async def start(
         cls, keypair: Keypair, *, folder: Path, listen: list[str], announce: list[str], share_contacts: bool
     ) -> P2pd:
-        """See `start_daemon`."""
+        """Start p2pd, as `start_daemon` describes."""
         for maddr in listen:
             _check_port_is_free(maddr)
         try:
@@ -130,7 +130,8 @@ class P2pd:
         return self._process.poll() is None and is_client_reading(self.p2p)
 
     async def ping(self) -> None:
-        """The guard asks regularly, over a connection that works even while p2pd has no file left for a new one."""
+        """Wait for an answer from p2pd. The guard asks regularly, over a connection that works even while p2pd has no
+        file left for a new one."""
         before = self._guard.num_answers
         while self._guard.num_answers == before:
             await asyncio.sleep(CHECK_S / 2)

@@ -81,7 +81,8 @@ class P2pdGuard:
         self._background = BackgroundTasks()
 
     async def start(self, control_socket: Path) -> None:
-        """Raises NetworkError. The connection stays open, since p2pd accepts none while all of its files are in use."""
+        """Begin to enforce the limits. Raises NetworkError. The connection stays open, since p2pd accepts none while
+        all of its files are in use."""
         try:
             self._reader, self._writer = await asyncio.open_unix_connection(control_socket)
         except OSError as error:

@@ -128,7 +128,8 @@ class Pacing:
         return max(0.0, self._free_at - now, self._caught_up_at - now)
 
     def on_sent(self, size: int, *, now: float, own_share: float = 0.0) -> None:
-        """`own_share`: share of this machine's line in bytes per second (bandwidth.py); 0 if unknown."""
+        """Record that bytes were sent. `own_share`: share of this machine's line in bytes per second (bandwidth.py); 0
+        if unknown."""
         # idle until now, so TCP and the measurement both restart. The last bytes of a body are never acknowledged
         if self.sent - self.arrived < ACK_BYTES:
             self.progress_at, self._there_at = now, None
@@ -146,8 +147,8 @@ class Pacing:
         self._marks.append(_Mark(self.sent, now, self.arrived, self._there_at))
 
     def on_ack(self, total: int, *, there_at: float, now: float) -> None:
-        """The other side had `total` bytes of bodies at `there_at` of its own clock, which may have any zero. An
-        impossible number is ignored."""
+        """Record that the other side had `total` bytes of bodies at `there_at` of its own clock, which may have any
+        zero. An impossible number is ignored."""
         if not self.arrived < total <= self.sent:
             return
         newly, self.arrived = total - self.arrived, total

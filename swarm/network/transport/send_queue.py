@@ -32,10 +32,11 @@ class _BodyFrame:
 
 
 class SendQueue:
-    """The queue of one link."""
+    """The queue of one link.
+
+    `line`: this machine's upload, which all links share, as they do the `throttle`."""
 
     def __init__(self, line: BandwidthEstimator, throttle: Throttle) -> None:
-        """`line`: this machine's upload, which all links share, as they do the `throttle`."""
         self.pacing = Pacing()
         self.waiting_bytes = 0
         """bytes of bodies that are not yet sent"""
@@ -68,8 +69,8 @@ class SendQueue:
         steady: bool = False,
         left: asyncio.Future[None] | None = None,
     ) -> None:
-        """`steady`: such bodies follow each other for hours, and are sent more carefully (pacing.py). `left`: done when
-        the whole body is sent."""
+        """Queue a message, cut into frames. `steady`: such bodies follow each other for hours, and are sent more
+        carefully (pacing.py). `left`: done when the whole body is sent."""
         view, steady = memoryview(body), steady and len(body) >= STEADY_BYTES
         for start in range(0, len(body), frames.FRAME_BYTES):
             part = view[start : start + frames.FRAME_BYTES]
@@ -129,7 +130,7 @@ class SendQueue:
                 await self._wake.wait()
 
     def on_ack(self, total: int, there_at: float, share: float, *, now: float) -> None:
-        """The other side acknowledges `total` bytes of bodies; see frames.py."""
+        """Record that the other side acknowledges `total` bytes of bodies; see frames.py."""
         before, self.pacing.told_share = self.pacing.arrived, share
         self.pacing.on_ack(total, there_at=there_at, now=now)
         if self.pacing.arrived > before:  # otherwise the total was invalid

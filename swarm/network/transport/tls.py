@@ -29,11 +29,12 @@ _VALIDITY = datetime.datetime(2000, 1, 1), datetime.datetime(9999, 12, 31)
 
 
 class TlsIdentity:
-    """This peer's end of encrypted streams."""
+    """This peer's end of encrypted streams.
+
+    `folder`: private and temporary. `ssl` reads keys from files only, so the key is written there, encrypted with a
+    password that stays in memory."""
 
     def __init__(self, keypair: Keypair, folder: Path) -> None:
-        """`folder`: private and temporary. `ssl` reads keys from files only, so the key is written there, encrypted
-        with a password that stays in memory."""
         self._keypair, self._folder, self._password = keypair, folder, secrets.token_hex(32).encode()
 
     async def secure(
@@ -120,7 +121,7 @@ class TlsStream:
         return self._writer.transport
 
     async def handshake(self) -> bytes | None:
-        """Returns the certificate that the other side has used."""
+        """Perform the handshake, and return the certificate that the other side has used."""
         while True:
             try:
                 self._tls.do_handshake()
@@ -132,7 +133,8 @@ class TlsStream:
             await self._receive()
 
     async def readexactly(self, n: int) -> bytes:
-        """Raises asyncio.IncompleteReadError at the end of the stream, and OSError if bytes were changed on the way."""
+        """Read `n` decrypted bytes. Raises asyncio.IncompleteReadError at the end of the stream, and OSError if bytes
+        were changed on the way."""
         while len(self._decrypted) < n:
             try:
                 data = self._tls.read(TLS_READ_BYTES)

@@ -21,14 +21,15 @@ MAX_FILES_VARIABLE = "P2PD_MAX_FILES"
 
 
 def die_with_parent() -> None:
-    """Runs in the daemon's process before the daemon starts. If this watchdog is killed, the kernel ends the daemon
-    (Linux)."""
+    """Make the kernel end the daemon if this watchdog is killed, on Linux. It runs in the daemon's process before the
+    daemon starts."""
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def limit_open_files(most: int) -> None:
-    """For this process and the daemon. The hard limit is lowered too, since Go raises the soft one to it."""
+    """Limit the open files of this process and the daemon. The hard limit is lowered too, since Go raises the soft one
+    to it."""
     if sys.platform == "win32":  # this module is imported there, but does not run
         return
     import resource

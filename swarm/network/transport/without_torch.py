@@ -35,7 +35,7 @@ def skip_init(name: str) -> types.ModuleType | None:
 
 
 def skip_hivemind_init() -> None:
-    """Call it before anything imports hivemind."""
+    """Load hivemind's DHT without the rest of the package. Call it before anything imports hivemind."""
     if skip_init("hivemind") is None:
         return
     utils = skip_init("hivemind.utils")

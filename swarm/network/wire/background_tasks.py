@@ -41,7 +41,8 @@ class BackgroundTasks:
 
 
 def shield[T](awaitable: Awaitable[T]) -> asyncio.Future[T]:
-    """Like `asyncio.shield`, but an error that follows the caller's cancellation is not reported as unretrieved."""
+    """Shield work as `asyncio.shield` does, but an error that follows the caller's cancellation is not reported as
+    unretrieved."""
     work = asyncio.ensure_future(awaitable)
     work.add_done_callback(lambda done: done.cancelled() or done.exception())
     return asyncio.shield(work)

@@ -62,8 +62,8 @@ _ARRIVED = struct.Struct("!Qdd")
 
 
 def pack_ack(total: int, *, at: float, share: float) -> bytes:
-    """`total`: bytes of bodies that have arrived; `at`: local time in seconds, with any origin; `share`: bytes per
-    second, 0 if unknown."""
+    """Build the frame that acknowledges bodies. `total`: bytes of bodies that have arrived; `at`: local time in
+    seconds, with any origin; `share`: bytes per second, 0 if unknown."""
     return pack(ACK, 0, _ARRIVED.pack(total, at, share))
 
 

@@ -85,7 +85,7 @@ class Hashed(Strict):
         return dict(write(self))
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Any:
-        """A copy with other values has another document and another hash."""
+        """Copy the record without its cached values. A copy with other values has another document and another hash."""
         copied = super().model_copy(update=update, deep=deep)
         for name in copied.__dict__.keys() - type(self).model_fields.keys():
             del copied.__dict__[name]
@@ -162,7 +162,7 @@ MAX_PAUSE_END = 2.0**34
 
 
 class DeclaredText(Strict):
-    """All that a member tells the others about its own text."""
+    """What a member tells the others about its own text."""
 
     tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)]
     num_bytes: TokenCount
@@ -178,7 +178,8 @@ class DeclaredText(Strict):
 
     @property
     def key(self) -> str:
-        """The same for copies. Without a fingerprint, texts of exactly the same size count as copies."""
+        """The text's identifier, which is the same for copies. Without a fingerprint, texts of exactly the same size
+        count as copies."""
         if self.is_shared:
             return SHARED_TEXT
         return self.fingerprint or f"{self.tokens}/{self.num_bytes}"

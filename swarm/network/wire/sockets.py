@@ -32,8 +32,8 @@ def bound_socket(maddr: str) -> socket.socket:
 
 
 def with_known_ports(listen: list[str], announce: list[str]) -> tuple[list[str], list[str]]:
-    """Both lists of addresses, in which an announced port 0 is replaced by the port on which the peer listens. If that
-    is 0 too, a free one is chosen now, since libp2p takes both lists at its start. Raises NetworkError."""
+    """Return both lists of addresses, in which an announced port 0 is replaced by the port on which the peer listens.
+    If that is 0 too, a free one is chosen now, since libp2p takes both lists at its start. Raises NetworkError."""
     if not any(_ANY_PORT.search(maddr) for maddr in announce):
         return listen, announce
     known = []
@@ -59,7 +59,8 @@ def listen_error(listen: list[str], reason: str) -> NetworkError:
 
 
 def nodelay_socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Like `socket.socketpair`. On Windows that is a TCP connection, which would delay small writes."""
+    """Create a pair of sockets as `socket.socketpair` does, without Nagle's delay. On Windows that is a TCP connection,
+    which would delay small writes."""
     one, other = socket.socketpair()
     if one.family == socket.AF_INET:
         for end in (one, other):

@@ -96,7 +96,7 @@ class Shape:
 
 
 def all_shapes(vocabulary: int | None = None) -> list[Shape]:
-    """In ascending size. `vocabulary`: its size, if the user has chosen it or a tokenizer."""
+    """The shapes of new models, in ascending size. `vocabulary`: its size, if the user has chosen it or a tokenizer."""
     return [
         Shape(
             width,
@@ -120,8 +120,8 @@ def shape_of_size(parameters: int, vocabulary: int | None = None) -> Shape:
 def design_model(
     config: PeerConfig, home: Path, say: Callable[[str], object], run: RunConfig
 ) -> tuple[RunConfig, dict[str, Any]]:
-    """`run`, which has its text, with a new model in a folder below `home`, and the settings that were chosen for it,
-    by key. Raises SwarmError."""
+    """Design a new model for `run`, which has its text, in a folder below `home`. Returns the run with it, and the
+    settings that were chosen for it, by key. Raises SwarmError."""
     given = given_settings(config)
     sample = sample_corpus(run)
     check_enough_text(config, sample.corpus_bytes)
@@ -160,7 +160,7 @@ class Planner:
         self._pace = functools.cache(self._measure)
 
     def choose_shape(self, text_tokens: float, vocabulary: int | None) -> Shape:
-        """Raises ConfigError if no model suits the duration or this machine."""
+        """Choose the size of the new model. Raises ConfigError if no model suits the duration or this machine."""
         if self._config.size:
             shape = shape_of_size(self._config.size, vocabulary)
             if self._seconds:

@@ -26,7 +26,7 @@ def is_new_model(model: str | None) -> bool:
 
 
 def check_request(config: PeerConfig, text: ChosenText) -> None:
-    """Raises ConfigError for options that do not suit the command's model, and for too little text."""
+    """Raise ConfigError for options that do not suit the command's model, and for too little text."""
     if config.recipe:
         _check_recipe(config)
         return
@@ -55,7 +55,7 @@ def check_request(config: PeerConfig, text: ChosenText) -> None:
 
 
 def check_enough_text(config: PeerConfig, num_bytes: int) -> None:
-    """Raises ConfigError, unless the user has chosen the size."""
+    """Raise ConfigError if the text is too small for a new model, unless the user has chosen the size."""
     if num_bytes < FEWEST_TEXT_BYTES and not config.size:
         raise ConfigError(
             f"{format_bytes(num_bytes)} of text is too little for a new model",

@@ -19,17 +19,17 @@ from swarm.participant.mailbox.run_key import save_run_key
 
 
 def load_access(store: RunStore) -> AccessMemory:
-    """Raises HomeError if the file is damaged."""
+    """Read the stored access data of a run. Raises HomeError if the file is damaged."""
     return store.access.read(AccessMemory.model_validate_json) or AccessMemory()
 
 
 def save_access(store: RunStore, memory: AccessMemory) -> None:
-    """Raises HomeError."""
+    """Store the access data of a run. Raises HomeError."""
     store.access.write(memory.model_dump_json())
 
 
 def save_changes(store: RunStore, members: Membership) -> None:
-    """If the disk is full, the next call tries again."""
+    """Store new keys and members. If the disk is full, the next call tries again."""
     if members.keys.has_news:
         members.keys.has_news = False
         try:

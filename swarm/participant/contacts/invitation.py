@@ -32,8 +32,8 @@ class FriendLine:
 def invite_line(
     home: Home, run: RunConfig, *, until: float, role: GrantKind = "member", uses: int = 1, name: str | None = None
 ) -> FriendLine:
-    """`until`: when the ticket expires, in seconds since 1970. `name`: of the friend whom a user invites, or empty if
-    it is unknown. Raises ConfigError if this peer may not invite."""
+    """Create an invitation's join command. `until`: when the ticket expires, in seconds since 1970. `name`: of the
+    friend whom a user invites, or empty if it is unknown. Raises ConfigError if this peer may not invite."""
     if not home.join_maddrs:
         raise ConfigError("no one can join through this peer yet", why="it has no address", do="start it once")
     maddrs = invitation_maddrs(home, stored_relay(home.run_folder(run.run_id, make=False)))

@@ -64,7 +64,7 @@ def invitation_notes(command: str, run: RunConfig) -> list[str]:
 
 
 class FriendMessage(NamedTuple):
-    """All that a friend needs to join, as paragraphs of text and commands."""
+    """The message that a friend needs to join, as paragraphs of text and commands."""
 
     opening: str
     line: str
@@ -77,8 +77,8 @@ class FriendMessage(NamedTuple):
 def friend_message(
     line: str, maddrs: list[str], folder: Path, run: RunConfig | None, *, attachment_folder: Path | None = None
 ) -> FriendMessage:
-    """`line`: the join command, with these addresses. `folder`: the home folder, which by default also gets the file
-    to attach. `run`: None for a group."""
+    """Write the message that invites a friend. `line`: the join command, with these addresses. `folder`: the home
+    folder, which by default also gets the file to attach. `run`: None for a group."""
     request = _request(folder, run)
     opening = _wrapped(f"{request} Run this in a terminal:")
     details: list[str] = []

@@ -20,7 +20,8 @@ class _StoredKeys(Strict):
 
 
 def load_keys(home: Home, run: RunConfig, *, no_key: bool = False) -> AddressKeys:
-    """Without a readable file, a key is required and none is known. `no_key`: drop that requirement from now on."""
+    """Read a run's address keys. Without a readable file, a key is required and none is known. `no_key`: drop that
+    requirement from now on."""
     if run.is_private:
         return AddressKeys()
     store = home.run_store(run.run_id, make=False)
@@ -43,7 +44,7 @@ def load_keys(home: Home, run: RunConfig, *, no_key: bool = False) -> AddressKey
 
 
 def save_keys(store: RunStore, keys: AddressKeys) -> None:
-    """Raises HomeError."""
+    """Store a run's address keys. Raises HomeError."""
     stored = _StoredKeys(keys=keys.known, is_keyless=keys.is_keyless, acquaintances=sorted(keys.acquaintances))
     store.address_keys.write(stored.model_dump_json())
 

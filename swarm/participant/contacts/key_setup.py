@@ -19,7 +19,8 @@ from swarm.participant.contacts.key_file import load_keys
 
 
 def keys_while_joining(config: PeerConfig, home: Home, expected: RunConfig | None, *, is_chosen: bool) -> AddressKeys:
-    """`expected`: the stored or new run that the peer will probably enter; certainly if `is_chosen`."""
+    """The keys that a peer uses until it has entered a run. `expected`: the stored or new run that the peer will
+    probably enter; certainly if `is_chosen`."""
     keys = AddressKeys()
     if expected is not None:
         keys = load_keys(home, expected, no_key=config.no_key)

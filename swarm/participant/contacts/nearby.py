@@ -18,11 +18,12 @@ MAX_NEARBY = 64
 
 
 class NearbyPeers:
-    """On the network's event loop, with which it stops."""
+    """Finds and dials the run's peers in the local network. It runs on the network's event loop, with which it stops.
+
+    `maddrs`: of the peers that this one knows; addresses that are found are added in place. `run_id`: None if the run
+    is not known yet."""
 
     def __init__(self, network: Network, listen: Sequence[str], maddrs: list[str], run_id: str | None) -> None:
-        """`maddrs`: of the peers that this one knows; addresses that are found are added in place. `run_id`: None if
-        the run is not known yet."""
         self._network = network
         self._maddrs = maddrs
         sought: dict[bytes, str | None] = {peer_secret(peer_id): peer_id for peer_id in map(peer_id_of, maddrs)}

@@ -20,7 +20,8 @@ MAX_STATUS_MADDR = 200
 
 
 class OwnForwarders:
-    """`update` runs on the network's event loop; the rest may be used from any thread."""
+    """Keeps track of the peers that forward links to this one. `update` runs on the network's event loop; the rest may
+    be used from any thread."""
 
     def __init__(self, network: Network) -> None:
         self._network = network
@@ -79,7 +80,7 @@ def is_group_rendezvous(home: Home, maddrs: Sequence[str]) -> bool:
 
 
 def save_rendezvous(store: RunStore, maddrs: Sequence[str]) -> None:
-    """Raises HomeError."""
+    """Store the addresses of the run's rendezvous peers. Raises HomeError."""
     if maddrs:
         store.rendezvous.write_words(maddrs)
     else:

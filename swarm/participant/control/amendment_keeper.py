@@ -16,7 +16,7 @@ LOAD_AGAIN_S = 10.0
 
 
 class AmendmentKeeper:
-    """On the network's event loop."""
+    """Loads, saves and reports the owner's amendments. It runs on the network's event loop."""
 
     def __init__(self, store: RunStore, view: RunView) -> None:
         self._store = store

@@ -84,7 +84,8 @@ class CompanyKeeper:
         return "run this peer while theirs is running"
 
     def asks_for_checkpoint(self) -> bool:
-        """True once after the last other peer has left. Without a checkpoint, a crash would put this one behind it."""
+        """Whether to write a checkpoint now. True once after the last other peer has left. Without a checkpoint, a
+        crash would put this one behind it."""
         company = self.company
         would_be_last = not (company.peers or company.further_peers(self._versions()))
         is_needed = would_be_last and bool(company.further_peers(self._saved_versions()))

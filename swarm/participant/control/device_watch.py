@@ -19,6 +19,10 @@ FULL_DEVICE_WAIT_S = 600.0
 
 
 class DeviceWatch:
+    """Times this peer's device, and checks it again if its updates are flagged.
+
+    `weights`: as in `PeerConfig`."""
+
     def __init__(
         self,
         averager: Averager,
@@ -28,7 +32,6 @@ class DeviceWatch:
         home: Path,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`weights`: as in `PeerConfig`."""
         self._averager = averager
         self._context = averager.context
         self._device = device
@@ -41,7 +44,8 @@ class DeviceWatch:
         """Set if the device has failed its check, so that the peer must stop"""
 
     def poll(self) -> None:
-        """On the network's event loop. The work itself waits until the device is between two microbatches."""
+        """Time or check the device if that is due, on the network's event loop. The work itself waits until the device
+        is between two microbatches."""
         if not self._is_timed and any(roster and roster.by_speed for roster in self._context.rosters.values()):
             self._is_timed = True
             self._context.schedule_at_boundary(self._time)

@@ -56,7 +56,7 @@ class HangWatch:
         self._longest_s = 0.0
 
     def poll(self, now: float, computing: Computing) -> None:
-        """Call it at least once a second."""
+        """Check whether the current pass stands still. Call it at least once a second."""
         polled_at, before = self._last or (now, computing)
         self._last = now, computing
         if computing.count != before.count or not computing.is_running:

@@ -139,10 +139,12 @@ class RollbackChoice:
 
 
 class Recovery:
-    """Any thread may call `on_loss` and read the attributes. `poll` runs on the network's event loop."""
+    """Watches the loss, and recovers from a divergence or a collapse. Any thread may call `on_loss` and read the
+    attributes. `poll` runs on the network's event loop.
+
+    `folder` is that of the run. `own_text` identifies this peer's text, and is empty for the common one."""
 
     def __init__(self, averager: Averager, folder: Path, own_text: str = "") -> None:
-        """`folder` is that of the run. `own_text` identifies this peer's text, and is empty for the common one."""
         self.error: SwarmError | None = None
         """Why this peer must stop"""
         self.health: Health | None = None

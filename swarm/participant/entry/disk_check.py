@@ -14,8 +14,8 @@ from swarm.train.holding.plan.memory_planner import HoldingPlan
 def check_disk(
     run: RunConfig, plan: HoldingPlan | None, config: PeerConfig, store: RunStore | None, emit: Callable[[Event], None]
 ) -> None:
-    """Raises DiskFull if the run begins on this machine. A resuming peer gets a warning, so that its work goes on.
-    `plan`: as in `disk_needs`. `store`: the run's folder, if there is one."""
+    """Check that the disk has room for the run. Raises DiskFull if the run begins on this machine. A resuming peer gets
+    a warning, so that its work goes on. `plan`: as in `disk_needs`. `store`: the run's folder, if there is one."""
     is_resumed = store is not None and store.has_checkpoints()
     downloads = False if config.base is not None else None
     needs = without_cached(disk_needs(run, plan, is_starter=config.new_swarm, downloads=downloads), run)

@@ -14,14 +14,14 @@ from swarm.units import is_path
 
 
 def with_hub_revisions(run: RunConfig) -> RunConfig:
-    """`run` with commits in `model.revision`, `tokenizer_revision` and its sources. Raises ConfigError or NetworkError
-    if the hub refuses."""
+    """A copy of `run` with commits in `model.revision`, `tokenizer_revision` and its sources. Raises ConfigError or
+    NetworkError if the hub refuses."""
     run = with_model_commits(run)
     return with_commits(run, current_commits(run))
 
 
 def with_model_commits(run: RunConfig) -> RunConfig:
-    """The same for the model and the tokenizer alone."""
+    """A copy of `run` with the commits of its model and its tokenizer."""
     source, revision, tokenizer_revision = run.model.source, run.model.revision, run.tokenizer_revision
     if _is_on_hub(source):
         revision = _commit("model", str(source), revision, ["config.json"])

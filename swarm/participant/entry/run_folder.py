@@ -60,8 +60,8 @@ def resumed_run(config: PeerConfig, home: Home) -> RunConfig | None:
 
 
 def run_joined_before(config: PeerConfig, home: Home) -> RunConfig | None:
-    """For a join command that names no run: the last run, if it was joined through one of the same peers. They may be
-    in another run by now, so it is resumed only if none of them answers."""
+    """The run that a join command without a run id may resume: the last one, if it was joined through one of the same
+    peers. They may be in another run by now, so it is resumed only if none of them answers."""
     if not config.ticket and not config.run_id:
         with contextlib.suppress(SwarmError):
             run = saved_run(home)
@@ -71,7 +71,7 @@ def run_joined_before(config: PeerConfig, home: Home) -> RunConfig | None:
 
 
 def check_has_base(run: RunConfig, base: str | None) -> None:
-    """Raises ConfigError where a `base` folder is given to a run that has no frozen base model, or is no folder."""
+    """Raise ConfigError where a `base` folder is given to a run that has no frozen base model, or is no folder."""
     if base is not None and run.model.lora is None:
         raise ConfigError(
             "--base does not apply to this run", why="it trains all weights, and has no frozen base", do="leave it out"
@@ -116,7 +116,7 @@ def is_unchanged(model: str, store: RunStore) -> bool:
 
 
 def folder_stamp(model: str) -> bytes:
-    """Changes when the weights in a model's folder do."""
+    """A stamp that changes when the weights in a model's folder do."""
     stats = {file.name: file.stat() for file in Path(model).expanduser().glob("*.safetensors") if file.exists()}
     return json.dumps({name: [stat.st_size, stat.st_mtime_ns] for name, stat in sorted(stats.items())}).encode()
 
@@ -190,7 +190,8 @@ def choose_files(run: RunConfig, store: RunStore, config: PeerConfig, *, is_resu
 
 
 def noted_files(run: RunConfig, store: RunStore) -> LocalFiles | None:
-    """The same from the run's `store` alone; None: nothing is written there, and the run shares no text."""
+    """The files that a run may read, as its `store` records them. None if nothing is written there, and the run shares
+    no text."""
     local = None
     if noted := store.data.read_path():
         columns = store.data_columns.read_dict() or {}

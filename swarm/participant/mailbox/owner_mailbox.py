@@ -35,7 +35,7 @@ class OwnerMailbox:
     @classmethod
     @contextlib.contextmanager
     def open(cls, home: Home, run: RunConfig, say: Callable[[str], None]) -> Iterator[OwnerMailbox | None]:
-        """Yields None if the run cannot have a mailbox."""
+        """Connect the owner's command to the run's mailbox. Yields None if the run cannot have a mailbox."""
 
         def emit(event: Event) -> None:
             if isinstance(event, Warning | Check):

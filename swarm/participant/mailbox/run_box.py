@@ -55,7 +55,8 @@ class RunBox(RemoteFiles):
         return not self._members.admit(self.snapshot.signer, self.snapshot.ticket)
 
     async def download(self, files: Mapping[Path, SealedFile]) -> None:
-        """Each file appears at its path once it is complete, and its reader verifies it. Also raises DiskFull."""
+        """Download files from the mailbox. Each file appears at its path once it is complete, and its reader verifies
+        it. Also raises DiskFull."""
         if not files:
             return
         num_bytes = sum(file.size for file in files.values())

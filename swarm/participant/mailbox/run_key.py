@@ -17,12 +17,13 @@ _NO_KEY = bytes(RUN_KEY_BYTES)
 
 
 def can_use_mailbox(run: RunConfig) -> bool:
-    """In an open run anybody could replace the state that the others continue from."""
+    """Whether the run can have a mailbox. In an open run anybody could replace the state that the others continue
+    from."""
     return run.is_private and run.invitations_have_key
 
 
 def load_run_key(store: RunStore, keypair: Keypair, *, owner: str | None) -> bytes | None:
-    """None if this peer has none."""
+    """The key of the run's mailbox, or None if this peer has none."""
     if keypair.peer_id == owner:  # Ed25519 signatures are deterministic, and this one is never sent
         return hashlib.sha256(keypair.sign(b"swarm mailbox key\0" + store.run_id.encode())).digest()[:RUN_KEY_BYTES]
     key = store.mailbox_key.read(bytes)

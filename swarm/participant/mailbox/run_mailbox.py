@@ -58,10 +58,11 @@ log = logging.getLogger(__name__)
 
 
 class RunMailbox:
-    """Coroutines run on the network's event loop. Failures are warnings, unless a method says otherwise."""
+    """Coroutines run on the network's event loop. Failures are warnings, unless a method says otherwise.
+
+    `store`: of the run, whose membership rules `network` must have."""
 
     def __init__(self, network: Network, store: RunStore, emit: Callable[[Event], None]) -> None:
-        """`store`: of the run, whose membership rules `network` must have."""
         self._network = network
         self._store = store
         self._emit = emit
@@ -291,7 +292,7 @@ class RunMailbox:
     # -- deposit ----------------------------------------------------------------------------------------------------
 
     async def deposit_base(self, run: RunConfig) -> bool:
-        """At the owner, upload the next part of a model from a folder. Returns whether there was one."""
+        """Upload the next part of a model from a folder, if this peer is the owner's. Returns whether there was one."""
         async with self._busy:
             if self._network.peer_id != self._network.membership.owner or time.monotonic() < self._base_retry_at:
                 return False

@@ -55,7 +55,8 @@ class StateProgress(Strict):
         return self.rollback, self.tokens
 
     def is_ahead_of(self, other: StateProgress | None) -> bool:
-        """A history without the owner's last rollback has training that was discarded, however long it is."""
+        """Whether this state is further than another. A history without the owner's last rollback has training that was
+        discarded, however long it is."""
         return other is None or self.rank > other.rank
 
 
@@ -74,7 +75,7 @@ class RunSnapshot(Strict):
         return decode(self.ticket)[0].holder
 
     def run(self, run_id: str) -> RunConfig:
-        """Raises ConfigError if the config is not that of this run."""
+        """Read the run config of the snapshot. Raises ConfigError if the config is not that of this run."""
         return run_from_json(self.config.encode(), run_id=run_id)
 
     def group(self, name: str) -> dict[str, SealedFile]:
@@ -87,7 +88,8 @@ class RunSnapshot(Strict):
 
     @classmethod
     def unseal(cls, sealed: bytes, cipher: RunCipher, members: Membership) -> RunSnapshot:
-        """Raises BadMessage unless a current member has signed it, and it belongs to this run."""
+        """Decrypt and verify a snapshot. Raises BadMessage unless a current member has signed it, and it belongs to
+        this run."""
         content = cipher.unseal(sealed)
         signature, document = content[:_SIGNATURE_BYTES], content[_SIGNATURE_BYTES:]
         try:

@@ -16,7 +16,7 @@ BUSY_LINE_ADVICE = "An upload, such as a backup, may be filling the line"
 
 
 class LateMemberWarning:
-    """Use it on the network's event loop."""
+    """Tells the user whose connection delays the rounds. Use it on the network's event loop."""
 
     def __init__(self) -> None:
         self._shown = ""

@@ -13,13 +13,13 @@ lazy from swarm.model.skeleton import skeleton_from_config
 
 
 def describe_model(run: RunConfig, parameters: int) -> str:
-    """Such as `llama, 124M parameters`, for other people."""
+    """Describe the model for other people, as in `llama, 124M parameters`."""
     name = printable(model_name(without_folders(run)))
     return f"{name}, {format_count(parameters)} parameters" if parameters else name
 
 
 def stored_parameters(store: RunStore) -> int:
-    """0 if the size is unknown."""
+    """The stored number of the model's parameters, or 0 if it is unknown."""
     return store.parameters.read(int) or 0
 
 

@@ -45,10 +45,11 @@ class ReportedPeer(Protocol):
 
 
 class ProgressReporter:
-    """Creates the events for each second. Each change is reported once."""
+    """Creates the events for each second. Each change is reported once.
+
+    `chosen_span`: the value of --fragments, which keeps a peer from moving to missing layers."""
 
     def __init__(self, chosen_span: tuple[int, int] | None = None) -> None:
-        """`chosen_span`: the value of --fragments, which keeps a peer from moving to missing layers."""
         self._chosen_span = chosen_span
         self.was_idle = False
         """Whether the `no_work_warning` is shown"""
@@ -63,7 +64,8 @@ class ProgressReporter:
         self._traffic = DailyTraffic()
 
     def events(self, peer: ReportedPeer, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
-        """`own` and `others`: the statuses of the peer and of the other live peers."""
+        """Yield the events that describe the peer's state now. `own` and `others`: the statuses of the peer and of the
+        other live peers."""
         run = peer.run
         trainer = peer.trainer
         averager = peer.averager
@@ -189,15 +191,17 @@ def describe_phase(run: RunConfig, tokens: int) -> str:
 class DataParallelTraffic:
     """What a peer would have sent by now if all peers averaged their gradients at each inner step: in bf16 by ring
     all-reduce, which sends the fewest bytes. Only a peer with the whole model has this figure: the microbatches of one
-    with a part travel between peers, however gradients are averaged."""
+    with a part travel between peers, however gradients are averaged.
+
+    `num_values`: trained parameters; `tokens_per_step`: of one peer's inner step."""
 
     def __init__(self, num_values: int, tokens_per_step: int) -> None:
-        """`num_values`: trained parameters; `tokens_per_step`: of one peer's inner step."""
         self._step_bytes, self._tokens_per_step = 2 * GRADIENT_VALUE_BYTES * num_values, tokens_per_step
         self._tokens, self._bytes = 0, 0.0
 
     def bytes_by(self, tokens: int, peers: int) -> int:
-        """`tokens`: trained by this peer so far; `peers`: how many there are now."""
+        """The bytes that data parallelism would have sent so far. `tokens`: trained by this peer so far; `peers`: how
+        many there are now."""
         steps, self._tokens = (tokens - self._tokens) / self._tokens_per_step, tokens
         self._bytes += steps * self._step_bytes * (peers - 1) / peers
         return round(self._bytes)
@@ -206,7 +210,8 @@ class DataParallelTraffic:
 def progress_event(
     peer: ReportedPeer, others: Collection[Status], data_parallel: DataParallelTraffic | None
 ) -> Progress | None:
-    """None until a loss is known. A peer that reads no data reports the mean loss of the others."""
+    """Build the peer's `Progress` event. None until a loss is known. A peer that reads no data reports the mean loss of
+    the others."""
     trainer = peer.trainer
     averager = peer.averager
     view = peer.run_view

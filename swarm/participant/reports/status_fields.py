@@ -7,7 +7,7 @@ from swarm.averaging.run_view import RunView
 
 
 def state_fields(view: RunView) -> dict[str, Any]:
-    """Those of every peer that has weights."""
+    """The status fields of every peer that has weights."""
     context = view.context
     return {
         "tips": view.tips(),
@@ -21,7 +21,7 @@ def state_fields(view: RunView) -> dict[str, Any]:
 
 
 def round_fields(averager: Averager) -> dict[str, Any]:
-    """Those of a peer that takes part in rounds."""
+    """The status fields of a peer that takes part in rounds."""
     spares = averager.spares if averager.is_serving else None
     return {
         "spares": spares.announced() if spares else [],

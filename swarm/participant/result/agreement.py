@@ -57,7 +57,8 @@ class Agreement:
 
     @property
     def owner_lacks_result(self) -> bool:
-        """Also true at the owner itself while it lacks fragments. A run without an owner waits for nobody."""
+        """Whether the owner lacks the result, which is also true at the owner itself while it lacks fragments. A run
+        without an owner waits for nobody."""
         if self.is_owner:
             return bool(self.missing_fragments)
         return self.owner is not None and not (self.result.signature or self.owner_has_weights)

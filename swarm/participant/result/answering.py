@@ -48,7 +48,8 @@ def compute_for_answers(plan: HoldingPlan, tensors: HeldTensors, device: torch.d
 
 
 class Answerer:
-    """Its request handlers replace those of the peer's training. Do not call its methods on the network's thread."""
+    """Answers questions with the result of a complete run. Its request handlers replace those of the peer's training.
+    Do not call its methods on the network's thread."""
 
     def __init__(self, run: RunConfig, compute: StageCompute, network: Network) -> None:
         self._compute = compute

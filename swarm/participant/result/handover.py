@@ -42,7 +42,10 @@ def resumable_result(run: RunConfig, store: RunStore) -> RunResult | None:
 
 
 class Handover:
-    """Its methods block, so do not call them on the network's thread."""
+    """Exchanges the result of a complete run with other peers. Its methods block, so do not call them on the network's
+    thread.
+
+    `store` is that of the run, and `wants_all` is as in `Agreement`."""
 
     server: ResultServer
 
@@ -57,7 +60,6 @@ class Handover:
         *,
         wants_all: bool,
     ) -> None:
-        """`store` is that of the run, and `wants_all` is as in `Agreement`."""
         self.result = result
         self._context = context
         self._run = context.run
@@ -134,7 +136,7 @@ class Handover:
         self._look_at_owner()
 
     def answer_with(self, answerer: Answerer) -> None:
-        """From now on, `wait` answers questions to the model."""
+        """Let `wait` answer questions to the model from now on."""
         self.answerer = answerer
         self._load_answerer()
 

@@ -17,7 +17,7 @@ RECENT_SHARE = 0.85
 
 
 def propose_result(run: RunConfig, store: RunStore, states: Sequence[GlobalState], *, amendment: int) -> RunResult:
-    """`states`: the final ones that this peer holds."""
+    """This peer's proposal for the result. `states`: the final ones that this peer holds."""
     held = {state.fragment: Tip(version=state.version, digest=state.digest, tokens=state.tokens) for state in states}
     earlier = load_result(store, run, even_obsolete=True)
     if earlier is not None and held and held.items() <= dict(enumerate(earlier.final)).items():

@@ -46,10 +46,11 @@ class _ServedStates(SpareCopies):
 
 
 class ResultServer:
-    """A `RunView`. Its request handlers replace those of an earlier averager."""
+    """A `RunView`. Its request handlers replace those of an earlier averager.
+
+    On the network's event loop."""
 
     def __init__(self, context: Context, final: Checkpoint, best: Sequence[GlobalState]) -> None:
-        """On the network's event loop."""
         self.context = context
         self.duty: Duty = "training"
         """As in the peer's status"""
@@ -97,7 +98,8 @@ class ResultServer:
         return [0] * len(self.tips())
 
     def abstains(self) -> list[int]:
-        """After an early stop, or its votes would take a friend who has trained further back to its versions (F5)."""
+        """The fragments in which this peer abstains: those that an early stop has cut short. Its votes would otherwise
+        take a friend who has trained further back to its versions (F5)."""
         return [state.fragment for state in self._final if state.tokens < self.total_tokens()]
 
     def changes(self) -> Changes:

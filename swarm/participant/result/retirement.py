@@ -22,7 +22,9 @@ from swarm.train.storage.result_file import RunResult
 
 
 class Retirement:
-    """Creates the `Handover` of a peer, whose server then replaces the peer's averager."""
+    """Creates the `Handover` of a peer, whose server then replaces the peer's averager.
+
+    `fragments` is as in `StoredWeights`, and `spare_disk` as in `PeerConfig`."""
 
     def __init__(
         self,
@@ -32,7 +34,6 @@ class Retirement:
         fragments: Sequence[FragmentSpec],
         spare_disk: int | None,
     ) -> None:
-        """`fragments` is as in `StoredWeights`, and `spare_disk` as in `PeerConfig`."""
         self._run = run
         self._store = store
         self._network = network

@@ -37,10 +37,11 @@ Download = Callable[[StateShape, str, InFile], GlobalState]
 
 
 class StoredWeights:
-    """The states that it returns are mapped from their files, or read by range if the model is large."""
+    """The states that it returns are mapped from their files, or read by range if the model is large.
+
+    A training script passes its `fragments`, which the run does not describe."""
 
     def __init__(self, run: RunConfig, store: RunStore, fragments: Sequence[FragmentSpec] = ()) -> None:
-        """A training script passes its `fragments`, which the run does not describe."""
         self._run = run
         self._store = store
         self._num_buffers = outer_step.num_buffers(run)
@@ -57,7 +58,7 @@ class StoredWeights:
         return self.model_bytes >= LARGE_BYTES
 
     def find(self, tips: Sequence[Tip | None]) -> Checkpoint:
-        """Those states with these tips that are in any checkpoint, and undamaged."""
+        """Find the states with these tips that are in any checkpoint, and undamaged."""
         reader = StateReader(self._numels, self._num_buffers)
         states = []
         commits = {}

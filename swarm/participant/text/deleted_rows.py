@@ -63,23 +63,26 @@ _VERDICTS = TypeAdapter(dict[str, _Verdict])
 
 
 class DeletedRows:
-    """Its methods read files, so they should not run on an event loop."""
+    """Withholds a shared text from whose files rows were deleted. Its methods read files, so they should not run on an
+    event loop.
+
+    `files`: those that the shared text was made of, if this machine has had them."""
 
     def __init__(self, run: RunConfig, store: RunStore, files: LocalFiles | None, keypair: Keypair) -> None:
-        """`files`: those that the shared text was made of, if this machine has had them."""
         self._run, self._store, self._files, self._keypair = run, store, files, keypair
         self._verdicts = store.deleted_rows.read(_VERDICTS.validate_json) or {}
         self._is_withheld, self._due_at = False, 0.0
 
     @classmethod
     def of(cls, run: RunConfig, store: RunStore, files: LocalFiles | None, keypair: Keypair) -> DeletedRows | None:
-        """None unless this machine has shared files. `files`: those that the run may read."""
+        """Create the watcher, or return None unless this machine has shared files. `files`: those that the run may
+        read."""
         if isinstance(files, SharedFiles) and is_text_origin(store):
             return cls(run, store, files.local, keypair)
         return None
 
     def withhold_if_due(self) -> bool:
-        """`withhold_if_any`, or its last result if that is recent."""
+        """Call `withhold_if_any`, or return its last result if that is recent."""
         if (began := time.monotonic()) >= self._due_at:
             self._is_withheld = self.withhold_if_any()
             self._due_at = began + min(LONGEST_PAUSE_S, (time.monotonic() - began) / SCAN_TIME_SHARE)
@@ -166,7 +169,7 @@ class DeletedRows:
 
 
 def is_text_withheld(store: RunStore) -> bool:
-    """By the newest amendment that this peer has stored. Raises HomeError."""
+    """Whether the shared text is withheld, by the newest amendment that this peer has stored. Raises HomeError."""
     amendment = load_amendment(store)
     return amendment is not None and amendment.changes.withholds_text
 

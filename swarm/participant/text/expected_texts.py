@@ -17,7 +17,8 @@ _INVITED = TypeAdapter(dict[str, tuple[str, float]])
 
 
 def expect_text(store: RunStore, ticket_id: str, name: str, until: float) -> None:
-    """`name` may be empty. The invitation is valid even if it cannot be recorded."""
+    """Record that an invited person may bring a text. `name` may be empty. The invitation is valid even if it cannot be
+    recorded."""
     with contextlib.suppress(HomeError):
         store.invited.write(_INVITED.dump_json({**_unexpired(store), ticket_id: (name, until)}))
 

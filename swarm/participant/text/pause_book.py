@@ -17,7 +17,7 @@ from swarm.network.wire.records import MAX_PAUSE_END, MAX_PAUSE_NUMBER, MAX_PAUS
 
 
 class PauseBook:
-    """Thread-safe."""
+    """The pauses that peers have announced. Thread-safe."""
 
     def __init__(self, store: RunStore) -> None:
         self._file = store.pauses

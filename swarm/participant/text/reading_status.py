@@ -6,7 +6,7 @@ from swarm.network.wire.records import MAX_TEXT_READINGS, TextReading, TextStatu
 
 
 def text_status(reports: ReadingReports, *, chunks: int) -> TextStatus:
-    """If there are too many reports, the last ones are kept."""
+    """The part of a status that says what this peer has read. If there are too many reports, the last ones are kept."""
     readings = {
         key: TextReading(read=[list(slots) for slots in report.read], claim=list(report.claim))
         for key, report in list(reports.items())[-MAX_TEXT_READINGS:]

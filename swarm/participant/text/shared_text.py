@@ -49,7 +49,8 @@ WATCH_S = 1.0
 
 
 class SharedText:
-    """`join`, `follow_additions`, `open_stream`, `start`, and at the end `close`."""
+    """A peer's part in a run's shared text. Call `join`, `follow_additions`, `open_stream` and `start` in this order,
+    and at the end `close`."""
 
     def __init__(
         self,
@@ -126,7 +127,7 @@ class SharedText:
                     yield from shard.samples()
 
     def follow_additions(self, averager: Averager) -> None:
-        """From now on, fetch and read what the run's amendments add."""
+        """Fetch and read what the run's amendments add from now on."""
         assert self._store is not None
         follower = AdditionFollower(self._store, self._fetcher, averager, stream=lambda: self._stream, emit=self._emit)
         self._following = self._network.submit(follower.run_forever())
@@ -141,7 +142,7 @@ class SharedText:
         division: Division | None = None,
         longest_row: int = 0,
     ) -> SharedStream:
-        """The arguments are those of `open_text`. Raises ConfigError."""
+        """Open the stream of batches. The arguments are those of `open_text`. Raises ConfigError."""
         assert self._store is not None
         self._stream = open_shared_stream(
             self._run,
@@ -180,7 +181,7 @@ class SharedText:
         return self._store.num_present if self._store is not None else 0
 
     def report_progress(self) -> None:
-        """Once a second while the peer trains: say when all text is here, or when no more of it comes."""
+        """Say when all text is here, or when no more of it comes. Call it once a second while the peer trains."""
         store, fetching = self._store, self._fetching
         if store is None or fetching is None or self._fetcher.limit_bytes < self._max_bytes:
             return
@@ -200,7 +201,7 @@ class SharedText:
             self._emit(Warning(text if is_stalled else "the shared text is arriving again", TEXT_TOPIC, not is_stalled))
 
     def warn_before_leaving(self) -> None:
-        """If this peer takes the only complete copy with it."""
+        """Warn if this peer takes the only complete copy with it."""
         store, alive = self._store, self._network.directory.alive().values()
         is_needed = any(status.text is not None and not status.leaving for status in alive)
         if store is not None and store.is_complete and is_needed and not self._others_have_all(store):

@@ -28,10 +28,11 @@ CHECKED_CHUNKS = 2
 
 
 class TextAddition:
-    """A context manager: `read`, `plan`, `publish`. Until `publish`, the chunks are in a folder that no peer serves."""
+    """A context manager: `read`, `plan`, `publish`. Until `publish`, the chunks are in a folder that no peer serves.
+
+    `added_digest`: of what was added before. Raises ConfigError."""
 
     def __init__(self, run: RunConfig, run_store: RunStore, *, source: str | None, added_digest: str) -> None:
-        """`added_digest`: of what was added before. Raises ConfigError."""
         if not run.text_digest:
             raise ConfigError(
                 f"{run.run_id} does not share its text",
@@ -92,8 +93,8 @@ class TextAddition:
         base: str | None,
         warn: Callable[[str], None],
     ) -> AdditionPlan:
-        """See `plan_addition`. Rows are made of the new text here, because text that gives none would stop every peer.
-        `base`: see `load_tokenizer`. Raises ConfigError."""
+        """Plan how the run grows, with `plan_addition`. Rows are made of the new text here, because text that gives
+        none would stop every peer. `base`: see `load_tokenizer`. Raises ConfigError."""
         run, store, text = self._run, self._store, self._found.text
         assert text is not None
         part = AddedPart(source=self._source, text=text)

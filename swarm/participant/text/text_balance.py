@@ -50,7 +50,10 @@ class OwnText(Protocol):
 
 
 class TextBalance:
-    """It polls on the network's event loop. Any thread may call the other public methods."""
+    """Keeps the reading of the members' texts in proportion. It polls on the network's event loop. Any thread may call
+    the other public methods.
+
+    At the owner, the run goes on without a member who has been gone for `finish_after_s`."""
 
     def __init__(
         self,
@@ -64,7 +67,6 @@ class TextBalance:
         show_wait: Callable[[Activity | None], None] = lambda activity: None,
         finish_after_s: float = math.inf,
     ) -> None:
-        """At the owner, the run goes on without a member who has been gone for `finish_after_s`."""
         context = averager.context
         assert context.run.access is not None
         self._averager = averager
@@ -98,17 +100,17 @@ class TextBalance:
         context.lacks_text = self._lacks_text
 
     def pace(self) -> TextPace:
-        """For the status of a peer that holds fragment 0."""
+        """The pace of this peer's text, for the status of a peer that holds fragment 0."""
         return self._pacer.report().model_copy(update={"own": self._own.declared, "new_tokens": self._new_tokens})
 
     def presence(self, *, is_unreadable: bool) -> TextPresence:
-        """For the status of any peer."""
+        """The known pauses and the state of this peer's text, for its status."""
         self._book.announce(self._me, self._paused_until)  # this also ends the pause of an earlier process
         finishes = self._finish_after_s < math.inf
         return TextPresence(pauses=self._book.pauses, is_unreadable=is_unreadable, finishes_without_absent=finishes)
 
     def announce_pause(self, until: float) -> None:
-        """Call it before leaving. `until` is as in `PauseBook.announce`."""
+        """Announce a pause, before leaving. `until` is as in `PauseBook.announce`."""
         self._paused_until = until
 
     def overdue(self, timeout_s: float) -> SwarmError | None:
@@ -133,7 +135,7 @@ class TextBalance:
             self._context.emit(Warning(f"the run needs your text, so the others wait until {end}"))
 
     def diagnostics(self) -> dict[str, Any]:
-        """For the commands that show the texts, or that would make the others wait."""
+        """The states of the texts, for the commands that show the texts, or that would make the others wait."""
         texts = [
             {"name": view.text.label, "id": view.text.holder, "state": text_messages.describe_state(view)}
             for view in self.views

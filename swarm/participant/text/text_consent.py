@@ -44,7 +44,8 @@ def _named_data(store: RunStore) -> bytes:
 
 
 def starter_text_needs(run: RunConfig, config: PeerConfig, earlier: RunStore | None) -> TextNeeds:
-    """Before the peer has entered the run. `earlier` is its folder, if it has one already."""
+    """What the starter's text needs, before the peer has entered the run. `earlier` is its folder, if it has one
+    already."""
     has_files = bool(file_sources(run)) and not run.share_text
     return TextNeeds(
         is_own=has_files,
@@ -55,7 +56,8 @@ def starter_text_needs(run: RunConfig, config: PeerConfig, earlier: RunStore | N
 
 
 def text_needs(run: RunConfig, store: RunStore, files: LocalFiles, peer_id: str) -> TextNeeds:
-    """After `apply_consent`, and once the peer has prepared the text that it adds to a shared one."""
+    """What this peer's text needs. Call it after `apply_consent`, and once the peer has prepared the text that it adds
+    to a shared one."""
     has_files = has_own_text(run, files)
     uses_login = store.hub_login.exists()
     missing_option = "" if files.problem() is None else "--data FOLDER"
@@ -71,8 +73,8 @@ def text_needs(run: RunConfig, store: RunStore, files: LocalFiles, peer_id: str)
 
 
 def check_login_allowed(run: RunConfig, store: RunStore | None) -> None:
-    """Raises NeedsConsent if the run reads a data set that needs the user's login, and NetworkError while the hub
-    cannot say. Reading it anonymously is not enough, because the libraries fall back on the user's cache."""
+    """Raise NeedsConsent if the run reads a data set that needs the user's login, and NetworkError while the hub cannot
+    say. Reading it anonymously is not enough, because the libraries fall back on the user's cache."""
     if (store is not None and store.hub_login.exists()) or (closed := _closed_data_set(run, store)) is None:
         return
     name, answer = closed

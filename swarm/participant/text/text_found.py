@@ -13,7 +13,7 @@ from swarm.units import printable
 
 
 def check_text_found(run: RunConfig, files: LocalFiles) -> None:
-    """Raises ConfigError where files that the run reads may not be read, are not here, or hold something else."""
+    """Raise ConfigError where files that the run reads may not be read, are not here, or hold something else."""
     if isinstance(files, SharedFiles):
         return
     problem = files.problem()

@@ -15,7 +15,7 @@ from swarm.train.storage.amendment_file import amendment_lock, load_amendment, n
 
 
 class TextLister:
-    """On the network's event loop."""
+    """Keeps the owner's list of the members' texts current. It runs on the network's event loop."""
 
     def __init__(self, view: RunView, store: RunStore, is_removed: Callable[[str], bool]) -> None:
         self._view = view

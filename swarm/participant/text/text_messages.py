@@ -47,7 +47,7 @@ def describe_state(view: TextView) -> str:
 
 
 def describe_people(views: Sequence[TextView]) -> str:
-    """Such as "ada (paused until 22:00), bo"."""
+    """List the people of these texts, as in "ada (paused until 22:00), bo"."""
     return ", ".join(
         printable(view.text.label) + (f" ({describe_state(view)})" if view.state is TextState.PAUSED else "")
         for view in views

@@ -26,12 +26,13 @@ TextStamps = Mapping[str, str]
 
 
 class TextWatch:
-    """Compares a run's files with those that are trained on."""
+    """Compares a run's files with those that are trained on.
+
+    `is_shared`: the files are those that the run's shared text was made of."""
 
     def __init__(
         self, run: RunConfig, store: RunStore, files: LocalFiles, emit: Callable[[Event], None], *, is_shared: bool
     ) -> None:
-        """`is_shared`: the files are those that the run's shared text was made of."""
         self._run = run
         self._store = store
         self._files = files
@@ -42,7 +43,8 @@ class TextWatch:
         self._due_at = 0.0
 
     def begin(self, *, is_complete: bool) -> None:
-        """When the peer has opened its text. `is_complete`: the run is, so nothing will be trained."""
+        """Record the state of the files, once the peer has opened its text. `is_complete`: the run is, so nothing will
+        be trained."""
         self._due_at = time.monotonic() + RESCAN_S
         now, before = self._scan(), noted_stamps(self._store)
         self._used = before if self._is_shared or is_complete else now
@@ -65,7 +67,8 @@ class TextWatch:
         return is_due
 
     def poll(self) -> None:
-        """While the peer trains. Lists the files, so it should not run on an event loop."""
+        """Warn if the files have changed, while the peer trains. Lists the files, so it should not run on an event
+        loop."""
         began, now = time.monotonic(), self._scan()
         self._due_at = time.monotonic() + max(RESCAN_S, (time.monotonic() - began) / RESCAN_TIME_SHARE)
         if now is not None and self._used is not None:
@@ -114,7 +117,7 @@ class PassCounter:
         self._tokens, self._warn_at = 0, MANY_PASSES
 
     def count(self, tokens: int) -> None:
-        """After each step on this peer's own text."""
+        """Count a step on this peer's own text, and warn of too many passes over it."""
         self._tokens += tokens
         passes = self._tokens // self._text_tokens
         if passes >= self._warn_at:
@@ -140,12 +143,12 @@ def text_stamps(run: RunConfig, files: LocalFiles) -> dict[str, str]:
 
 
 def note_stamps(store: RunStore, stamps: TextStamps) -> None:
-    """Raises HomeError."""
+    """Store the stamps of the text's files. Raises HomeError."""
     store.text_files.write(json.dumps(stamps))
 
 
 def note_added_stamps(store: RunStore, stamps: Iterable[str]) -> None:
-    """Raises HomeError."""
+    """Store the stamps of files that were added to the shared text. Raises HomeError."""
     store.added_files.write(json.dumps(sorted({*added_stamps(store), *stamps})))
 
 
@@ -154,7 +157,7 @@ def added_stamps(store: RunStore) -> set[str]:
 
 
 def describe_changes(before: TextStamps, now: TextStamps) -> str:
-    """Such as "added c.md; edited a.md, b.md"; empty if there are none."""
+    """Describe the changes, as in "added c.md; edited a.md, b.md"; empty if there are none."""
     edited = [name for name in now if before.get(name, now[name]) != now[name]]
     added, removed = sorted(now.keys() - before.keys()), sorted(before.keys() - now.keys())
     parts = []

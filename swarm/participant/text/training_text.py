@@ -82,7 +82,8 @@ def open_shared_stream(
     division: Division | None = None,
     longest_row: int = 0,
 ) -> SharedStream:
-    """The same for a run with shared text, whose chunks are in `store`. `own` and `others`: as in `SharedStream`."""
+    """Open the stream of a run with shared text, whose chunks are in `store`. `own` and `others`: as in
+    `SharedStream`."""
     rows = vocabulary_of(run)
     tokenizer = load_tokenizer(run, rows=rows, base=base)
     unshared = open_mixture(
@@ -116,7 +117,7 @@ def open_shared_stream(
 
 
 def vocabulary_of(run: RunConfig) -> int:
-    """Raises ConfigError for a model that cannot be trained."""
+    """The size of the vocabulary of the run's model. Raises ConfigError for a model that cannot be trained."""
     check_model(run)
     return int(architecture(run).get_text_config().vocab_size)
 
@@ -152,8 +153,9 @@ class CountedText:
 
 
 class LazyText:
-    """Only a peer that serves the first fragment draws text. Others are sent microbatches, and need none of the seconds
-    and the memory that opening takes, but they may come to serve the first fragment later."""
+    """Opens a peer's text on first use. Only a peer that serves the first fragment draws text. Others are sent
+    microbatches, and need none of the seconds and the memory that opening takes, but they may come to serve the first
+    fragment later."""
 
     def __init__(self, open_stream: Callable[[], TextStream]) -> None:
         self._open_stream = open_stream
@@ -166,7 +168,7 @@ class LazyText:
         return self._stream
 
     async def open_async(self) -> TextStream:
-        """The same from an event loop, which does not wait."""
+        """Open the text without blocking the event loop."""
         return self._stream if self._stream is not None else await asyncio.to_thread(self.open)
 
     def position(self) -> dict[str, Any]:

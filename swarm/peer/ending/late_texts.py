@@ -33,7 +33,8 @@ class TextHolder(ResultHolder, Protocol):
 
 
 class LateTexts:
-    """Use it on the main thread of a peer whose run is complete."""
+    """Continues a complete run for the texts of latecomers. Use it on the main thread of a peer whose run is
+    complete."""
 
     def __init__(self, participant: TextHolder, home: Home, bus: Bus, *, stays: bool) -> None:
         self._home = home

@@ -69,7 +69,9 @@ def announcing(peer: StateHolder, home: Home, config: PeerConfig, emit: Callable
 
 
 class Announcer:
-    """On the network's event loop."""
+    """Announces the owner's run to the group. It runs on the network's event loop.
+
+    `is_offered`: whether members are invited to this run. Removals apply in either case."""
 
     def __init__(
         self,
@@ -81,7 +83,6 @@ class Announcer:
         *,
         is_offered: bool = True,
     ) -> None:
-        """`is_offered`: whether members are invited to this run. Removals apply in either case."""
         self._network, self._home, self._run, self._join_maddrs, self._emit = network, home, run, join_maddrs, emit
         self._is_offered, self._group = is_offered, OwnedGroup(home.path)
         self._board = Board(only_owner=network.peer_id)
@@ -110,7 +111,7 @@ class Announcer:
             await asyncio.sleep(ANNOUNCE_S)
 
     async def update(self) -> None:
-        """Raises SwarmError."""
+        """Apply removals, and post the current letters. Raises SwarmError."""
         await self._apply_removals()
         if not self._is_offered:
             return
@@ -129,7 +130,8 @@ class Announcer:
                 self._background.spawn(self._post(peer_id, maddrs))
 
     async def close(self, *, is_complete: bool) -> None:
-        """An unfinished run stays on the boards, so that members continue it while the owner is away."""
+        """Stop announcing the run. An unfinished run stays on the boards, so that members continue it while the owner
+        is away."""
         await self._background.stop()
         if is_complete and self._endpoint is not None:
             self._write_letters(has_run=False)

@@ -99,7 +99,8 @@ class Follower:
         self._poller = LetterPoller(keypair, card, following.boards, following.letter, self._on_letter)
 
     async def run(self) -> None:
-        """Raises SwarmError; NotAdmitted if the owner refuses this member."""
+        """Follow the owner, and take part in each announced run. Raises SwarmError; NotAdmitted if the owner refuses
+        this member."""
         for topic, text in describe_consent(self._following.consent, self._config).items():
             self._emit(Check(topic, text, 0.0))
         if self._relay:

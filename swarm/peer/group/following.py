@@ -60,7 +60,7 @@ class Following(Strict):
 
 
 def load_following(home: Path) -> Following | None:
-    """Raises HomeError."""
+    """Read which owner this home folder follows, if any. Raises HomeError."""
     return read_stored(home / FOLLOWING_FILE, Following, do="delete it, and follow again with your invitation")
 
 
@@ -69,7 +69,7 @@ def save_following(home: Path, following: Following) -> None:
 
 
 def check_follow_options(config: PeerConfig) -> None:
-    """Raises ConfigError for options that cannot apply to runs that do not exist yet."""
+    """Raise ConfigError for options that cannot apply to runs that do not exist yet."""
     if config.reward is not None:
         raise ConfigError(
             "--reward cannot be used when following",

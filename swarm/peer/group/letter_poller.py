@@ -22,6 +22,10 @@ dials, and keep a connection that died while the machine slept"""
 
 
 class LetterPoller:
+    """Fetches the newest letter from a group's owner.
+
+    `letter`: the newest one so far. `on_letter` gets each later one."""
+
     def __init__(
         self,
         keypair: Keypair,
@@ -30,7 +34,6 @@ class LetterPoller:
         letter: Letter | None,
         on_letter: Callable[[Letter], None],
     ) -> None:
-        """`letter`: the newest one so far. `on_letter` gets each later one."""
         self._keypair, self._card, self._on_letter = keypair, card, on_letter
         self._owner, self._number = card.verified_ticket().owner, letter.number if letter is not None else 0
         self._boards, self._nearby = boards, list[str]()
@@ -44,7 +47,8 @@ class LetterPoller:
         return time.monotonic() - self._answered_at < RECONNECT_S
 
     async def run_forever(self, folder: Path, mismatches: Mismatches, *, use_mdns: bool, relay: str = "") -> None:
-        """`folder`: for the daemon's sockets. Raises NetworkError if the daemon cannot start."""
+        """Poll the boards for letters. `folder`: for the daemon's sockets. Raises NetworkError if the daemon cannot
+        start."""
         mismatches.names = dict.fromkeys(by_peer(self._boards), "the rendezvous peer") | {self._owner: "the owner"}
         mdns = Mdns(self._on_nearby, sought={peer_secret(self._owner): self._owner})
         browsing = [asyncio.create_task(mdns.run_forever())] if use_mdns else []
@@ -75,7 +79,8 @@ class LetterPoller:
                 self.receive(sealed)
 
     def receive(self, sealed: bytes) -> None:
-        """Raises BadMessage if the owner has not written this letter."""
+        """Open a letter, and keep it if it is the newest. Raises BadMessage if the owner has not written this
+        letter."""
         letter = open_letter(sealed, self._keypair, owner=self._owner)
         is_about_other_ticket = bool(letter.refusal) and letter.ticket_digest != ticket_digest(self._card.ticket)
         if letter.number > self._number and not is_about_other_ticket:

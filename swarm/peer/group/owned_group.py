@@ -36,7 +36,8 @@ class Roster(Strict):
 
 
 def read_stored[Stored: Strict](file: Path, model: type[Stored], *, do: str) -> Stored | None:
-    """None if there is no such file. Raises HomeError, with the advice `do`, if it is damaged."""
+    """Read a JSON file as `model`. None if there is no such file. Raises HomeError, with the advice `do`, if it is
+    damaged."""
     try:
         return model.model_validate_json(file.read_bytes())
     except FileNotFoundError:
@@ -83,7 +84,8 @@ class OwnedGroup:
         return self._words(RunStore.rendezvous.path.name)
 
     def remember_rendezvous(self, maddrs: Iterable[str]) -> None:
-        """Earlier ones are kept, so that members who wait there learn of the change."""
+        """Store the addresses of rendezvous peers. Earlier ones are kept, so that members who wait there learn of the
+        change."""
         if (merged := list(dict.fromkeys([*maddrs, *self.rendezvous()]))[:6]) != self.rendezvous():
             atomic_write(self.folder / RunStore.rendezvous.path.name, "\n".join(merged).encode())
 

@@ -25,7 +25,7 @@ LATE_SHARE = 0.5
 
 
 def check_hub_id(model: str) -> None:
-    """Raises ConfigError unless friends can download a model by this name."""
+    """Raise ConfigError unless friends can download a model by this name."""
     if not re.fullmatch(r"(\w[\w.-]*/)?\w[\w.-]*", model, re.ASCII) or Path(model).exists():
         raise ConfigError(
             f"--prepare needs a model on the Hugging Face hub, not {printable(model)!r}",

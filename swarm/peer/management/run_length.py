@@ -14,7 +14,7 @@ FEWEST_DECAY_ROUNDS = 4
 
 
 def check_length(run: RunConfig, changes: Changes, length: int, *, tokens: int) -> None:
-    """Raises ConfigError if a new `length` would end the run at once. `tokens`: the run's progress."""
+    """Raise ConfigError if a new `length` would end the run at once. `tokens`: the run's progress."""
     step = run.train.step_tokens if run.loop is None else 1
     if length == total_tokens(run, changes) or (length > tokens and length >= step):
         return

@@ -43,7 +43,7 @@ def send_by_code(text: str, *, server: str, on_code: Callable[[str], None]) -> N
 
 
 def receive_by_code(code: str, *, server: str | None) -> str:
-    """Raises SwarmError."""
+    """Receive an invitation by a spoken code. Raises SwarmError."""
     if not is_spoken_code(code):
         raise ConfigError("--wormhole needs a code, such as 7-guitarist-revenge", do="for a word, leave it out")
     if server is None:

@@ -17,7 +17,8 @@ TIMEOUT_S = 10.0
 
 
 def withhold_in_stored_runs(home: Home) -> None:
-    """A new run on the corrected text does not end the earlier one, whose members and mailbox still have the rows."""
+    """Withhold the text of each stored run from which rows were deleted. A new run on the corrected text does not end
+    the earlier one, whose members and mailbox still have the rows."""
     for run in saved_runs(home.path):
         store = home.run_store(run.run_id)
         has_copies = any(file.exists() for file in (store.colleagues, store.names, store.mailbox_found))

@@ -15,7 +15,7 @@ INVITATION_FILE = "invitation.json"
 
 
 def keep_invitation(config: PeerConfig, home: Home, run_id: str | None) -> None:
-    """`run_id`: of the run that the command is for, if it names one."""
+    """Store a join command that has not worked yet. `run_id`: of the run that the command is for, if it names one."""
     kept = {"initial_peers": config.initial_peers, "ticket": config.ticket, "run_id": run_id}
     with contextlib.suppress(HomeError):  # the join reports a full disk
         atomic_write(home.path / INVITATION_FILE, json.dumps(kept, indent=1).encode())

@@ -10,8 +10,8 @@ _CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")
 
 
 def with_mdns_choice(config: PeerConfig, *, is_service: bool = False) -> PeerConfig:
-    """`auto` means on for a person's own computer: in a terminal or as a service. Scripts and containers often run on
-    shared networks, where multicast finds no friend."""
+    """Resolve `--mdns auto`. `auto` means on for a person's own computer: in a terminal or as a service. Scripts and
+    containers often run on shared networks, where multicast finds no friend."""
     if config.mdns != "auto":
         return config
     is_personal = is_service or (sys.stdout.isatty() and config.ui != "json")

@@ -14,7 +14,8 @@ lazy from swarm.participant.entry.run_folder import is_unchanged, resumed_run, r
 
 
 def meant_run(config: PeerConfig, home: Home) -> RunConfig | None:
-    """None if the command begins another run, or if only its start can tell. That start also reports any error."""
+    """The stored run that a command will resume. None if the command begins another run, or if only its start can tell.
+    That start also reports any error."""
     with contextlib.suppress(SwarmError, OSError):
         if config.new_swarm:
             return _started_before(config, home)

@@ -15,7 +15,8 @@ PEER_LISTS = ("initial_peers", "rendezvous")
 
 
 def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
-    """Raises ConfigError, whose message names the option and where its value came from."""
+    """Validate the options of a peer. Raises ConfigError, whose message names the option and where its value came
+    from."""
     for check in (_check_start_or_join, _check_values, _check_new_run, _check_network):
         check(config, _Requirement(config, sources))
 

@@ -119,7 +119,7 @@ def make_parser() -> configargparse.ArgumentParser:
 
 
 def add_option(group: Any, key: str, metavar: str = "", text: str = "", *, is_shown: bool = True) -> None:
-    """`metavar` and `text` replace those of the option's declaration."""
+    """Add an option of `PeerConfig` to a parser. `metavar` and `text` replace those of the option's declaration."""
     field = OPTIONS[key]
     default = f" (default: {field.default})" if type(field.default) in (str, int, float) else ""
     text = (text or field.help) + default if is_shown else argparse.SUPPRESS

@@ -24,7 +24,7 @@ def on_stop_signals(handler: Callable[[int, FrameType | None], object]) -> None:
 
 
 def finish_with_parent() -> None:
-    """Call it in a peer before it starts. If its parent is killed, it then finishes as after Ctrl+C (Linux only)."""
+    """Make a peer finish as after Ctrl+C if its parent is killed (Linux only). Call it in the peer before it starts."""
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
@@ -54,7 +54,7 @@ class Stop:
 
     @contextlib.contextmanager
     def at_once(self) -> Iterator[None]:
-        """Within this context the first signal raises Interrupted: joining can take minutes, and there is nothing to
+        """Let the first signal raise Interrupted within the block: joining can take minutes, and there is nothing to
         finish."""
         self._at_once = True
         try:

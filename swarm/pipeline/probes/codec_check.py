@@ -47,10 +47,11 @@ log = logging.getLogger(__name__)
 
 
 class CodecCheck:
-    """The checks of one origin. Runs on the network's event loop."""
+    """The checks of one origin. Runs on the network's event loop.
+
+    `encodings` are those that stages may choose for this model."""
 
     def __init__(self, probe: Probe, encodings: Sequence[Encoding]) -> None:
-        """`encodings` are those that stages may choose for this model."""
         self._probe = probe
         self._levels = [level for level, encoding in enumerate(LEVELS[:-1]) if encoding in encodings]
         self._tests_blocks = BLOCKS in encodings
@@ -65,7 +66,7 @@ class CodecCheck:
 
     @property
     def limits(self) -> BitLimits:
-        """Values are sent exactly until enough rows have been checked."""
+        """The fewest bits that the probes allow. Values are sent exactly until enough rows have been checked."""
         if not self._found or self._needs_more_rows():
             return EXACT_LIMITS
         return BitLimits(max(one.least_level for one in self._found), all(one.allows_blocks for one in self._found))

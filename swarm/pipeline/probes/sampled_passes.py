@@ -30,7 +30,7 @@ SAMPLED_VALUES = 2**14
 
 @dataclass(frozen=True)
 class Outcome:
-    """Of both passes through one span."""
+    """The results of both passes through one span."""
 
     inputs: torch.Tensor
     output_gradient: torch.Tensor | None
@@ -44,7 +44,7 @@ class Outcome:
         return math.isfinite(self.loss) and all(bool(one.isfinite().all()) for one in gradients)
 
     def paired_with(self, exact: Outcome) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """Each sample with the exact one. An expert that gets no token has no gradient."""
+        """Pair each sample with the exact one. An expert that gets no token has no gradient."""
         return [(self.samples.get(name, torch.zeros_like(one)), one) for name, one in exact.samples.items()]
 
 
@@ -56,7 +56,8 @@ def squares(found: Sequence[Outcome], exact: Sequence[Outcome]) -> tuple[float, 
 
 
 class SampledPasses:
-    """Use the stage in eval mode, since dropout would differ between the passes that are compared."""
+    """Computes passes whose gradients are sampled for a comparison. Use the stage in eval mode, since dropout would
+    differ between the passes that are compared."""
 
     def __init__(self, stage: Stage, spans: Sequence[range], row: Batch) -> None:
         self._stage = stage
@@ -65,7 +66,7 @@ class SampledPasses:
         self._layer_of = block_of_each(stage.model)
 
     def outputs(self, compute: SpanCompute, inputs: torch.Tensor, *, skips_last: bool = False) -> list[torch.Tensor]:
-        """`inputs`, which are the row's tokens or hidden states, and the outputs of each span."""
+        """Return `inputs`, which are the row's tokens or hidden states, and the outputs of each span."""
         values = [inputs]
         for number in range(len(self._spans) - skips_last):
             with self._span(compute, number) as span:
@@ -75,7 +76,8 @@ class SampledPasses:
     def through_all(
         self, compute: SpanCompute, inputs: torch.Tensor, gradient: torch.Tensor | None = None
     ) -> list[Outcome]:
-        """Both passes through all spans, repeated if float16 overflows. `gradient` is that of the last outputs."""
+        """Compute both passes through all spans, and repeat them if float16 overflows. `gradient` is that of the last
+        outputs."""
 
         def attempt() -> list[Outcome]:
             values = self.outputs(compute, inputs, skips_last=True)

@@ -35,7 +35,8 @@ _libraries: list[Any] = []
 
 
 def register_aten() -> None:
-    """This also replaces every kernel that the build of torch has for the real device."""
+    """Register the stand-in's kernels with torch. This also replaces every kernel that the build of torch has for the
+    real device."""
     key, library = meter.kind.upper(), _library("aten")
     emulated: dict[str, Callable[..., Any]] = {}
     if meter.kind != "mps":  # Metal has no fused backward

@@ -38,7 +38,8 @@ class StandIn:
     """file to which each process appends its counters as a line of JSON when it ends"""
 
     def environment(self, base: Mapping[str, str] = os.environ) -> dict[str, str]:
-        """`base` with the device. The first call on a machine compiles the guard, which takes seconds."""
+        """The variables `base`, with those that install the device. The first call on a machine compiles the guard,
+        which takes seconds."""
         paths = [str(_compiled(self.kind)), str(SOURCE.parents[3]), *filter(None, [base.get("PYTHONPATH")])]
         return {**base, "PYTHONPATH": os.pathsep.join(paths), VARIABLE: json.dumps(dataclasses.asdict(self))}
 

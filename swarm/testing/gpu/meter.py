@@ -57,7 +57,7 @@ class Meter:
 
     @contextmanager
     def limited(self, free_bytes: int) -> Iterator[None]:
-        """Within the block the device has only this much beyond what is allocated now."""
+        """Leave the device only this much memory beyond what is allocated now, within the block."""
         before = self.total_bytes, self.fraction
         self.total_bytes, self.fraction = self.allocated_bytes + free_bytes, 1.0
         try:
@@ -66,7 +66,8 @@ class Meter:
             self.total_bytes, self.fraction = before
 
     def allocate(self, num_bytes: int) -> int:
-        """Returns the bytes to `free` later. Raises what the real device raises when it is full."""
+        """Count an allocation. Returns the bytes to `free` later. Raises what the real device raises when it is
+        full."""
         size = -(-num_bytes // ALLOCATION_BYTES) * ALLOCATION_BYTES
         with self._allocating:
             if self.allocated_bytes + size > self.total_bytes * self.fraction:
@@ -94,8 +95,9 @@ class Meter:
 
     @contextmanager
     def launching(self) -> Iterator[None]:
-        """Around each kernel. On `mps` it raises if two threads launch at once, and, so that tests do not depend on
-        timing, whenever another thread launches while a training thread is alive."""
+        """Check the thread that launches a kernel within the block. On `mps` it raises if two threads launch at once,
+        and, so that tests do not depend on timing, whenever another thread launches while a training thread is
+        alive."""
         if self.kind != "mps":
             yield
             return

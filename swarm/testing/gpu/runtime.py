@@ -50,7 +50,7 @@ class _Generator(torch.Generator):
 
 
 def install(settings: StandIn) -> None:
-    """Called once, directly after torch is imported."""
+    """Install the stand-in device. It is called once, directly after torch is imported."""
     meter.kind, meter.capability, meter.total_bytes = settings.kind, settings.capability, settings.memory_bytes
     kernels.register_aten()
     if settings.kind != "mps":

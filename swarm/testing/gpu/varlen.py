@@ -21,7 +21,7 @@ def forward(
     return_debug_mask: bool,
     **options: Any,
 ) -> tuple[Tensor, ...]:
-    """`aten._flash_attention_forward`, for operands [tokens, heads, size]."""
+    """Emulate `aten._flash_attention_forward`, for operands [tokens, heads, size]."""
     if query.itemsize != 2 or not query.dtype == key.dtype == value.dtype:
         raise RuntimeError("FlashAttention only support fp16 and bf16 data type")
     if starts.dtype != torch.int32 or starts[-1] != len(query) or starts.diff().max() > longest:
@@ -33,7 +33,7 @@ def forward(
 
 
 def backward(*args: Any, **options: Any) -> tuple[Tensor, ...]:
-    """`aten._flash_attention_backward`."""
+    """Emulate `aten._flash_attention_backward`."""
     *operands, log_sums, starts = args[:7]
     is_causal = args[11]
     kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward

@@ -30,10 +30,11 @@ DISK_RESERVE_BYTES = 5_000_000_000
 
 
 class BaseCache:
-    """The cached bases of one home folder."""
+    """The cached bases of one home folder.
+
+    `writable`: only for the peer that holds the home folder's lock. `say` gets messages for the user."""
 
     def __init__(self, home: Path, *, writable: bool = True, say: Callable[[str], None] = lambda text: None) -> None:
-        """`writable`: only for the peer that holds the home folder's lock. `say` gets messages for the user."""
         self._home = home.expanduser()
         self.folder, self._writable, self.say = self._home / caches.BASES, writable, say
         self._in_use: set[str] = set()

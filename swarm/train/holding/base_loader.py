@@ -38,7 +38,10 @@ Tensors = dict[str, torch.Tensor]
 
 
 class BaseLoader:
-    """Loads consecutive fragments once."""
+    """Loads consecutive fragments once.
+
+    `weights_from`: the folder of the model, or that of what peers have sent. `streamed_layers`: this many stay in main
+    memory (base_placement.py)."""
 
     def __init__(
         self,
@@ -50,8 +53,6 @@ class BaseLoader:
         cache: BaseCache | None,
         streamed_layers: int = 0,
     ) -> None:
-        """`weights_from`: the folder of the model, or that of what peers have sent. `streamed_layers`: this many
-        stay in main memory (base_placement.py)."""
         assert run.model.lora is not None
         self._run, self._device = run, device
         self._received = Path(weights_from) if weights_from is not None and is_received(weights_from) else None
@@ -69,7 +70,7 @@ class BaseLoader:
         """Digests of the loaded fragments"""
 
     def load(self, fragments: Sequence[FragmentSpec]) -> Stage:
-        """Their stage, with the frozen tensors on the device and the adapters on the CPU.
+        """Build the stage of these fragments, with the frozen tensors on the device and the adapters on the CPU.
 
         Raises ConfigError for another base than the run's, StateError for a damaged file from peers, and the errors of
         `build_stage`."""

@@ -54,8 +54,8 @@ class BaseSizes:
         return _streamed_bytes(blocks, self.lm_head_bytes if layers > len(blocks) else 0, streaming.SLOTS)
 
     def streamed_stage(self, layers: Iterable[int]) -> StreamedBytes:
-        """The same for a stage, which streams all of these layers. While it moves, there are slots for the old stage,
-        the fragment that it loads, and the new stage."""
+        """The memory for streaming in a stage, which streams all of these layers. While it moves, there are slots for
+        the old stage, the fragment that it loads, and the new stage."""
         return _streamed_bytes([self.blocks[layer] for layer in layers], 0, 3 * streaming.SLOTS)
 
 
@@ -81,7 +81,8 @@ def streamed_names(skeleton: CausalModel, layers: int) -> set[str]:
 
 
 def stream_layers(model: CausalModel, layers: int, device: torch.device) -> None:
-    """The tensors of `streamed_names` must be in main memory, except for a head that shares the embedding's memory."""
+    """Stream the frozen tensors of these layers to the device. The tensors of `streamed_names` must be in main memory,
+    except for a head that shares the embedding's memory."""
     blocks, lm_head = _streamed(model, layers)
     held = [block for block in blocks if block]
     streaming.stream_blocks(held, lm_head if lm_head is not None and lm_head.is_cpu else None, device)

@@ -136,7 +136,7 @@ def open_initial_state(run: RunConfig, fragment: FragmentSpec, weights_from: str
 
 
 def start_from_hub(run: RunConfig, fragments: Sequence[FragmentSpec], index: int) -> GlobalState | None:
-    """`open_initial_state` if the hub has the run's initial weights, and otherwise None."""
+    """Call `open_initial_state` if the hub has the run's initial weights, and otherwise return None."""
     if run.model.source is None or is_folder(run.model.source) or run.model.lora is not None:
         return None
     try:
@@ -163,7 +163,8 @@ def _place(model: CausalModel, device: torch.device, splits_weights: bool) -> No
 
 
 def move_weights(model: CausalModel, device: torch.device, *, trained_on: torch.device) -> None:
-    """`model.to(device)`, except that the trained weights go to `trained_on`, with their low bits."""
+    """Move the model as `model.to(device)` does, except that the trained weights go to `trained_on`, with their low
+    bits."""
     model._apply(lambda one: one.to(trained_on if one.requires_grad else device))  # type: ignore[no-untyped-call]
     for parameter in model.parameters():
         if (rest := split_bf16.low_bits_of(parameter)) is not None:
@@ -202,7 +203,7 @@ def load_states(held: HeldModel, states: Collection[GlobalState]) -> None:
 
 
 def check_model(run: RunConfig) -> None:
-    """Raises ConfigError if the run has an objective with prefixes, and its model cannot compute them."""
+    """Raise ConfigError if the run has an objective with prefixes, and its model cannot compute them."""
     if run.phases:
         check_objectives(run, architecture(run))
 

@@ -71,7 +71,7 @@ def previewed_run(
     files: LocalFiles,
     emit: Callable[[Check | Warning], object],
 ) -> RunConfig:
-    """`run_to_start` for a run as its file has it, whose model may be a folder."""
+    """Apply `run_to_start` to a run as its file has it, whose model may be a folder."""
     return run_to_start(embed_local_config(run), file, folder=previewed_folder(run, config), files=files, emit=emit)
 
 

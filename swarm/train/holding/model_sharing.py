@@ -71,12 +71,13 @@ def base_header(run: RunConfig, layout: Mapping[str, torch.Tensor]) -> tuple[byt
 
 
 class ModelShelf(Shelf):
-    """Shares only what the run config names as shared. A base is read from memory, or else from a file."""
+    """Shares only what the run config names as shared. A base is read from memory, or else from a file.
+
+    `base`: the folder where this machine has the run's model."""
 
     def __init__(
         self, run: RunConfig, tensors: HeldTensors, *, base: str | None, store: RunStore, cache: BaseCache | None = None
     ) -> None:
-        """`base`: the folder where this machine has the run's model."""
         super().__init__()
         self._run = run
         self._tensors = tensors
@@ -122,7 +123,9 @@ class ModelShelf(Shelf):
 
 class ModelReceiver:
     """Downloads missing files into a folder, on the network's event loop. If no peer sends one, `say` gets the
-    reasons, and the code that needs it later tries the run's own source."""
+    reasons, and the code that needs it later tries the run's own source.
+
+    A base that the `home` folder has is not downloaded. `stored` is asked for what no peer sends."""
 
     def __init__(
         self,
@@ -134,7 +137,6 @@ class ModelReceiver:
         home: Path | None = None,
         stored: StoredFiles | None = None,
     ) -> None:
-        """A base that the `home` folder has is not downloaded. `stored` is asked for what no peer sends."""
         self._home = home
         self._stored = stored
         self._run = run
@@ -256,10 +258,11 @@ def _named(digest: str) -> dict[str, str]:
 class BaseReader:
     """Reads parts of a frozen base for other peers, without disturbing the device that trains with it.
 
-    Any thread may use it."""
+    Any thread may use it.
+
+    `file_of(fragment)`: the file in the home folder with that part of the base, if there is one."""
 
     def __init__(self, file_of: Callable[[int], Path | None]) -> None:
-        """`file_of(fragment)`: the file in the home folder with that part of the base, if there is one."""
         self._file_of = file_of
         self._stream: torch.Stream | None = None
         self._computed: weakref.WeakValueDictionary[str, torch.Tensor] = weakref.WeakValueDictionary()
@@ -290,7 +293,8 @@ def _to_bytes(tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:
 
 
 def store_extras(run: RunConfig, source: str | None, store: RunStore) -> None:
-    """At the peer that starts a run from the folder `source`. Raises ConfigError and HomeError."""
+    """Store the model's extras, at the peer that starts a run from the folder `source`. Raises ConfigError and
+    HomeError."""
     file = store.received / EXTRAS_FILE
     if not run.extras_digest or source is None or file.is_file():
         return

@@ -52,7 +52,7 @@ def with_trained_tokens(run: RunConfig, folder: str | None, files: LocalFiles, s
 
 
 def covering_ranges(tokens: list[int]) -> list[tuple[int, int]]:
-    """At most `MAX_TOKEN_RANGES` ranges [first, end) that contain the tokens, and as few others as possible."""
+    """Find at most `MAX_TOKEN_RANGES` ranges [first, end) that contain the tokens, and as few others as possible."""
     gaps = [(low + 1, high) for low, high in itertools.pairwise(sorted(tokens)) if high > low + 1]
     widest = sorted(gaps, key=lambda gap: gap[0] - gap[1])[: MAX_TOKEN_RANGES - 1]
     edges = sorted([min(tokens), *itertools.chain(*widest), max(tokens) + 1])

@@ -30,8 +30,8 @@ class Boundary:
         return asyncio.wrap_future(self.submit(function))
 
     def submit[T](self, function: Callable[[], T]) -> concurrent.futures.Future[T]:
-        """From any thread: run `function` at the next boundary. One that takes long should call `run_pending` now and
-        then."""
+        """Run `function` at the next boundary. Any thread may call this. One that takes long should call `run_pending`
+        now and then."""
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
         with self._changed:
             self._queue.append((function, future))
@@ -40,12 +40,12 @@ class Boundary:
         return future
 
     def begin_training(self) -> None:
-        """From now on a training thread calls `run_pending` often."""
+        """Record that a training thread will call `run_pending` often from now on."""
         with self._running, self._changed:
             self._training = True
 
     def end_training(self) -> None:
-        """Training has ended: functions that wait run now, and later ones at once."""
+        """Record that training has ended: functions that wait run now, and later ones at once."""
         with self._running:
             self._run_queue()
             with self._changed:
@@ -62,7 +62,7 @@ class Boundary:
             self._pass_on_rest()
 
     def run_pending(self, *, wait_s: float = 0.0) -> None:
-        """On the training thread: run the queued functions. If there are none, wait up to `wait_s` for one."""
+        """Run the queued functions, on the training thread. If there are none, wait up to `wait_s` for one."""
         with self._changed:
             if not self._queue and wait_s:
                 self._changed.wait(wait_s)

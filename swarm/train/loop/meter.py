@@ -78,7 +78,7 @@ class TrainingMeter:
         self._num_losses += 1
 
     def record_total(self, tokens: float) -> None:
-        """`tokens`: all that this peer has computed by now, also for others."""
+        """Record the token count, for the speed. `tokens`: all that this peer has computed by now, also for others."""
         now = time.monotonic()
         self._totals.append((now, tokens))
         while now - self._totals[0][0] > SPEED_WINDOW_S and now - self._totals[1][0] > SHORTEST_WINDOW_S:

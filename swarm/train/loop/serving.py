@@ -44,7 +44,8 @@ NUMBERS_A_MS = 1000
 
 @dataclass
 class PipelineService:
-    """`work`, `compute` and `steps` are used on the training thread, `chain` and `new_origin` on the network's."""
+    """The parts with which a peer serves microbatches. `work`, `compute` and `steps` are used on the training thread,
+    `chain` and `new_origin` on the network's."""
 
     work: WorkQueue
     compute: StageCompute
@@ -65,9 +66,9 @@ class PipelineService:
         self.chain.piece_limits = planner.piece_limits(held, whole, overflow)
 
     def run_pending_work(self, *, is_idle: bool = False) -> None:
-        """Between two microbatches of a peer with the whole model: let rounds write to the weights, and compute the
-        queued microbatches of other peers. These get at most half of the time, so that they cannot displace this peer's
-        own training, or all of it if that is waiting (`is_idle`)."""
+        """Let rounds write to the weights, and compute the queued microbatches of other peers. These get at most half
+        of the time, so that they cannot displace this peer's own training, or all of it if that is waiting (`is_idle`).
+        A peer with the whole model calls this between two microbatches."""
         self.boundary.run_pending()
         self.work.run_pending(self.boundary.run_pending, is_idle=is_idle)
 
@@ -81,7 +82,7 @@ async def start_pipeline_service(
     *,
     plan: HoldingPlan,
 ) -> PipelineService:
-    """On the network's thread. From now on other peers may send microbatches."""
+    """Begin to accept microbatches from other peers. Call it on the network's thread."""
     mode = plan.planner.memory_mode
 
     def warn(text: str) -> None:

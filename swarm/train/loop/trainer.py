@@ -98,6 +98,11 @@ class OwnMicrobatches:
 
 
 class Trainer(TrainingMeter):
+    """Runs the training thread.
+
+    `held` has the swarm's newest weights. `stream` is given if it has the first fragment, and `on_step` is called after
+    each step or microbatch of that text. `build_step` describes the other arguments."""
+
     def __init__(
         self,
         held: HeldModel,
@@ -112,8 +117,6 @@ class Trainer(TrainingMeter):
         cache_home: Path | None = None,
         on_step: OnStep = lambda loss, tokens: None,
     ) -> None:
-        """`held` has the swarm's newest weights. `stream` is given if it has the first fragment, and `on_step` is
-        called after each step or microbatch of that text. `build_step` describes the other arguments."""
         super().__init__()
         self._run = averager.context.run
         self._averager = averager
@@ -174,7 +177,7 @@ class Trainer(TrainingMeter):
 
     @property
     def tokens(self) -> int:
-        """A peer with a part of the model counts that part of each token."""
+        """The tokens that this peer has trained. A peer with a part of the model counts that part of each token."""
         return self._tokens if self.is_whole_model else round(self.serving.steps.weighted_tokens)
 
     @property
@@ -319,7 +322,7 @@ class Trainer(TrainingMeter):
     # -- a stage, on the network's thread ---------------------------------------------------------------------------
 
     async def start_origin(self, stream: TextStream) -> None:
-        """From now on this peer serves the first fragment, and makes microbatches of its own text."""
+        """Begin to make microbatches of this peer's own text, since it now serves the first fragment."""
         if self._left_at is None:
             self._own_microbatches = OwnMicrobatches(
                 self.serving, stream, on_step=self._stepped, on_skipped=self.on_skipped_step, on_error=self._fail
@@ -331,7 +334,7 @@ class Trainer(TrainingMeter):
             self._own_microbatches = None
 
     def limit_in_flight(self, planner: MemoryPlanner, held: Collection[int]) -> None:
-        """From now on, take only the microbatches that fit into memory beside these fragments."""
+        """Take only the microbatches that fit into memory beside these fragments, from now on."""
         self.serving.limit_in_flight(planner, held, planner.max_in_flight(held))
         if self._own_microbatches is not None:
             self._own_microbatches.origin.in_flight_limit.largest = self.serving.chain.max_in_flight
@@ -390,7 +393,8 @@ def build_step(
     remaining_tokens: Callable[[], int],
     between: Callable[[], None],
 ) -> TrainingStep:
-    """A run with rewards has a `sampler`. Without a `cache_home`, nothing is compiled."""
+    """Build the training step of a plan. A run with rewards has a `sampler`. Without a `cache_home`, nothing is
+    compiled."""
     run = averager.context.run
     emit = averager.context.emit
     mode = plan.planner.memory_mode
@@ -407,7 +411,8 @@ def build_step(
 
 
 def may_gain_from_compiling(plan: HoldingPlan, held: HeldModel) -> bool:
-    """Experts and convolutional layers get shapes that depend on the data. The compiler for Metal is a prototype."""
+    """Whether compilation is worth a trial. Experts and convolutional layers get shapes that depend on the data. The
+    compiler for Metal is a prototype."""
     run = plan.planner.run
     return (
         run.averaging.method.is_long

@@ -31,7 +31,8 @@ class OptimizerUpdate:
     weight_decay: float
 
     def apply(self, indices: Collection[int]) -> bool:
-        """Returns False, and changes nothing, if a gradient is not finite."""
+        """Take the optimizer step of these fragments. Returns False, and changes nothing, if a gradient is not
+        finite."""
         for index in indices:
             self.before_write(index)
             self.fragments[index].optimizer.set_weight_decay(self.weight_decay)
@@ -45,7 +46,10 @@ class OptimizerUpdate:
 
 
 class Updates:
-    """For the training thread."""
+    """Applies gradients to the working weights, and reports their tokens to the averager. Use it on the training
+    thread.
+
+    `announce` notifies the other peers of a `sync` run that there are gradients to average."""
 
     def __init__(
         self,
@@ -56,7 +60,6 @@ class Updates:
         before_write: Callable[[int], None] = lambda index: None,
         announce: Callable[[], object] = lambda: None,
     ) -> None:
-        """`announce` notifies the other peers of a `sync` run that there are gradients to average."""
         self.fragments = fragments
         self._run = run
         self._averager = averager
@@ -96,7 +99,8 @@ class Updates:
         return True
 
     def prepare_update(self, tokens: int, *, lr_scale: float = 1.0) -> OptimizerUpdate:
-        """For a step that is about to begin. `lr_scale` multiplies its learning rate and weight decay."""
+        """Prepare the update of a step that is about to begin. `lr_scale` multiplies its learning rate and weight
+        decay."""
         self._follow_run()
         return OptimizerUpdate(
             self.fragments,

@@ -23,7 +23,7 @@ POWER_ITERATIONS = 2
 
 
 class Adafactor:
-    """For parameters with at least two dimensions, in fp32 or in bfloat16 with further bits."""
+    """Adafactor for parameters with at least two dimensions, in fp32 or in bfloat16 with further bits."""
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> None:
         self._parameters = list(parameters)
@@ -38,7 +38,7 @@ class Adafactor:
         self._decay = weight_decay
 
     def state(self) -> list[torch.Tensor]:
-        """See `FragmentOptimizer.state`."""
+        """The tensors that last between steps; see `FragmentOptimizer.state`."""
         return [self._steps, *self._row_squares, *self._column_squares]
 
     @torch.no_grad()

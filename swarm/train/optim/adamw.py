@@ -57,7 +57,7 @@ class PlainAdamW:
         self._optimizer.step()
 
     def state(self) -> list[torch.Tensor]:
-        """See `FragmentOptimizer.state`."""
+        """The tensors that last between steps; see `FragmentOptimizer.state`."""
         tensors: list[torch.Tensor] = []
         for group in self._optimizer.param_groups:
             for parameter in group["params"]:
@@ -70,7 +70,7 @@ class PlainAdamW:
 
 
 class StridedAdamW:
-    """For parameters in fp32, or in bfloat16 with further bits."""
+    """AdamW for parameters in fp32, or in bfloat16 with further bits."""
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig, *, bits: int) -> None:
         self._parameters, self._betas, self._bits = list(parameters), train.betas, bits
@@ -118,7 +118,7 @@ class StridedAdamW:
                 moments.write(start, first, second)
 
     def state(self) -> list[torch.Tensor]:
-        """See `FragmentOptimizer.state`."""
+        """The tensors that last between steps; see `FragmentOptimizer.state`."""
         tensors = [self._steps]
         for index, parameter in enumerate(self._parameters):
             if index not in self._moments:

@@ -37,6 +37,11 @@ class _Group(NamedTuple):
 
 
 class FragmentOptimizer:
+    """The inner optimizer of one fragment.
+
+    `bits` of AdamW's two moments: 32, 8 or `NO_MOMENTS`. `hidden` and `by_token`: for each parameter, what `TensorSpec`
+    says of it; empty: false for all."""
+
     def __init__(
         self,
         parameters: Sequence[torch.nn.Parameter],
@@ -46,8 +51,6 @@ class FragmentOptimizer:
         hidden: Sequence[bool] = (),
         by_token: Sequence[bool] = (),
     ) -> None:
-        """`bits` of AdamW's two moments: 32, 8 or `NO_MOMENTS`. `hidden` and `by_token`: for each parameter, what
-        `TensorSpec` says of it; empty: false for all."""
         self._parameters, self._train = list(parameters), train
         self._clip_norm = train.clip_norm or math.inf
         self._exact = bits == 32 and all(p.dtype == torch.float32 for p in self._parameters)
@@ -148,7 +151,8 @@ class FragmentOptimizer:
             optimizer.set_weight_decay(weight_decay)
 
     def dry_runs(self) -> dict[Hashable, Callable[[], torch.Tensor]]:
-        """See `MatrixOptimizer.dry_runs`. AdamW has a fused kernel, so it needs no compiler."""
+        """The work that can be compiled, as in `MatrixOptimizer.dry_runs`. AdamW has a fused kernel, so it needs no
+        compiler."""
         return next((one.dry_runs() for one in self._optimizers() if isinstance(one, MatrixOptimizer)), {})
 
     def _optimizers(self) -> list[MatrixOptimizer | _Elementwise]:

@@ -16,8 +16,8 @@ from swarm.train.optim.step_size import default_step_rows
 
 
 def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrained: bool) -> RunConfig:
-    """`run` with its method's defaults, which are those of a long run if it is one. The keys in `given` keep their
-    values. Raises ConfigError."""
+    """A copy of `run` with its method's defaults, which are those of a long run if it is one. The keys in `given` keep
+    their values. Raises ConfigError."""
     if run.model.lora is not None:
         return _checked(run)
     config = architecture(run)
@@ -34,7 +34,7 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
 
 
 def with_file_defaults(run: RunConfig, file: Path) -> RunConfig:
-    """The same for a run from a run file."""
+    """A run from a run file, with the defaults of `with_long_run_defaults` unless the file is taken as written."""
     given = keys_beside_defaults(run, file)
     if given is None:
         return _checked(run)

@@ -34,6 +34,6 @@ class MatrixOptimizer(Protocol):
 
 
 def matrix_optimizer(train: TrainConfig) -> type[MatrixOptimizer] | None:
-    """None if AdamW trains the matrices too."""
+    """The class that trains the matrices of the blocks, or None if AdamW trains them too."""
     name = train.optimizer_spec.implementation
     return pkgutil.resolve_name(name) if name else None

@@ -47,7 +47,7 @@ class Fp32Moments:
         return self._both[0, start:end], self._both[1, start:end]
 
     def write(self, start: int, first: torch.Tensor, second: torch.Tensor) -> None:
-        """Nothing to do: `read` returns views."""
+        """Do nothing, since `read` returns views."""
 
     def state(self) -> list[torch.Tensor]:
         return [self._both]

@@ -33,10 +33,12 @@ STACK_VALUES = 2**22
 
 
 class Muon(MatrixOptimizer):
-    """For matrices in fp32, or in bfloat16 with further bits. The momentum takes half the memory of AdamW's moments."""
+    """Muon for matrices in fp32, or in bfloat16 with further bits. The momentum takes half the memory of AdamW's
+    moments.
+
+    `bits`: as for AdamW's moments. With 8, the momentum is in bfloat16."""
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig, *, bits: int) -> None:
-        """`bits`: as for AdamW's moments. With 8, the momentum is in bfloat16."""
         self._parameters = list(parameters)
         self._decay = train.weight_decay
         self._beta = train.muon_momentum
@@ -68,7 +70,7 @@ class Muon(MatrixOptimizer):
         return {shape: partial(run, shape) for shape in shapes}
 
     def state(self) -> list[torch.Tensor]:
-        """See `FragmentOptimizer.state`."""
+        """The tensors that last between steps; see `FragmentOptimizer.state`."""
         return list(self._momenta)
 
     def _step_stack(self, gradients: dict[int, torch.Tensor], learning_rate: float, scale: float) -> None:
@@ -93,7 +95,7 @@ class Muon(MatrixOptimizer):
 
     @staticmethod
     def step_flop(rows: int, columns: int) -> float:
-        """Each iteration has three products."""
+        """The arithmetic of one step on a matrix. Each iteration has three products."""
         small, large = sorted((rows, columns))
         return ITERATIONS * (4.0 * small * small * large + 2.0 * small**3)
 

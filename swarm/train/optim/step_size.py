@@ -36,10 +36,11 @@ def fewest_step_rows(run: RunConfig, width: int) -> int:
 
 
 class OwnStep:
-    """Lets a slow peer take a part of a grown step, so that its work reaches the rounds and it can stop promptly."""
+    """Lets a slow peer take a part of a grown step, so that its work reaches the rounds and it can stop promptly.
+
+    `most_rows` is the number that the peer has memory for, if that is less than a whole step."""
 
     def __init__(self, run: RunConfig, width: int, *, most_rows: int = 0) -> None:
-        """`most_rows` is the number that the peer has memory for, if that is less than a whole step."""
         self._train = run.train
         self._most = most_rows or run.train.batch_sequences
         self._fewest = min(self._most, fewest_step_rows(run, width))
@@ -49,7 +50,7 @@ class OwnStep:
 
     @property
     def scale(self) -> float:
-        """`scale_of` the next step."""
+        """The factor that `scale_of` gives for the next step."""
         return self.scale_of(self.rows * self._train.sequence_length)
 
     def scale_of(self, tokens: int) -> float:
@@ -58,7 +59,7 @@ class OwnStep:
         return math.sqrt(min(1.0, tokens / self._train.step_tokens))
 
     def record(self, seconds: float) -> None:
-        """After a step of `rows`."""
+        """Adapt the number of rows to the duration of a step of `rows`."""
         fitting = int(self.rows * SLOW_STEP_S / max(seconds, 1e-6))
         self.rows = min(self._most, max(self._fewest, fitting))
 

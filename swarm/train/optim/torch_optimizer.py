@@ -48,7 +48,7 @@ class TorchOptimizer:
         self._has_stepped = True
 
     def state(self) -> list[torch.Tensor]:
-        """See `FragmentOptimizer.state`."""
+        """The tensors that last between steps; see `FragmentOptimizer.state`."""
         self._take_numbers()
         if not self._has_stepped:
             self._optimizer.load_state_dict(_after_trial_step(self._parameters, self._train))

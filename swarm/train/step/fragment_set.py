@@ -20,7 +20,9 @@ OPTIMIZER_STEPS = "optimizer steps"
 
 
 class FragmentSet(Mapping[int, HeldFragment]):
-    """Use it on the training thread, or while that is stopped."""
+    """The fragments that a peer trains, by index. Use it on the training thread, or while that is stopped.
+
+    `device` computes. `bits` is as in `FragmentOptimizer`, and `warn` receives messages for the user."""
 
     def __init__(
         self,
@@ -31,7 +33,6 @@ class FragmentSet(Mapping[int, HeldFragment]):
         trials: CompileTrials | None = None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`device` computes. `bits` is as in `FragmentOptimizer`, and `warn` receives messages for the user."""
         self.specs: dict[int, FragmentSpec] = {}
         self.parameters: dict[str, torch.nn.Parameter] = {}
         """The working weights, by name in the whole model"""

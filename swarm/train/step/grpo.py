@@ -51,6 +51,11 @@ class RolloutStats(NamedTuple):
 
 
 class GrpoStep(TrainingStep):
+    """A training step that samples answers, and learns from their rewards.
+
+    `prompts_at_once`: most prompts that are answered together; None: all. `options`: as for `TrainingStep`. `between`
+    is not called: no round may change the weights between sampling and the gradient."""
+
     def __init__(
         self,
         stage: Stage,
@@ -61,8 +66,6 @@ class GrpoStep(TrainingStep):
         prompts_at_once: int | None = None,
         **options: Any,
     ) -> None:
-        """`prompts_at_once`: most prompts that are answered together; None: all. `options`: as for `TrainingStep`.
-        `between` is not called: no round may change the weights between sampling and the gradient."""
         super().__init__(stage, fragments, run, **{**options, "between": self._check_open})
         self._warn = self.compute.oom_splitter.warn
         self._sampler, self._is_closed = sampler, threading.Event()

@@ -22,10 +22,11 @@ from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 
 
 class HeldFragment:
-    """A fragment whose tensors are on the device that computes with them."""
+    """A fragment whose tensors are on the device that computes with them.
+
+    `tensors` has at least the fragment's parameters. `bits` is as in `FragmentOptimizer`."""
 
     def __init__(self, spec: FragmentSpec, tensors: Mapping[str, torch.Tensor], train: TrainConfig, bits: int) -> None:
-        """`tensors` has at least the fragment's parameters. `bits` is as in `FragmentOptimizer`."""
         self.spec = spec
         self.parameters = trained_parameters(spec, tensors)
         """The working weights, which rounds read and write"""

@@ -31,7 +31,7 @@ class StepInput:
         return replace(self.microbatch, inputs=inputs)
 
     def weighted_gradient(self, total_count: int) -> torch.Tensor | None:
-        """`gradient` for a mean loss over `total_count` terms."""
+        """Scale `gradient` for a mean loss over `total_count` terms."""
         return None if self.gradient is None else self.gradient / max(1, total_count)
 
     def pass_through(self, span: Span, inputs: torch.Tensor, compute: SpanCompute) -> torch.Tensor:
@@ -43,7 +43,7 @@ class StepInput:
             return compute.outputs(span, self.with_inputs(inputs))
 
     def same_dropout(self, span: Span, device: torch.device) -> AbstractContextManager[None]:
-        """Within this context, a repeated pass through the span draws the random numbers of the first one."""
+        """Make a repeated pass through the span draw the random numbers of the first one, within the block."""
         key = span.layers.start, self.first_row
         if key in self.random_states:
             return self.random_states[key].restored()

@@ -56,6 +56,11 @@ class StepResult:
 
 
 class TrainingStep:
+    """Computes the gradient of a step, and updates the weights with it.
+
+    Without `turns`, the weights must be on the device. `at_once` limits the rows of a microbatch, `between` is called
+    before each microbatch of a single span, and `warn` receives messages for the user."""
+
     def __init__(
         self,
         stage: Stage,
@@ -70,8 +75,6 @@ class TrainingStep:
         between: Callable[[], None] = lambda: None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """Without `turns`, the weights must be on the device. `at_once` limits the rows of a microbatch, `between` is
-        called before each microbatch of a single span, and `warn` receives messages for the user."""
         self.stage = stage
         self.loss = loss_of(run)
         self.turns = turns

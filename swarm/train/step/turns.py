@@ -22,7 +22,8 @@ class Spans(Protocol):
     def all_but_last(self) -> Iterator[Span]: ...
 
     def in_reverse(self) -> Iterator[tuple[Span, list[int]]]:
-        """Each span, with the fragments whose gradients are complete after its backward pass."""
+        """Yield the spans in reverse order, each with the fragments whose gradients are complete after its backward
+        pass."""
 
     def close(self) -> None: ...
 
@@ -49,12 +50,13 @@ class OneSpan:
 
 
 class Turns:
-    """One span for each layer. The device holds at most two fragments: one that computes, and one that is copied."""
+    """One span for each layer. The device holds at most two fragments: one that computes, and one that is copied.
+
+    `dtype` is that of the hidden states. Without `will_step`, the weights get no gradients."""
 
     def __init__(
         self, stage: Stage, fragments: Sequence[HeldFragment], dtype: torch.dtype, *, has_loss: bool, will_step: bool
     ) -> None:
-        """`dtype` is that of the hidden states. Without `will_step`, the weights get no gradients."""
         self._stage = stage
         self._fragments = fragments
         self._dtype = dtype
@@ -144,7 +146,7 @@ class LayerInputs:
         self._store = self._copier.to_host(inputs, self._stack[-1])
 
     def in_reverse(self, inputs: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-        """Yields `inputs`, which are those of the last span, and then those that were pushed."""
+        """Yield `inputs`, which are those of the last span, and then those that were pushed."""
         self._wait_for_store()
         while self._stack:
             earlier = self._stack.pop()

@@ -75,22 +75,23 @@ def kept_versions(store: RunStore, run: RunConfig) -> list[KeptVersion]:
 
 
 def load_amendment(store: RunStore) -> Amendment | None:
-    """Its signature is not checked. Raises HomeError if the file is damaged."""
+    """Read the stored amendment. Its signature is not checked. Raises HomeError if the file is damaged."""
     return store.amendment.read(Amendment.model_validate_json)
 
 
 def save_amendment(store: RunStore, amendment: Amendment) -> None:
-    """Raises HomeError."""
+    """Store an amendment. Raises HomeError."""
     store.amendment.write(amendment.model_dump_json().encode())
 
 
 def amendment_lock(store: RunStore) -> FileLock:
-    """Held from reading the file to replacing it, since both `swarm run` and the owner's peer sign amendments."""
+    """The lock of the amendment's file. It is held from reading the file to replacing it, since both `swarm run` and
+    the owner's peer sign amendments."""
     return FileLock(store.amendment_lock.path, mode=0o600)
 
 
 def save_if_newer(store: RunStore, amendment: Amendment) -> None:
-    """Raises HomeError."""
+    """Store an amendment, unless a newer one is stored. Raises HomeError."""
     with amendment_lock(store):
         if (stored := load_amendment(store)) is None or stored.changes.number < amendment.changes.number:
             save_amendment(store, amendment)

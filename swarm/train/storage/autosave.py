@@ -38,7 +38,9 @@ NOT_WRITTEN = "a checkpoint was not written"
 
 
 class Autosave:
-    """Writes the checkpoints of one run. Thread-safe: a lock keeps writers from deleting each other's files."""
+    """Writes the checkpoints of one run. Thread-safe: a lock keeps writers from deleting each other's files.
+
+    `tokens`: the progress of the newest checkpoint."""
 
     def __init__(
         self,
@@ -48,7 +50,6 @@ class Autosave:
         store: StateStore | None = None,
         tokens: int = 0,
     ) -> None:
-        """`tokens`: the progress of the newest checkpoint."""
         self._emit, self._clock = emit, clock
         self._lock = threading.Lock()
         self._written: list[str] = []
@@ -179,7 +180,8 @@ class Autosave:
 
 
 def save_position(store: RunStore, states: Sequence[GlobalState], position: dict[str, Any]) -> None:
-    """A killed peer replays the rounds of a state in files, and should not read their text again."""
+    """Store the position in the text. A killed peer replays the rounds of a state in files, and should not read their
+    text again."""
     versions = {state.fragment: state.version for state in states}
     with contextlib.suppress(HomeError):  # rounds report a full disk
         store.position.write(json.dumps({"versions": versions, "stream": position}))

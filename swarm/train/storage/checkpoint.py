@@ -101,7 +101,7 @@ def load_newest(
 
 
 def read_commits(checkpoint: Reference, fragment: int) -> list[Commit]:
-    """Empty if they are missing or damaged."""
+    """The commits of a fragment in a checkpoint; empty if they are missing or damaged."""
     with contextlib.suppress(*UNREADABLE):
         return [records.parse(Commit, one) for one in json.loads(checkpoint.commits(fragment)) if has_todays_rules(one)]
     return []

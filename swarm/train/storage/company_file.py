@@ -32,7 +32,7 @@ def load_holders(store: RunStore) -> dict[int, Holder]:
 
 
 def save_company(store: RunStore, record: CompanyRecord, holders: Mapping[int, Holder]) -> None:
-    """Raises HomeError."""
+    """Store a peer's company and the last holders of the fragments. Raises HomeError."""
     pairs = {index: (holder.peer_id, holder.name) for index, holder in holders.items()}
     store.company.write(_StoredCompany(peers=record.peers, missed=record.missed, holders=pairs).model_dump_json())
 

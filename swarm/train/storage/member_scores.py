@@ -92,7 +92,7 @@ def read_member_scores(store: RunStore) -> dict[str, MemberScores]:
 
 
 def write_member_scores(store: RunStore, members: dict[str, MemberScores]) -> None:
-    """Raises HomeError."""
+    """Store the members' scores. Raises HomeError."""
     store.member_scores.write(_BY_PEER_ID.dump_json(members))
 
 

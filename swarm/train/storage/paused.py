@@ -111,7 +111,8 @@ class PausedState:
         return self._manifest.stream if self.is_stored else None
 
     def mark_used(self) -> None:
-        """Call it before the peer takes part in rounds. Raises HomeError."""
+        """Mark the saved state as used, so that no later start repeats it. Call it before the peer takes part in
+        rounds. Raises HomeError."""
         try:
             with self._lock, contextlib.suppress(FileNotFoundError):
                 self.is_stored = False
@@ -181,7 +182,7 @@ class PausedState:
                 self.delete()
 
     def note_contribution(self, index: int, contribution: OpenContribution) -> None:
-        """Call it before any of the contribution is sent. Raises HomeError."""
+        """List a contribution in the saved state. Call it before any of the contribution is sent. Raises HomeError."""
         with self._lock:
             self._sent.setdefault(index, []).append(contribution)
             if (entry := self._manifest.fragments.get(index)) is not None:

@@ -51,7 +51,7 @@ class RunResult(Strict):
         return self.model_copy(update={"signature": owner.sign(self._message(run)).hex()})
 
     def check(self, run: RunConfig) -> None:
-        """Raises BadMessage unless it fits the run and its signature, if any, is the owner's."""
+        """Raise BadMessage unless it fits the run and its signature, if any, is the owner's."""
         if len(self.final) != run.fragments or len(self.best) not in (0, run.fragments):
             raise BadMessage("a result that does not fit the run")
         owner = run.access.owner if run.access is not None else None
@@ -63,7 +63,7 @@ class RunResult(Strict):
 
 
 def parse_result(text: bytes, run: RunConfig) -> RunResult:
-    """Raises BadMessage."""
+    """Parse and check a run's result. Raises BadMessage."""
     try:
         result = RunResult.model_validate_json(text)
     except ValueError as error:
@@ -112,5 +112,5 @@ def load_result(store: RunStore, run: RunConfig, *, even_obsolete: bool = False)
 
 
 def save_result(store: RunStore, result: RunResult) -> None:
-    """Raises HomeError."""
+    """Store a run's result. Raises HomeError."""
     store.result.write(result.model_dump_json())

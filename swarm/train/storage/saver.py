@@ -17,7 +17,10 @@ from swarm.train.storage.paused import PausedState
 
 
 class Saver:
-    """Any thread may call any method. Each raises as `Autosave.write` does if its checkpoint was not written."""
+    """Writes a peer's checkpoints, and its drift and optimizer at a stop. Any thread may call any method. Each raises
+    as `Autosave.write` does if its checkpoint was not written.
+
+    `position()`: where this peer is in its text. A `sync` run has no `paused` state."""
 
     def __init__(
         self,
@@ -26,7 +29,6 @@ class Saver:
         autosave: Autosave,
         paused: PausedState | None = None,
     ) -> None:
-        """`position()`: where this peer is in its text. A `sync` run has no `paused` state."""
         self.autosave = autosave
         self.paused = paused
         self.is_saved = False
@@ -41,7 +43,7 @@ class Saver:
             self._write_checkpoint(averager, is_regular=is_regular)
 
     def write_last_checkpoint(self, averager: Averager) -> None:
-        """For a peer that has stopped, and will not resume its drift."""
+        """Write the checkpoint of a peer that has stopped, and will not resume its drift."""
         with self._lock:
             has_pending_work = any(averager.pending())
             try:

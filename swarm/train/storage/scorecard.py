@@ -97,5 +97,5 @@ def read_scorecard(store: RunStore) -> Scorecard | None:
 
 
 def write_scorecard(store: RunStore, card: Scorecard) -> None:
-    """Raises HomeError."""
+    """Store a scorecard. Raises HomeError."""
     store.scorecard.write(card.model_dump_json(indent=1).encode())

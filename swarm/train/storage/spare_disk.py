@@ -21,6 +21,11 @@ from swarm.units import format_bytes
 
 
 class SpareDisk:
+    """The spare copies on this peer's disk.
+
+    The constructor finds the copies of an earlier start, and deletes the oldest where they take more than `room_bytes`.
+    `numels`: for all fragments of the run, the length of the flat vector."""
+
     def __init__(
         self,
         store: RunStore,
@@ -30,8 +35,6 @@ class SpareDisk:
         num_buffers: int,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """Finds the copies of an earlier start, and deletes the oldest where they take more than `room_bytes`.
-        `numels`: for all fragments of the run, the length of the flat vector."""
         self.room_bytes = self._limit_bytes = room_bytes
         self._store = store
         self._numels = numels

@@ -80,23 +80,24 @@ def read_state(stored: StoredState, *, numel: int, num_buffers: int, store: Stat
 
 
 def read_control(stored: StoredState) -> ControlState:
-    """Raises one of `UNREADABLE`."""
+    """Read the control state from a state's metadata. Raises one of `UNREADABLE`."""
     return records.parse(ControlState, json.loads(stored.metadata.get("course", "{}")))
 
 
 class StateReader:
-    """Loads the states of a stored model while store/models.py verifies them."""
+    """Loads the states of a stored model while store/models.py verifies them.
+
+    `numels`: fragment -> length of its flat vector. `store` is that of a peer that trains them; without one, the size
+    of the model decides."""
 
     def __init__(self, numels: Mapping[int, int], num_buffers: int, store: StateStore | None = None) -> None:
-        """`numels`: fragment -> length of its flat vector. `store` is that of a peer that trains them; without one, the
-        size of the model decides."""
         self.numels = numels
         self._num_buffers = num_buffers
         self._store = store or StateStore.for_reading(numels)
         self._states: dict[str, GlobalState] = {}
 
     def read(self, stored: StoredState) -> GlobalState:
-        """Raises one of `UNREADABLE`."""
+        """Read a stored state, once for each digest. Raises one of `UNREADABLE`."""
         if stored.digest not in self._states:
             numel = self.numels[stored.fragment]
             state = read_state(stored, numel=numel, num_buffers=self._num_buffers, store=self._store)

@@ -39,7 +39,7 @@ def write_tensors(
 
 
 def write_hashed(path: Path, tensors: Mapping[str, Vector], *, lazy_dtype: torch.dtype = torch.float32) -> str:
-    """As `write_tensors`, for a file that has no digest of its own. Returns its SHA-256."""
+    """Write tensors as `write_tensors` does, for a file that has no digest of its own. Returns its SHA-256."""
     digest = hashlib.sha256()
     write_tensors(path, tensors, {}, lazy_dtype=lazy_dtype, on_piece=digest.update)
     return digest.hexdigest()

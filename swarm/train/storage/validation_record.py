@@ -68,13 +68,15 @@ class ValidationRecord:
         return self.prefers_best_with(())
 
     def prefers_best_with(self, other_texts: Sequence[PairedResults]) -> bool:
-        """Like `prefers_best`, on this text together with others on which the same two models were measured."""
+        """Whether the best model is preferred, as in `prefers_best`, but on this text together with others on which the
+        same two models were measured."""
         is_candidate = not self.misses_added_text and 0 < self.best.swarm_tokens != self.newest.swarm_tokens
         return is_candidate and self.is_worse_than_best(self.newest, other_texts)
 
     def is_worse_than_best(self, result: Validation, other_texts: Sequence[PairedResults] = ()) -> bool:
-        """The best of many results is partly luck, so the level is lowered as for correlated tests. If there are too
-        few rows for a verdict, a choice must still be made, and the means make it."""
+        """Whether a result is clearly worse than the best one. The best of many results is partly luck, so the level is
+        lowered as for correlated tests. If there are too few rows for a verdict, a choice must still be made, and the
+        means make it."""
         candidates = min(MOST_CANDIDATES, max(1, len(self.curve) - 2))
         texts = [PairedResults.of(self.best, result), *other_texts]
         change = _change_on(texts, LEVEL / math.sqrt(candidates))
@@ -145,8 +147,9 @@ def _has_better_totals(earlier: Validation, later: Validation, *, margin: float)
 
 
 def is_clearly_better(earlier: Validation, later: Validation) -> bool:
-    """Better totals, by more than the noise of a small text. The margin is the standard error of a difference of
-    two losses that varies by one nat from token to token, or that of the later reward."""
+    """Whether a result is clearly better. Better totals, by more than the noise of a small text. The margin is the
+    standard error of a difference of two losses that varies by one nat from token to token, or that of the later
+    reward."""
     if later.reward is not None:
         return _has_better_totals(earlier, later, margin=later.reward_error)
     noise = 1 / math.sqrt(later.targets) if later.targets else 0.0
@@ -189,7 +192,7 @@ def read_validations(store: RunStore) -> ValidationRecord | None:
 
 
 def write_validations(store: RunStore, record: ValidationRecord) -> None:
-    """Raises HomeError."""
+    """Store the validations. Raises HomeError."""
     store.validation.write(record.to_json())
 
 

@@ -87,7 +87,8 @@ class Connection:
         return any(stream.is_link for stream in self.streams)
 
     async def handshake(self, upgrader: TransportUpgrader, expected: str | None) -> None:
-        """`expected`: the id of the peer that was dialled. Raises ConnectionError."""
+        """Secure the connection, and set up its streams. `expected`: the id of the peer that was dialled. Raises
+        ConnectionError."""
         self.tasks.spawn(self._close_after, self.tcp.send_forever)
         try:
             with trio.fail_after(HANDSHAKE_S):
@@ -169,7 +170,8 @@ class _Watched:
 
 
 class Stream:
-    """Like the streams of p2pd, it cannot be closed in one direction only. It has one reader and one writer."""
+    """One stream of a connection. Like the streams of p2pd, it cannot be closed in one direction only. It has one
+    reader and one writer."""
 
     def __init__(self, connection: Connection, muxed: yamux.YamuxStream) -> None:
         self.connection = connection
@@ -206,7 +208,7 @@ class Stream:
         self._is_writable.check()
 
     async def read_some(self, limit: int = MAX_READ_BYTES) -> bytes:
-        """Returns no bytes at the end of the stream."""
+        """Read at most `limit` bytes. Returns no bytes at the end of the stream."""
         await trio.lowlevel.checkpoint_if_cancelled()
         credit = self._window - self._granted
         if credit >= self._window // 4 and not self._has_ended:

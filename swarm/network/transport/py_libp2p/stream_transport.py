@@ -110,5 +110,5 @@ class StreamTransport(asyncio.Transport):
             self._thread.soon_in_asyncio(self._protocol.connection_lost, None)
 
     def abort(self) -> None:
-        """Like a socket, it still sends what it has accepted."""
+        """Close the stream. Like a socket, it still sends what it has accepted."""
         self.close()

@@ -15,8 +15,11 @@ SILENT_S = 90.0
 
 
 class Tcp:
+    """One TCP connection, in the form that py-libp2p needs.
+
+    The constructor raises OSError if the connection has ended already."""
+
     def __init__(self, stream: trio.SocketStream, *, is_initiator: bool) -> None:
-        """Raises OSError if the connection has ended already."""
         self.is_initiator = is_initiator
         self._stream = stream
         host, port, *_ = stream.socket.getpeername()
@@ -29,7 +32,7 @@ class Tcp:
 
     @classmethod
     async def dial(cls, maddr: str) -> Tcp:
-        """Raises ConnectionError, in the words of p2pd where there are some."""
+        """Open a TCP connection to an address. Raises ConnectionError, in the words of p2pd where there are some."""
         parts = maddr.split("/")
         if len(parts) != 5 or parts[1] not in ("ip4", "ip6", "dns", "dns4", "dns6") or parts[3] != "tcp":
             raise ConnectionError("no transport for protocol")
@@ -51,7 +54,7 @@ class Tcp:
         return not self._unsent
 
     async def read(self, size: int) -> bytes:
-        """Returns exactly `size` bytes, because py-libp2p gives up after 100 partial reads."""
+        """Read exactly `size` bytes, because py-libp2p gives up after 100 partial reads."""
         check_read_size(size)
         while len(self._received) < size:
             with trio.fail_after(SILENT_S):
@@ -64,7 +67,8 @@ class Tcp:
         return data
 
     async def write(self, data: bytes) -> None:
-        """Never waits, since a message that is cancelled halfway would corrupt all later ones."""
+        """Queue bytes for sending. It never waits, since a message that is cancelled halfway would corrupt all later
+        ones."""
         if len(self._unsent) > MAX_UNSENT_BYTES:
             self.abort()
             raise ConnectionError("the other side does not read")

@@ -49,7 +49,7 @@ class ThreadDaemon:
     async def start(
         cls, keypair: Keypair, *, folder: Path, listen: list[str], announce: list[str], share_contacts: bool
     ) -> ThreadDaemon:
-        """See `start_daemon`."""
+        """Start py-libp2p on its thread, as `start_daemon` describes."""
         with contextlib.ExitStack() as undo:
             listening = [undo.enter_context(bound_socket(maddr)) for maddr in listen]
             try:
@@ -87,7 +87,7 @@ class ThreadDaemon:
             await self._thread.run_in_trio(trio.lowlevel.checkpoint)
 
     def protect_links(self, linked_peers: Callable[[], Iterable[str]]) -> None:
-        """Nothing to do: the host knows which of its connections carry links."""
+        """Do nothing, since the host knows which of its connections carry links."""
 
     async def addresses(self) -> list[str]:
         return [f"{maddr}/p2p/{self.p2p.peer_id}" for maddr in self.p2p.routing.own_maddrs()]

@@ -41,7 +41,7 @@ class TrioThread:
         self._thread.join(END_S)
 
     def soon_in_trio(self, function: Callable[..., object], *arguments: Any) -> bool:
-        """Returns False if trio has ended. `function` must not raise."""
+        """Schedule a call on trio's thread. Returns False if trio has ended. `function` must not raise."""
 
         def call() -> None:
             if not self.nursery.cancel_scope.cancel_called:
@@ -58,7 +58,8 @@ class TrioThread:
             self._loop.call_soon_threadsafe(function, *arguments)
 
     async def run_in_trio[T](self, function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
-        """For the asyncio loop. A cancellation is passed on. Raises ConnectionError if trio ends first."""
+        """Await a function of trio from the asyncio loop. A cancellation is passed on. Raises ConnectionError if trio
+        ends first."""
         future: asyncio.Future[T] = self._loop.create_future()
         scope = trio.CancelScope()
 
@@ -85,7 +86,7 @@ class TrioThread:
             self._waiting.discard(future)
 
     async def run_in_asyncio[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """For trio. A cancellation is passed on."""
+        """Await a coroutine of the asyncio loop from trio. A cancellation is passed on."""
         done = trio.Event()
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         future.add_done_callback(lambda _: self.soon_in_trio(done.set))

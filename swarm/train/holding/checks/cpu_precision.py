@@ -55,7 +55,8 @@ class _Trial(NamedTuple):
 
 
 def fastest_cpu_precision(run: RunConfig, weights: str) -> CpuPrecision:
-    """`weights` is as in `PeerConfig`. The timing changes this process's precision, so `apply` the result."""
+    """Find the fastest precision for this run on the CPU. `weights` is as in `PeerConfig`. The timing changes this
+    process's precision, so `apply` the result."""
     lora = run.model.lora
     if weights == "fp32" or run.averaging.method.is_exact or (lora is not None and lora.base == "fp32"):
         return FP32

@@ -356,7 +356,8 @@ def _checked_gpu(
 
 
 def check_for_forecast(config: PeerConfig) -> tuple[torch.device, str, PeerConfig]:
-    """`choose_checked_device` for timing a run before it exists. Nothing is stored, and warnings join the reason."""
+    """Choose a device as `choose_checked_device` does, for timing a run before it exists. Nothing is stored, and
+    warnings join the reason."""
     warnings: list[Any] = []
     if config.device == "all":
         config = dataclasses.replace(config, device="cuda")

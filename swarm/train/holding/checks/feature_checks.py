@@ -33,7 +33,8 @@ CODEC_BITS = 8
 
 
 def check_features(device: torch.device) -> None:
-    """Raises the device's error if it is out of memory, which says nothing about a feature."""
+    """Try the device's optional features. Raises the device's error if it is out of memory, which says nothing about a
+    feature."""
     checks: dict[str, Callable[[torch.device], str]] = {STAGE_CODEC: _codec_problem}
     if has_own_memory(device):
         checks = {COPY_STREAMS: _copy_problem, **checks}  # first, since the codec copies too

@@ -70,7 +70,10 @@ REPEAT_SHARE = 0.01
 
 
 class PrecisionCheck:
-    """The verdicts of one peer. Use it on the training thread, or before that starts."""
+    """The verdicts of one peer. Use it on the training thread, or before that starts.
+
+    Layers with float16 products keep more memory than was planned. So they are recomputed unless the peer
+    `has_room_for_float16`, and always in a stage, which fills its memory with microbatches."""
 
     def __init__(
         self,
@@ -82,8 +85,6 @@ class PrecisionCheck:
         clock: Callable[[], float] = time.monotonic,
         has_room_for_float16: bool = True,
     ) -> None:
-        """Layers with float16 products keep more memory than was planned. So they are recomputed unless the peer
-        `has_room_for_float16`, and always in a stage, which fills its memory with microbatches."""
         use_exact_fp32()
         self._run = run
         self._mode = mode
@@ -120,8 +121,8 @@ class PrecisionCheck:
         return self._needs_float16 and not self._is_all_fp32
 
     def control(self, compute: SpanCompute, graphs: GraphStore | None = None) -> None:
-        """From now on, the verdicts also set the precision of these passes. A check evicts `graphs`, since
-        it needs their memory, and may change how their modules would be recomputed."""
+        """Let the verdicts also set the precision of these passes from now on. A check evicts `graphs`, since it needs
+        their memory, and may change how their modules would be recomputed."""
         self._compute = compute
         self._planned_dtype = compute.dtype
         self._graphs = graphs
@@ -165,7 +166,7 @@ class PrecisionCheck:
         return read_verdict(home, self._key(layers)) if home else None
 
     def report(self, verdict: Verdict, seconds: float) -> None:
-        """Raises ConfigError if the verdict has no remedy."""
+        """Tell the user the verdict. Raises ConfigError if the verdict has no remedy."""
         if not verdict.is_right:
             self.error = ConfigError(
                 "this model computes wrong results with 16-bit weights on this device",

@@ -26,7 +26,7 @@ class Difference(BaseModel):
 
     @property
     def size(self) -> float:
-        """1 at the tolerances."""
+        """The size of the difference, which is 1 at the tolerances."""
         return max(self.loss / LOSS_TOLERANCE, self.gradient / GRADIENT_TOLERANCE)
 
     def __str__(self) -> str:

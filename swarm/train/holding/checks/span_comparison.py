@@ -20,13 +20,14 @@ SMALLEST_LOSS = 1.0
 
 
 class SpanComparison:
-    """Leaves the weights and their gradients unchanged, but not the model's `fp32_parts`."""
+    """Leaves the weights and their gradients unchanged, but not the model's `fp32_parts`.
+
+    `compute` has the planned precision. `inputs` are the row's tokens or hidden states at the first span. Use the stage
+    in eval mode, since dropout would differ between the passes."""
 
     def __init__(
         self, stage: Stage, spans: Sequence[range], compute: SpanCompute, inputs: torch.Tensor, row: Batch
     ) -> None:
-        """`compute` has the planned precision. `inputs` are the row's tokens or hidden states at the first span. Use
-        the stage in eval mode, since dropout would differ between the passes."""
         self._stage = stage
         self._passes = SampledPasses(stage, spans, row)
         self._compute = compute
@@ -42,7 +43,8 @@ class SpanComparison:
         return self._compare(parts, partial(self._passes.through_all, self._compute, self._inputs), self._exact)
 
     def in_float16(self, parts: Parts) -> Difference:
-        """`overall` with hidden states in fp32 and products in float16. Infinite if these overflow at every scale."""
+        """Compare as `overall` does, with hidden states in fp32 and products in float16. Infinite if these overflow at
+        every scale."""
         compute = SpanCompute(self._compute.device)
         compute.precision.use_float16()
         difference = self._compare(parts, partial(self._passes.through_all, compute, self._inputs), self._exact)

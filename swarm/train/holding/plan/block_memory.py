@@ -64,7 +64,7 @@ class BlockMeter:
 
     @property
     def pads_to_chunks(self) -> bool:
-        """Then no estimate from the number of tokens is an upper bound."""
+        """Whether the model pads rows to whole chunks. Then no estimate from the number of tokens is an upper bound."""
         return longest_packed_row(self._model) == 0 and structure_of(self._model).chunk_tokens > 1
 
     def measure(self, setting: BlockSetting) -> BlockBytes | None:

@@ -59,8 +59,9 @@ def plan_disk(
     num_peers: int = USUAL_PEERS,
     optimizer_bytes: int = 0,
 ) -> DiskPlan:
-    """`layouts` are those of the held fragments, each of which has `num_peers` holders and `rounds_per_day` rounds.
-    `optimizer_bytes` is the size of the inner optimizer's state, which is saved when the peer stops."""
+    """Plan the disk space and the daily writes of some fragments. `layouts` are those of the held fragments, each of
+    which has `num_peers` holders and `rounds_per_day` rounds. `optimizer_bytes` is the size of the inner optimizer's
+    state, which is saved when the peer stops."""
     values = sum(layout.numel for layout in layouts)
     state = 4 * values * (1 + outer_step.num_buffers(run))
     budget = WriteBudget.for_checkpoints(0.0, in_files=retention.in_files)
@@ -113,8 +114,9 @@ def disk_needs(
     run_days: float = 1.0,
     num_peers: int = USUAL_PEERS,
 ) -> DiskNeeds:
-    """`plan`: None for a peer that only collects the result. `is_starter`: it reads the whole model for the digests.
-    `downloads`: whether the weights come from the hub; by default as the run says."""
+    """The disk space, the download and the daily writes of a peer. `plan`: None for a peer that only collects the
+    result. `is_starter`: it reads the whole model for the digests. `downloads`: whether the weights come from the hub;
+    by default as the run says."""
     fragments = fragments_of(run, build_skeleton(run))
     span = slice(*plan.fragment_span) if plan else slice(None)
     held = fragments[span]
@@ -182,7 +184,8 @@ def disk_shortage(needs: DiskNeeds, home: Path, *, stored_bytes: int = 0) -> Dis
 
 
 def free_disk_bytes(path: Path) -> int:
-    """`path` need not exist yet. The virtual disk of WSL2 claims 1 TB, but grows on a drive of Windows."""
+    """The free space on the disk of a path. `path` need not exist yet. The virtual disk of WSL2 claims 1 TB, but grows
+    on a drive of Windows."""
     folder = existing_folder(path)
     free_bytes = shutil.disk_usage(folder).free
     if sensors.is_wsl() and not folder.resolve().is_relative_to(WSL_DRIVE.parent):

@@ -100,7 +100,7 @@ class MemoryMode:
         return torch.device("cpu") if self.takes_turns else device
 
     def build_model(self, run: RunConfig, device: torch.device, **options: Any) -> HeldModel:
-        """`build_held_model` with the weights stored as this mode needs them to compute on `device`."""
+        """Call `build_held_model` with the weights stored as this mode needs them to compute on `device`."""
         if self.retention.in_files and self.home is not None:
             options.setdefault("state_folder", Path(self.home).expanduser())
         return build_held_model(
@@ -276,7 +276,7 @@ def with_each_retention(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -
 
 
 def fit_to_rounds(keep: Retention, run: RunConfig, *, round_bytes: int) -> Retention:
-    """With the room that the run's rounds need, and for no more results than are of use."""
+    """The retention with the room that the run's rounds need, and for no more results than are of use."""
     if keep.in_files:  # the results of a round need no memory there
         return keep
     rounds = run.fragments if run.averaging.method.is_lockstep else keep.max_rounds
@@ -330,7 +330,10 @@ def cpu_bf16_slowdown() -> float:
 class NextMode:
     """The memory modes that a peer can switch to while it trains, after one sequence at a time has run out of memory.
 
-    Recomputation comes first here, unlike in a plan, because a switch to 8-bit moments resets the optimizer."""
+    Recomputation comes first here, unlike in a plan, because a switch to 8-bit moments resets the optimizer.
+
+    `model` returns the model that computes now; that of a stage is replaced when the peer moves. `may_offload_inputs`:
+    main memory has room for the inputs of layers that take turns."""
 
     def __init__(
         self,
@@ -340,8 +343,6 @@ class NextMode:
         *,
         may_offload_inputs: bool = True,
     ) -> None:
-        """`model` returns the model that computes now; that of a stage is replaced when the peer moves.
-        `may_offload_inputs`: main memory has room for the inputs of layers that take turns."""
         self._mode = mode
         self._model = model
         self._fragments = fragments

@@ -240,8 +240,8 @@ class MemoryPlanner:
         return not (self.work.on_gpu and at_once) or at_once * self.work.sequence_length >= GPU_FORWARD_TOKENS
 
     def piece_limits(self, held: Collection[int], in_flight: int, overflow: int = 0) -> PieceLimits | None:
-        """None if the run cuts no microbatches, if this peer has no memory for the graph of a whole one, or if it
-        would compile its blocks again for each length."""
+        """The limits on the pieces that this stage takes. None if the run cuts no microbatches, if this peer has no
+        memory for the graph of a whole one, or if it would compile its blocks again for each length."""
         mode, work = self.memory_mode, self.work
         is_sliced = 0 < mode.forward_sequences < work.microbatch_sequences and not mode.keeps_parts
         if not self.run.averaging.pace.needs_fresh_gradients or is_sliced or mode.always_compiles:
@@ -387,7 +387,8 @@ class MemoryPlanner:
 
 
 def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int) -> MemoryPlanner:
-    """In the default memory mode. Builds only the model's skeleton: names and shapes, no weights."""
+    """Create the planner of a run, in the default memory mode. Builds only the model's skeleton: names and shapes, no
+    weights."""
     whole = build_skeleton(run)
     text_config, fragments = whole.config.get_text_config(), fragments_of(run, whole)
     hidden = ([tensor.shape for tensor in fragment.tensors if tensor.is_hidden_matrix] for fragment in fragments)

@@ -32,7 +32,9 @@ from swarm.train.holding.plan.turn_modes import turn_modes
 
 
 class MemoryModeSelector:
-    """Tries the memory modes that this machine can use, from the fastest to the one that takes least memory."""
+    """Tries the memory modes that this machine can use, from the fastest to the one that takes least memory.
+
+    `planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_levels`."""
 
     def __init__(
         self,
@@ -43,7 +45,6 @@ class MemoryModeSelector:
         problem: Callable[..., str] | None = None,
         fast_bf16: bool | None = None,
     ) -> None:
-        """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_levels`."""
         run = planner.run
         has_flash = has_flash_attention(device) if fast_bf16 is None else fast_bf16
         self._planner = replace(planner, device_type=device.type, has_flash_attention=has_flash)
@@ -103,14 +104,16 @@ class MemoryModeSelector:
         return planner
 
     def most_compact(self) -> MemoryPlanner:
-        """In the mode in which most fragments fit, or the one that takes the least memory if not even one does. For a
-        small model that is not the mode with the fewest bits, because 8-bit moments need a library of 70 MB."""
+        """The planner of the mode in which most fragments fit, or the one that takes the least memory if not even one
+        does. For a small model that is not the mode with the fewest bits, because 8-bit moments need a library of 70
+        MB."""
         least = [replace(level[-1], validates=False) for level in self._levels()]
         best = max(least, key=MemoryPlanner.longest)
         return best if best.longest() else least[-1]
 
     def compact_planners(self) -> list[MemoryPlanner]:
-        """`most_compact`, followed by a planner that offloads its layers if further stages fit with that."""
+        """The `most_compact` planner, followed by a planner that offloads its layers if further stages fit with
+        that."""
         resident = self.most_compact()
         offloading = [replace(planner, validates=False) for planner in self._offloading_stages()[-1:]]
         return [resident, *(planner for planner in offloading if set(planner.fitting()) - set(resident.fitting()))]

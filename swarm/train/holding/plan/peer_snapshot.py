@@ -15,7 +15,8 @@ from swarm.placement.placement_snapshot import NO_STAGE, Claim, FragmentCosts, P
 def snapshot_of_peers(
     run: RunConfig, statuses: Mapping[str, Status], fragments: FragmentCosts, *, like: PlacementSnapshot | None = None
 ) -> PlacementSnapshot:
-    """`statuses`: of all other peers that are alive, by peer id; `like`: an earlier snapshot, to reuse results."""
+    """The placement of the other trainers. `statuses`: of all other peers that are alive, by peer id; `like`: an
+    earlier snapshot, to reuse results."""
     usual = median_speed(run, statuses)
     return PlacementSnapshot(
         [_placed_peer(peer_id, status, reported_speed(run, status) or usual) for peer_id, status in statuses.items()

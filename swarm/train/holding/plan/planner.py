@@ -50,8 +50,9 @@ def plan_holding(
     previous_limits: MemoryLimits | None = None,
     text: TextNeeds = PUBLIC_TEXT,
 ) -> HoldingPlan:
-    """`previous`: as in `choose_stage`. `previous_limits`: within which an earlier version has held those fragments.
-    Raises ConfigError if the requested fragments do not fit, DoesNotFit and NeedsConsent."""
+    """Plan which fragments this peer holds, and in which memory mode. `previous`: as in `choose_stage`.
+    `previous_limits`: within which an earlier version has held those fragments. Raises ConfigError if the requested
+    fragments do not fit, DoesNotFit and NeedsConsent."""
     if device.type == "cpu":
         fastest_cpu_precision(run, config.weights).apply()
     plan = _plan(run, config, device, text.partners(statuses), peer_id, previous, previous_limits, text)
@@ -60,7 +61,7 @@ def plan_holding(
 
 
 def check_keeps_text_home(plan: HoldingPlan, config: PeerConfig, device: torch.device, text: TextNeeds) -> None:
-    """Raises NeedsConsent if the plan sends unshared rows to other people's stages."""
+    """Raise NeedsConsent if the plan sends unshared rows to other people's stages."""
     first, end = plan.fragment_span
     if not text.stays_home or first > 0 or end == plan.planner.run.fragments:
         return

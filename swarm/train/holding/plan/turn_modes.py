@@ -17,9 +17,9 @@ from swarm.train.optim.step_size import fewest_step_rows
 
 
 def can_take_turns(run: RunConfig) -> bool:
-    """A frozen base is streamed instead. Sampling needs all layers for each token, a `sync` run keeps all gradients for
-    its round, and a run has a single fragment if its family cannot be cut. An optimizer of torch's kind may replace
-    the tensors of its state, which then could not be moved."""
+    """Whether the run can offload its layers. A frozen base is streamed instead. Sampling needs all layers for each
+    token, a `sync` run keeps all gradients for its round, and a run has a single fragment if its family cannot be cut.
+    An optimizer of torch's kind may replace the tensors of its state, which then could not be moved."""
     if run.train.optimizer_spec.torch_class:
         return False
     trains_all_weights = run.model.lora is None and not run.objective.samples_answers
@@ -36,8 +36,8 @@ def turn_modes(
     round_bytes: int,
     problem: Callable[..., str],
 ) -> Iterator[MemoryMode]:
-    """From the best mode to the smallest. `fastest` is the first of `memory_modes`, which describes the other
-    arguments. `width` is the model's."""
+    """Yield the modes with offloading, from the best to the smallest. `fastest` is the first of `memory_modes`, which
+    describes the other arguments. `width` is the model's."""
     if not can_take_turns(run):
         return
     on_gpu = has_own_memory(device)
