@@ -23,6 +23,7 @@ from swarm.errors import ConfigError
 from swarm.host.control_socket import ask_peer
 from swarm.host.home import Home
 from tests.conftest import daemons
+from tests.plugins import installed_plugins
 from tests.swarm.support import GPTJ, wait_until
 
 pytestmark = pytest.mark.slow
@@ -99,6 +100,17 @@ def test_peers_with_different_classes_end_sooner_with_one_model(folder):
         values(owner.model), values(late.model)
     )
     assert max(owner.steps, friend.steps) < 400 and owner.accuracy() > 0.85
+
+
+@pytest.mark.parametrize("options", [{"method": "sparseloco", "codec": "topk"}, {"outer_momentum": 0.5}], ids=str)
+def test_a_friends_script_takes_the_method_of_the_run_that_it_joins(folder, options):
+    with installed_plugins():
+        owner = Script(folder / "a", steps=200, **options)
+        friend = Script(folder / "b", steps=200, join=owner.optimizer.invite())
+        with owner.optimizer, friend.optimizer, ThreadPoolExecutor() as pool:
+            list(pool.map(lambda script: script.train(step_s=0.02), [owner, friend]))
+    assert torch.equal(values(owner.model), values(friend.model))
+    assert max(owner.steps, friend.steps) < 200 and owner.accuracy() > 0.85
 
 
 def test_only_weights_that_the_owner_has_are_called_final(folder, capsys):

@@ -56,6 +56,20 @@ def test_the_download_is_the_part_of_the_checkpoint_that_is_not_cached(tmp_path,
     assert without_cached(needs, run).download_bytes == 0
 
 
+@pytest.mark.parametrize(
+    ("name", "options", "vectors"), [("sgd", {"momentum": 0.9}, 1), ("adamw", {}, 2), ("adam", {"amsgrad": True}, 3)]
+)
+def test_the_disk_has_room_for_the_state_of_the_runs_own_optimizer(name, options, vectors):
+    def plan_with(optimizer, options):
+        run = run_of("llama")
+        run = replace(run, train=replace(run.train, optimizer=optimizer, optimizer_options=options))
+        plan = plan_of(run)
+        return disk_needs(run, plan).home_bytes, sum(size.num_parameters for size in plan.planner.sizes[:2])
+
+    stateless_bytes, parameters = plan_with("sgd", {})
+    assert plan_with(name, options)[0] - stateless_bytes == pytest.approx(4 * vectors * parameters, rel=0.02)
+
+
 def test_the_download_and_the_home_folder_share_a_disk(tmp_path, set_free):
     set_free(100)
     needs = DiskNeeds(home_bytes=50, optional_bytes=500, download_bytes=60)

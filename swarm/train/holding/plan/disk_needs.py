@@ -130,9 +130,10 @@ def disk_needs(
     if plan is None:
         return DiskNeeds(COLLECTED_COPIES * state, download_bytes=download)
     mode = plan.planner.memory_mode
-    moments = 2 * values * mode.optimizer_bits // 8 if run.averaging.method.has_inner_steps else 0
+    sizes = plan.planner.with_optimizer(mode.optimizer_bits)[span]
+    optimizer = sum(size.optimizer_bytes for size in sizes) if run.averaging.method.has_inner_steps else 0
     own = plan_disk(
-        run, layouts, mode.retention, rounds_per_day=rounds_per_day, num_peers=num_peers, optimizer_bytes=moments
+        run, layouts, mode.retention, rounds_per_day=rounds_per_day, num_peers=num_peers, optimizer_bytes=optimizer
     )
     best = state if held == fragments and plan.planner.validates else 0
     base = sum(size.base_bytes + 2 * size.base_values for size in plan.planner.sizes[span])
