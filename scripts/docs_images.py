@@ -2,7 +2,7 @@
 """Makes the pictures of the manual in docs/images/. Needs matplotlib, and Chromium and playwright for the page.
 
 scripts/docs_images.py round                the messages of one round
-scripts/docs_images.py kill [--record]      the demo's loss and tokens, from its recorded events; --record runs it first
+scripts/docs_images.py kill [--demo HOME]   loss and tokens around a kill, from the events of `swarm demo --home HOME`
 scripts/docs_images.py speed-up RESULT      score against time, from the JSON file of `scripts/bench.py speed-up`
 scripts/docs_images.py page --data DATA     the page of a real peer, during a fine-tune on banking77 with a friend
 """
@@ -14,7 +14,6 @@ import json
 import shutil
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -23,11 +22,7 @@ IMAGES = Path(__file__).resolve().parents[1] / "docs" / "images"
 MODEL = "EleutherAI/pythia-14m"
 PAGE_ROWS, PAGE_AT_SHARE, PAGE_TIMEOUT_S = 1000, 0.6, 600.0
 KILL_EVENTS = IMAGES / "kill.jsonl"
-RECORDED_FIELDS = {
-    "progress": ("trained_tokens", "tokens", "loss", "fragments"),
-    "validation": ("loss", "swarm_tokens"),
-    "check": ("name", "text"),
-}
+"""The events of the run that README shows"""
 BLUE, ORANGE, GRAY = "#1f6fb2", "#c8580a", "#555555"
 
 PEERS = ("Peer A\nopener, reducer of part 1", "Peer B\nreducer of part 2", "Peer C\nreducer of part 3")
@@ -59,27 +54,45 @@ def draw_round() -> bytes:
     return _png(axes)
 
 
-def record_demo() -> None:
-    """Runs the peers of `swarm demo`, and writes their events and the time of the kill to KILL_EVENTS."""
-    from swarm.cli import demo
-    from swarm.config import load_run
-    from swarm.host.presets import run_file
-    from swarm.peer.local_swarm import LocalPeer, LocalSwarm
+def record_demo(home: Path) -> None:
+    """Copies what the plot needs from the journals of the demo's peers to KILL_EVENTS."""
+    kept = []
+    for number, journal in enumerate(sorted(home.glob("peer-*/runs/*/events.jsonl")), start=1):
+        events = [json.loads(line) for line in journal.read_text().splitlines()]
+        for event in events:
+            if event["event"] == "progress":
+                kept.append({"peer": number} | {key: event[key] for key in ("time", "event", "loss", "trained_tokens")})
+        if not any(event["event"] == "left" for event in events):
+            kept.append({"peer": number, "time": events[-1]["time"], "event": "killed"})
+    if sum(event["event"] == "killed" for event in kept) != 1:
+        raise SystemExit(f"{home} is not the folder of a demo in which one peer was killed")
+    kept.sort(key=lambda event: event["time"])
+    KILL_EVENTS.write_text("".join(json.dumps(event) + "\n" for event in kept))
 
-    began, lines = time.monotonic(), []
 
-    def record(**fields: Any) -> None:
-        lines.append(json.dumps({"seconds": round(time.monotonic() - began, 1), **fields}) + "\n")
-
-    def on_event(peer: LocalPeer, event: dict[str, Any]) -> None:
-        if names := RECORDED_FIELDS.get(event["event"]):
-            record(event=event["event"], peer=peer.number + 1, **{name: event[name] for name in names})
-
-    options, total = demo.make_parser().parse_args([]), load_run(run_file(None)).train.total_tokens
-    with tempfile.TemporaryDirectory() as folder, LocalSwarm(Path(folder), on_event=on_event) as swarm:
-        if not demo.train(swarm, options, demo.Clock(), total, on_kill=lambda weights: record(event="kill")):
-            raise SystemExit("the peers ended with different weights")
-    KILL_EVENTS.write_text("".join(lines))
+def draw_kill(demo: Path | None) -> bytes:
+    """Draws the loss and the tokens that the demo's surviving peers have reported."""
+    if demo is not None:
+        record_demo(demo)
+    events = [json.loads(line) for line in KILL_EVENTS.read_text().splitlines()]
+    [kill] = (event for event in events if event["event"] == "killed")
+    reports = [event for event in events if event["peer"] != kill["peer"]]
+    reports = [event for event in reports if event["peer"] == reports[0]["peer"]]
+    began = reports[0]["time"]
+    seconds = [event["time"] - began for event in reports]
+    left = _axes(height=2.8)
+    right = left.twinx()
+    left.plot(seconds, [event["loss"] for event in reports], color=BLUE)
+    left.set_ylabel("Training loss, nats per byte", color=BLUE)
+    right.plot(seconds, [event["trained_tokens"] / 1000 for event in reports], color=GRAY)
+    right.set_ylabel("Thousands of tokens trained", color=GRAY)
+    right.set_ylim(bottom=0)
+    left.axvline(kill["time"] - began, color=ORANGE, linestyle="--")
+    label = "One of three peers is killed,\nand the others take over its layers"
+    place = {"xycoords": ("data", "axes fraction"), "textcoords": "offset points", "va": "top"}
+    left.annotate(label, (kill["time"] - began, 1), (6, -6), color=ORANGE, **place)
+    left.set(xlabel="Seconds", xlim=(0, seconds[-1]))
+    return _png(left)
 
 
 def draw_speed_up(result: Path) -> bytes:
@@ -174,6 +187,11 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     pictures = parser.add_subparsers(dest="picture", required=True)
     pictures.add_parser("round").set_defaults(make=lambda options: draw_round())
+    kill = pictures.add_parser("kill")
+    kill.add_argument(
+        "--demo", type=Path, metavar="HOME", help="folder of a finished demo (default: the stored events)"
+    )
+    kill.set_defaults(make=lambda options: draw_kill(options.demo))
     speed_up = pictures.add_parser("speed-up")
     speed_up.add_argument("result", type=Path, help="written by scripts/bench.py speed-up")
     speed_up.set_defaults(make=lambda options: draw_speed_up(options.result))
