@@ -31,7 +31,7 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import OpenStart, SpareKeeper
-from swarm.averaging.spares.last_holders import LastHolders
+from swarm.averaging.spares.last_holders import LastHolders, leave_copy
 from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import outer_step
@@ -39,8 +39,6 @@ from swarm.averaging.state.control import RATE_CUT, Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.errors import HomeError
-from swarm.events import Warning
 from swarm.host import operations
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.background_tasks import cancel_and_wait
@@ -481,18 +479,14 @@ class Averager:
             await asyncio.sleep(TICK_S)
             if not (fragment.ledger.pending_tokens or self._may_go(fragment)):  # a heartbeat would tell a second later
                 await asyncio.gather(*map(self.context.directory.exchange_status, self._tips_elsewhere(index)))
+        if self.spares is not None:
+            await leave_copy(self.spares, fragment.applier)
         fragment.enter(Lifecycle.GONE)
         del self._fragments[index]
         self._size_buffers()
         await fragment.delete_files()
         self.synchroniser.unsaved.pop(index, None)
         await self.synchroniser.discard_download(StateShape.of(fragment.ledger.state))
-        if self.spares is not None and not self._tips_elsewhere(index):  # no other peer has it
-            try:
-                await self.spares.write(fragment.ledger.state, fragment.applier.history)
-            except HomeError as error:
-                text = f"no other peer holds fragment {index}, and its newest weights were not kept: {error.summary}"
-                self.context.emit(Warning(text))
         self._token_counter.on_released(index, fragment.ledger.state.tokens)
         self._refresh_counts()
         self._tell_all()

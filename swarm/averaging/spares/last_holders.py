@@ -12,10 +12,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from swarm.averaging.catch_up.tips import attested_tokens
+from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.spares.keeper import YOUNG_VERSIONS, SpareKeeper
+from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import is_owner
+from swarm.errors import HomeError
 from swarm.events import Warning
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.records import MAX_VACANCIES, Status, Vacancy
@@ -27,6 +30,7 @@ OUTDATED_RATIO = 4
 YOUNG_SHARE = 0.25
 """Of the run's tokens. A short run is over after few versions"""
 LOST_TOPIC = "lost layers"
+COPY_RETRY_S = 30.0
 
 
 class Holder(NamedTuple):
@@ -198,3 +202,25 @@ class LastHolders:
 
 def _is_outdated(tokens: int, trained: int) -> bool:
     return OUTDATED_RATIO * tokens < trained
+
+
+async def leave_copy(spares: SpareCopies, applier: Applier) -> None:
+    """Return once a holder can give up its fragment without losing training: another peer has it, or it is a spare
+    copy on this peer's disk. Until then, the fragment stays where other peers can fetch it."""
+    context, index = applier.context, applier.fragment
+    has_warned = False
+    while not any(status.tip(index) for status in context.directory.alive().values()):
+        state = applier.ledger.state
+        try:
+            await spares.write(state, applier.history)
+            if state is applier.ledger.state:
+                return
+        except HomeError as error:
+            copies = [tip.tokens for status in context.directory.alive().values() if (tip := status.spare(index))]
+            if max(copies, default=0) >= applier.ledger.state.tokens:
+                return
+            if not has_warned:
+                text = f"this peer keeps fragment {index} until another one has it, since it cannot store a copy"
+                context.emit(Warning(f"{text}: {error.summary}. Free some disk space, or raise --spare-disk"))
+                has_warned = True
+            await asyncio.sleep(COPY_RETRY_S)

@@ -419,14 +419,25 @@ def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
     play(scenario())
 
 
-def test_the_last_holder_says_so_if_it_cannot_keep_a_fragment(
-    make_run: MakeRun, keys: list[Keypair], tmp_path: Path
+@pytest.mark.parametrize("rescue", ["its own disk", "another holder", "another peer's copy"])
+def test_the_last_holder_keeps_a_fragment_until_it_is_stored_somewhere(
+    make_run: MakeRun, keys: list[Keypair], tmp_path: Path, rescue: str
 ) -> None:
     async def scenario() -> None:
-        _, peers = make_spared(make_run, keys, tmp_path, ((0, 1), (2,)), rooms=[0, 0], seed=13)
-        await asyncio.sleep(5)
-        await remove(peers[0], 1)
-        assert "no other peer holds fragment 1, and its newest weights were not kept" in warnings(peers[0])
+        world, (last, other) = make_spared(make_run, keys, tmp_path, ((0, 1), (2,)), rooms=[0, 0], seed=13)
+        await until(lambda: last.tip_of(1)[0] > 0)
+        removal = asyncio.ensure_future(remove(last, 1))
+        await asyncio.sleep(100)
+        newest = tip_in(last, 1)
+        assert not removal.done() and warnings(last).count("keeps fragment 1 until another one has it") == 1
+        if rescue == "another holder":
+            other.untrained.add(1)
+            await add(other, 1)
+        else:
+            disk = copies(last if rescue == "its own disk" else other)._store
+            disk.room_bytes = disk._limit_bytes = AMPLE
+        await asyncio.wait_for(removal, 60)
+        assert newest in ([tip_in(other, 1)] if rescue == "another holder" else spared(world, 1).values())
 
     play(scenario())
 
