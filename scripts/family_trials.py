@@ -23,8 +23,8 @@ from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.model_builder import embed_local_config
 from swarm.model.support.extras import is_multimodal, persistent_buffers
 from swarm.train.holding.held_model import HeldModel, build_held_model
+from swarm.train.holding.kept_model import store_extras
 from swarm.train.holding.model_details import with_model_details
-from swarm.train.holding.model_sharing import store_extras
 
 VOCABULARY = 264
 """enough for the byte tokenizer"""
@@ -114,7 +114,7 @@ class Trials:
         many values."""
         run, held = self.started
         store_extras(run, str(self.base), RunStore(self.folder))
-        received, out = str(self.folder / "received-from-peers"), self.folder / "export"
+        received, out = str(RunStore(self.folder).objects), self.folder / "export"
         joined = build_held_model(run, weights_from=received)
         export_run(GlobalWeights(run, joined, list(held.states.values()), base=received), out)
         assert_close(logits_of(AutoModelForCausalLM.from_pretrained(out)), self.wanted, "logits")

@@ -65,7 +65,7 @@ class OpenShelf(delivery.DeliveryShelf):
     """Delivers one run to anybody."""
 
     def __init__(self, store: RunStore, run: RunConfig) -> None:
-        super().__init__(mock.Mock(), lambda: None)
+        super().__init__(mock.Mock(), lambda: None, list)
         self._run = run
         self._store = store
 
@@ -185,7 +185,7 @@ class Story:
 
     async def call(self, peer_id: str, method: str, header: dict[str, Any], **options: Any) -> tuple[object, bytes]:
         """The link to the member."""
-        if method == "refs":
+        if method == "refs" and not header.get("is_done"):
             self._newest_offered = await self._save_newest()
         elif method == "chunk":
             self._pieces_until_break -= 1

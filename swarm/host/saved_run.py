@@ -14,10 +14,6 @@ DISPOSABLE_MARKER = ".swarm-disposable"
 """In a model folder that is deleted with its last run. An exported adapter needs its base, so that removes the mark"""
 
 
-def base_file(folder: Path, fragment: int) -> Path:
-    return folder / f"base-{fragment:03d}.safetensors"
-
-
 def save_run(run: RunConfig, home: Home) -> Path:
     """Keep the run in the home folder, so that a start without arguments resumes it. Returns the run's folder."""
     store, public = RunStore(home.run_folder(run.run_id)), run_from_json(canonical_json(run))

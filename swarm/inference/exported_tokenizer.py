@@ -22,6 +22,7 @@ from swarm.data.text.tokenizer_files import VOCABULARY_FILES
 from swarm.inference.prompt_format import is_pretrained, knows_template, special_tokens_of
 from swarm.model.export.export_settings import GENERATION_FILE
 from swarm.model.export.hf_folder import with_names
+from swarm.store.inputs import settings_folder
 
 READS_BYTE_TOKENS = ("llama", "mistral", "mixtral")
 """families whose vocabulary llama.cpp's converter takes from a tokenizer.json with byte tokens"""
@@ -82,7 +83,8 @@ def generation_settings(run: RunConfig, base: str | None = None) -> dict[str, An
     the same model in most cases."""
     if run.model.from_scratch:
         return {}
-    sources = (base, None), (run.model.source, run.model.revision), (run.tokenizer, run.tokenizer_revision or None)
+    folder = None if base is None else str(settings_folder(base, run))
+    sources = (folder, None), (run.model.source, run.model.revision), (run.tokenizer, run.tokenizer_revision or None)
     for source, revision in sources:
         content = None if source in (None, BYTES) else _read(str(source), GENERATION_FILE, revision)
         if content is not None:

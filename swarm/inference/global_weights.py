@@ -25,7 +25,6 @@ from swarm.host.store.transaction import numbered_folders
 from swarm.host.system import shell_word
 from swarm.inference.model_target import enclosing_run_folder, home_with_run
 from swarm.inference.swarm_download import fetch_model, fetch_weights
-from swarm.model.base.received_base import is_received
 from swarm.model.export.provenance import Provenance, stored_provenance
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
@@ -38,14 +37,14 @@ from swarm.participant.entry.run_folder import allow_local_copy, check_has_base,
 from swarm.participant.reports import report
 from swarm.participant.reports.contributor_book import read_names
 from swarm.participant.reports.provenance_exchange import CALL_S, MAX_ASKED, ask_provenance
-from swarm.participant.result.own_result import is_best_the_result
+from swarm.participant.result.own_result import result_of
+from swarm.store.inputs import is_received
 from swarm.store.models import NO_MODEL, StoredModel, Wanted, best_model, model_at, newest_model
 from swarm.store.references import MANIFEST
 from swarm.train.holding import held_model
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.storage.company_file import missed_end_note
-from swarm.train.storage.result_file import load_result
 from swarm.train.storage.scorecard import MAX_SCORECARD_BYTES, Scorecard, read_scorecard
 from swarm.train.storage.state_file import StateReader
 from swarm.train.storage.validation_record import MILESTONES, change_of, read_validations
@@ -491,21 +490,14 @@ def _better_model(
     run: RunConfig, store: RunStore, newest: list[GlobalState], wanted: Wanted, say: Say
 ) -> StoredModel | None:
     """The best checkpoint, if it is the result of a complete run in place of the `newest` states."""
-    result, record = load_result(store, run), read_validations(store)
-    if result is not None and result.weights[0] == [state.digest for state in newest]:
-        has_best, scores = bool(result.best), (result.best_score, result.final_score)
-    elif record is not None:  # the run has no signed result
-        result, has_best = None, is_best_the_result(store, record, newest)
-        scores = record.best, record.newest
-    else:
-        return None
-    if not has_best:
+    result = result_of(run, store, newest)
+    if not result.best:
         return None
     found = best_model(store, wanted) if _progress_of(run, store, newest).is_complete else NO_MODEL
-    is_result = result is None or result.weights[1] == [state.digest for state in found.states]
-    best = found if found.states and is_result else None
+    best = found if result.weights[1] == [state.digest for state in found.states] else None
     better, last = (
-        f" after {score.swarm_tokens:,} tokens ({validation_line(score)})" if score else "" for score in scores
+        f" after {score.swarm_tokens:,} tokens ({validation_line(score)})" if score else ""
+        for score in (result.best_score, result.final_score)
     )
     say(
         f"the best checkpoint{better} did better on held-out text than the last one{last}: "

@@ -12,7 +12,6 @@ import torch
 
 from swarm.inference.global_weights import GlobalWeights
 from swarm.model.architecture import architecture, from_values, read_config
-from swarm.model.base.received_base import is_received
 from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.export.plain_weights import PlainWeights
 from swarm.model.fragments import block_of_each
@@ -20,6 +19,7 @@ from swarm.model.lora import merged_tensor
 from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.tensors import named_tensors
+from swarm.store.inputs import is_received
 from swarm.train.holding.held_model import load_states
 from swarm.train.holding.state_weights import state_reader
 

@@ -24,7 +24,6 @@ from swarm.inference.prompt_format import prompt_format_of_run, separators_of_ru
 from swarm.inference.system_prompt import system_prompt_of, with_default_system
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.architecture import checkpoint_config
-from swarm.model.base.received_base import is_received
 from swarm.model.export import export_settings, model_card
 from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.exported_run import run_files, run_id_of_export
@@ -37,6 +36,7 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.support.extras import open_extras
 from swarm.model.weights.new_rows import further_token_tables
 from swarm.model.wrappers import is_multimodal, lacks_causal_class
+from swarm.store.inputs import is_received
 from swarm.train.storage.scorecard import Scorecard, exported_scores
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import scorecard_markdown

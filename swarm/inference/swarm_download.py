@@ -20,11 +20,13 @@ from swarm.host.hardware.disk_use import existing_folder, folder_bytes
 from swarm.host.program import default_home
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
-from swarm.model.base.received_base import base_layouts, is_received, wire_bytes
+from swarm.model.base.received_base import base_layouts, wire_bytes
 from swarm.observer import Observer
 from swarm.participant.entry.run_folder import resolve_base_folder
-from swarm.store import caches
+from swarm.store import garbage
 from swarm.store.garbage import free_bytes, require_room
+from swarm.store.inputs import is_received
+from swarm.store.migration import migrate_downloads
 from swarm.store.objects import Objects
 from swarm.store.transfer import LARGE_BYTES
 from swarm.train.holding.model_sharing import ModelReceiver
@@ -86,9 +88,9 @@ def fetch_model(
     if with_base and base is None and run.shares_base and run.model.source is None:
         num_bytes += sum(wire_bytes(run, layout) for layout in base_layouts(run))
     with _download_folder(f"{run.run_id}-base", num_bytes, home) as temporary:
-        folder = resolve_base_folder(run, RunStore(temporary), base)
-        if folder is not None and is_received(folder):
-            receiver = ModelReceiver(run, observer.network, Path(folder), say=say, home=home and home.expanduser())
+        folder = resolve_base_folder(run, store := RunStore(temporary), base)
+        if is_received(folder):
+            receiver = ModelReceiver(run, observer.network, store, say=say, home=home and home.expanduser())
             observer.network.run(receiver.fetch(range(run.fragments if with_base else 0)))
     return folder
 
@@ -97,6 +99,7 @@ def _states_in(folder: Path, num_bytes: int) -> SavedStates | None:
     """None if the weights go to memory. Raises DiskFull if they fit nowhere."""
     if num_bytes < LARGE_BYTES:
         return None
+    migrate_downloads(folder, folder)
     spool = DiskSpool(folder)
     stored = sum(spool.sizes("").values())
     try:
@@ -113,7 +116,7 @@ def _download_folder(name: str, num_bytes: int, home: Path | None) -> Iterator[P
     folder = _lasting_folder(name, num_bytes, home) if num_bytes >= LARGE_BYTES else None
     if folder is None:
         folder = Path(tempfile.mkdtemp(prefix="swarm-"))
-        atexit.register(caches.drop_download, folder)
+        atexit.register(garbage.delete, folder)
     try:
         yield folder
     except OSError as error:
@@ -124,7 +127,7 @@ def _download_folder(name: str, num_bytes: int, home: Path | None) -> Iterator[P
 
 def _remove_if_used(folder: Path) -> None:
     if folder in _complete:
-        caches.drop_download(folder)
+        garbage.delete(folder)
     if folder in _complete and folder.parent.name == BESIDE_EXPORT:
         with contextlib.suppress(OSError):  # it has another download
             Path(f"{folder}.lock").unlink()
@@ -134,7 +137,7 @@ def _remove_if_used(folder: Path) -> None:
 def _lasting_folder(name: str, num_bytes: int, home: Path | None) -> Path | None:
     """It is locked until the exit. None if it cannot be created, or if another command is using it."""
     home = (home or default_home()).expanduser()
-    parent = home / caches.DOWNLOADS if home.is_dir() else Path.home() / ".cache" / "swarm" / caches.DOWNLOADS.name
+    parent = home / garbage.DOWNLOADS if home.is_dir() else Path.home() / ".cache" / "swarm" / garbage.DOWNLOADS.name
     try:
         export = _export.get()
         if export is not None and free_bytes(existing_folder(parent)) + folder_bytes([parent / name]) < num_bytes:
@@ -143,7 +146,7 @@ def _lasting_folder(name: str, num_bytes: int, home: Path | None) -> Path | None
         lock = FileLock(parent / f"{name}.lock", mode=0o600, thread_local=False)
         lock.acquire(blocking=False)
         atexit.register(lock.release)
-        caches.thin_out_downloads(parent)
+        garbage.thin_out_downloads(parent)
         (parent / name).mkdir(mode=0o700, exist_ok=True)
     except OSError:  # the lock's timeout is one too
         return None

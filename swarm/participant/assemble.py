@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 
 import torch
 
@@ -16,7 +15,6 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import HomeError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
-from swarm.model.base.received_base import is_received
 from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.network.network import Network
@@ -33,6 +31,7 @@ from swarm.participant.text.own_text import NOT_READ, has_own_text
 from swarm.participant.text.text_consent import check_login_allowed, text_needs
 from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.training_text import LazyText
+from swarm.store.inputs import is_received
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel, slow_attention_note, slow_base_note
@@ -61,11 +60,11 @@ class PartBuilder:
         self._home, self._emit = home, emit
         self.base_cache, self._began = BaseCache(home.path, say=self._say), time.monotonic()
         self._receiver: ModelReceiver | None = None
-        if entry.base_folder is not None and is_received(entry.base_folder):
+        if is_received(entry.base_folder):
             self._receiver = ModelReceiver(
                 entry.run,
                 network,
-                Path(entry.base_folder),
+                entry.store,
                 say=self._say,
                 home=home.path,
                 stored=entry.mailbox.collect_base if entry.mailbox else None,

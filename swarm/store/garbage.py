@@ -1,14 +1,15 @@
-"""The disk budget of a run's stored states, and the collector: no other code deletes a reference or a state.
+"""The disk budget, and the collector: no other code deletes a reference, a state, a cached base or a download.
 
 Three checkpoints a minute apart are no way back from a mistake that is noticed the next morning. So the first
 checkpoint of each of the last ten-minute periods, hours and days is kept as well, within a share of the disk. Periods
-without a checkpoint do not count, so a long pause deletes nothing. If the disk is full, the cached bases of other
-runs give way (caches.py), and then all checkpoints but the newest.
+without a checkpoint do not count, so a long pause deletes nothing. `_expendable` lists what gives way on a full disk.
+What cannot be deleted now stays for the next collection.
 """
 
 import contextlib
 import itertools
 import shutil
+import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -21,13 +22,20 @@ from swarm.host.spool import DiskSpool
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.transaction import numbered_folders
-from swarm.store import caches
 from swarm.store.migration import migrate
-from swarm.store.objects import STATE_PREFIX, WRITING, Lease, Objects, state_name
+from swarm.store.objects import DELIVERY, LEASE_PREFIX, STATE_PREFIX, WRITING, Lease, Objects, digest_in, state_name
 from swarm.store.references import MANIFEST, Reference, State, reference_folders, references, written_at
 from swarm.store.state_file import DIGEST, StoredState, is_intact
 from swarm.units import format_bytes
 
+CACHED_BASES = Path("cache", "bases")
+"""In the home folder; see train/holding/base_cache.py"""
+DOWNLOADS = Path("cache", "from-swarm")
+"""In the home folder. A command holds NAME.lock while it uses the folder NAME"""
+OTHER_BASES_BYTES = 10_000_000_000
+"""For the cached bases that are not in use"""
+ABANDONED_S = 7 * 86_400
+"""A download that has not advanced, or a lease that has not been renewed, is kept for this long"""
 DISK_SHARE = 0.1
 """Of the disk: for older checkpoints, by default for text and results, and what spare copies leave free"""
 PERIODS = ((3600, 12), (86_400, 14), (600, 6))
@@ -65,9 +73,6 @@ class RunObjects(Objects):
             for state in states:
                 self.path(state.digest).stat()
             yield
-
-    def release_abandoned(self) -> None:
-        self._end([lease for lease in self.leases() if caches.is_abandoned(self.store.objects / lease.name)])
 
     def in_use(self) -> set[str]:
         """The digests that other peers may ask for. A left history may have been discarded for what it had learned."""
@@ -125,34 +130,28 @@ def open_objects(store: RunStore, *, reserved_bytes: int = 0) -> RunObjects:
 def clear_unfinished(store: RunStore) -> None:
     """Delete what a killed peer was writing. Only for the start of the next one. Raises OSError and HomeError."""
     objects = open_objects(store)
-    for folder in reference_folders(store):
-        for path in folder.glob(".*.tmp"):
-            remove_folder(path)
-    for path in [*store.objects.glob(".*.tmp"), *store.spares.glob("*/.*.tmp")]:
-        remove_file(path)
-    caches.clear_unfinished(store.received)
+    folders = [*reference_folders(store), store.objects, *store.spares.glob("*/"), *store.objects.glob("*/")]
+    delete(*(path for folder in folders for path in folder.glob(".*.tmp")))
     objects.release(WRITING)
     objects.sweep()
 
 
+def delete(*paths: Path) -> None:
+    """For files and folders that no reference lists."""
+    for path in paths:
+        remove_folder(path)
+        with contextlib.suppress(OSError):
+            remove_file(path)
+
+
 def drop(store: RunStore, paths: Iterable[Path]) -> None:
-    """Delete these references, and the objects that nothing else keeps."""
+    """Delete these references or leases, and the objects that nothing else keeps."""
     for path in paths:
         gone = path.with_name(f".{path.name}.tmp")
         with contextlib.suppress(OSError):  # otherwise a kill could leave half of it
             replace_path(path, gone)
-        remove_folder(gone)
-        remove_folder(path)  # a full disk may refuse the new name
+        delete(gone, path)  # a full disk may refuse the new name
     RunObjects(store).sweep()
-
-
-def drop_oldest(store: RunStore) -> bool:
-    """Delete an unused base, or else the oldest checkpoint, but never the newest. Returns whether one is gone."""
-    if _thin_out_bases(store, 1):
-        return True
-    oldest = numbered_folders(store.checkpoints)[:-1][:1]
-    drop(store, oldest)
-    return any(not path.exists() for path in oldest)
 
 
 def thin_out(store: RunStore) -> None:
@@ -162,10 +161,17 @@ def thin_out(store: RunStore) -> None:
     budget_bytes = int(DISK_SHARE * (free_bytes(store.folder) + sum(sizes)))
     kept = checkpoints_to_keep([written_at(path) for path in paths], sizes, budget_bytes)
     drop(store, [path for index, path in enumerate(paths) if index not in kept])
-    caches.thin_out_downloads(store.home / caches.DOWNLOADS)
+    thin_out_downloads(store.home / DOWNLOADS)
     for run in {store, *RunStore.all_in(store.home)}:  # a run that has ended writes no more checkpoints
-        caches.thin_out_partials(run.received)
-        RunObjects(run).release_abandoned()
+        if leases := list(filter(_is_abandoned, run.objects.glob(f"{LEASE_PREFIX}*"))):
+            drop(run, leases)
+
+
+def thin_out_downloads(parent: Path) -> None:
+    """Delete the abandoned downloads of commands."""
+    for folder in filter(_is_abandoned, parent.glob("*/")):
+        with contextlib.suppress(OSError), FileLock(f"{folder}.lock", mode=0o600, timeout=0):
+            delete(folder)
 
 
 def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_bytes: int) -> set[int]:
@@ -192,21 +198,39 @@ def thin_out_histories(store: RunStore) -> None:
 def has_room(store: RunStore, num_bytes: float) -> bool:
     """Whether that many bytes fit once `make_room` has deleted all that it may. Raises OSError."""
     lacking = num_bytes - free_bytes(store.folder)
-    if lacking > 0 and _shares_disk_with_bases(store):
-        lacking -= sum(caches.unused_bases(store.home, _own_bases(store)).values())
-    return lacking <= 0 or lacking <= _freed_bytes(store, numbered_folders(store.checkpoints)[:-1])
+    return lacking <= 0 or lacking <= _freed_bytes(store, _expendable(store))
 
 
 def make_room(store: RunStore, num_bytes: float) -> None:
-    """Delete unused bases and old checkpoints, but never the newest, until that many bytes are free. Raises OSError.
+    """Delete what may give way, until that many bytes are free. Raises OSError."""
+    free_up(store, num_bytes - free_bytes(store.folder))
+
+
+def free_up(store: RunStore, num_bytes: float) -> int:
+    """Delete what may give way, until that many bytes are gone. Returns their number. Raises OSError.
 
     btrfs and ZFS report freed space only seconds later, so the deleted bytes are counted instead."""
-    lacking = num_bytes - free_bytes(store.folder)
-    lacking -= _thin_out_bases(store, lacking)
-    for path in numbered_folders(store.checkpoints)[:-1]:
-        if lacking > 0:
-            lacking -= _freed_bytes(store, [path])
+    freed = 0
+    for path in _expendable(store) if num_bytes > 0 else ():
+        if freed < num_bytes and (size := _freed_bytes(store, [path])):
             drop(store, [path])
+            freed += 0 if path.exists() else size
+    return freed
+
+
+def make_room_for_base(home: Path, in_use: Collection[str], num_bytes: int) -> bool:
+    """Delete cached bases without these digests, until that many bytes are free and the rest is within its limit.
+    Returns False, and deletes none, if all would not suffice. The caller holds the lock of the home folder."""
+    delete(*(home / CACHED_BASES).glob(".*.tmp"))
+    sizes = _unused_bases(home, in_use)
+    excess = max(num_bytes - free_bytes(home / CACHED_BASES), sum(sizes.values()) - OTHER_BASES_BYTES)
+    if excess > sum(sizes.values()):
+        return False
+    for file, size in sizes.items():
+        if excess > 0:
+            delete(file)
+            excess -= size
+    return True
 
 
 def require_room(folder: Path, num_bytes: int) -> None:
@@ -221,7 +245,7 @@ def require_room(folder: Path, num_bytes: int) -> None:
 
 def checkpoint_bytes(store: RunStore, path: Path) -> int:
     """The size of the reference at `path` with its objects."""
-    return folder_bytes([path]) + _object_bytes(store, _digests_in(path))
+    return _bytes_with(store, [path], _digests_in(path))
 
 
 def spare_budget_bytes(asked: int | None, folder: Path) -> int:
@@ -238,7 +262,7 @@ def copies_budget_bytes(asked: int | None, store: RunStore, *, checkpoint_bytes:
     this peer's own files leave."""
     if asked is not None:
         return asked
-    usable = free_bytes(store.folder) + folder_bytes([store.objects, store.paused])
+    usable = free_bytes(store.folder) + folder_bytes([*store.objects.glob(f"{STATE_PREFIX}*"), store.paused])
     left = int((1 - DISK_SHARE) * usable) - OWN_CHECKPOINTS * checkpoint_bytes
     return min(MOST_COPIES_BYTES, max(left, spare_budget_bytes(None, store.folder)))
 
@@ -248,26 +272,37 @@ def free_bytes(folder: Path) -> int:
     return shutil.disk_usage(folder).free
 
 
-def _thin_out_bases(store: RunStore, lacking_bytes: float) -> int:
-    if lacking_bytes <= 0 or not _shares_disk_with_bases(store):
-        return 0
-    return caches.thin_out_bases(store.home, _own_bases(store), lacking_bytes)
+def _expendable(store: RunStore) -> list[Path]:
+    """The cached bases of other runs, all checkpoints but the newest, and what a delivery keeps, in this order."""
+    cache = store.home / CACHED_BASES
+    bases: Iterable[Path] = []
+    if cache.is_dir() and cache.stat().st_dev == store.folder.stat().st_dev:
+        with contextlib.suppress(HomeError):
+            bases = _unused_bases(store.home, (store.config.read_dict() or {}).get("base_digests", ()))
+    return [*bases, *numbered_folders(store.checkpoints)[:-1], *store.objects.glob(f"{LEASE_PREFIX}{DELIVERY}.*")]
 
 
-def _shares_disk_with_bases(store: RunStore) -> bool:
-    folder = store.home / caches.BASES
-    return folder.is_dir() and folder.stat().st_dev == store.folder.stat().st_dev
+def _unused_bases(home: Path, in_use: Collection[str]) -> dict[Path, int]:
+    """With their sizes, the least recently used first. A file to which a run has a hard link takes no space."""
+    found = []
+    for file in (home / CACHED_BASES).glob("*.safetensors"):
+        with contextlib.suppress(OSError):
+            if digest_in(file.name) not in in_use and (stat := file.stat()).st_nlink == 1:
+                found.append((stat.st_mtime, file, stat.st_size))
+    return {file: size for _, file, size in sorted(found)}
 
 
-def _own_bases(store: RunStore) -> list[str]:
-    with contextlib.suppress(HomeError):
-        return list((store.config.read_dict() or {}).get("base_digests", ()))
-    return []
+def _is_abandoned(path: Path) -> bool:
+    """A write into a file does not change the time of its folder, so the files in a folder count too."""
+    try:
+        return all(time.time() - one.stat().st_mtime > ABANDONED_S for one in (path, *path.rglob("*")))
+    except OSError:
+        return False
 
 
 def _digests_in(path: Path) -> set[str]:
-    """A damaged manifest still keeps the objects that it names."""
-    return set(DIGEST.findall(_manifest_text(path)))
+    """Of a reference or a lease. A damaged manifest still keeps the objects that it names."""
+    return set(DIGEST.findall(path.name if path.is_file() else _manifest_text(path)))
 
 
 def _manifest_text(path: Path) -> str:
@@ -280,13 +315,13 @@ def _manifest_text(path: Path) -> str:
 
 def _freed_bytes(store: RunStore, paths: Collection[Path]) -> int:
     objects = RunObjects(store)
-    kept = objects.referenced(without=paths) | {lease.digest for lease in objects.leases()}
-    return folder_bytes(paths) + _object_bytes(store, {one for path in paths for one in _digests_in(path)} - kept)
+    leased = {lease.digest for lease in objects.leases() if store.objects / lease.name not in paths}
+    kept = objects.referenced(without=paths) | leased
+    return _bytes_with(store, paths, {one for path in paths for one in _digests_in(path)} - kept)
 
 
-def _object_bytes(store: RunStore, digests: Collection[str]) -> int:
-    sizes = DiskSpool(store.objects).sizes(STATE_PREFIX)
-    return sum(sizes.get(state_name(digest), 0) for digest in digests)
+def _bytes_with(store: RunStore, paths: Iterable[Path], digests: Iterable[str]) -> int:
+    return folder_bytes([*paths, *map(RunObjects(store).path, digests)])
 
 
 def _period_starts(times: Sequence[float], period_s: int) -> list[int]:

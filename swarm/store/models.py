@@ -1,4 +1,5 @@
 """Which stored model of a run is the newest, and which is the best. Every command and every peer asks here.
+participant/result/own_result.py decides which of the two is the run's result.
 
 The functions verify weights, so they should not run on an event loop. They only read, so the peer may be running.
 """

@@ -1,21 +1,22 @@
 """A folder of objects, which are named by their digests, and the leases on them.
 
     fragment-DIGEST.safetensors   a state (state_file.py)
-    partial-DIGEST                the chunks of a download that have arrived, each at its place
+    base-DIGEST.safetensors, ...  what the run never changes (inputs.py)
+    partial-NAME                  the chunks of a download that have arrived, each at its place
     lease-HOLDER.DIGEST           empty; HOLDER is writing, downloading or serving that object
 
-An object stays while a reference lists it (references.py) or somebody has a lease on it, and its unfinished files stay
+A state stays while a reference lists it (references.py) or somebody has a lease on it, and unfinished files stay
 only with a lease. All else is garbage. A lease is a file, so it holds for other processes and after a kill.
 """
 
 import contextlib
+import re
 import secrets
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 from swarm.host.spool import Spool
-from swarm.store.state_file import DIGEST
 
 STATE_PREFIX = "fragment-"
 PARTIAL_PREFIX = "partial-"
@@ -23,6 +24,8 @@ _OBJECT_FILES = STATE_PREFIX, f".{STATE_PREFIX}", PARTIAL_PREFIX
 LEASE_PREFIX = "lease-"
 WRITING = "writing-"
 """Begins the holders whose leases are of no use after a restart"""
+DELIVERY = "delivery"
+"""Holds the lease on what a member has offered to its owner, which gives way on a full disk"""
 
 
 class Lease(NamedTuple):
@@ -38,13 +41,14 @@ def state_name(digest: str) -> str:
     return f"{STATE_PREFIX}{digest}.safetensors"
 
 
-def partial_name(digest: str) -> str:
-    return PARTIAL_PREFIX + digest
+def partial_name(name: str) -> str:
+    """`name` is the digest of a state whose vectors are downloaded, or the name of a file that arrives whole."""
+    return PARTIAL_PREFIX + name
 
 
 def digest_in(name: str) -> str:
     """Of the object to which a file belongs. Empty for a foreign file."""
-    found = DIGEST.search(name)
+    found = re.search("[0-9a-f]{32,}", name)
     return found[0] if found else ""
 
 

@@ -10,10 +10,12 @@ a wrong one identifies its sender.
 
 import asyncio
 import bisect
+import hashlib
 import itertools
 import os
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+import shutil
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -25,6 +27,7 @@ from swarm.config import RunConfig
 from swarm.errors import BadMessage
 from swarm.host import operations
 from swarm.host.files import replace_path, sync_folder
+from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.spool import DiskSpool, Spool
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
@@ -40,6 +43,7 @@ from swarm.store.transfer import LARGE_BYTES, ChunkTransfer, Patience
 CALL_S = 60.0
 SLOWEST_HASHING = 10**7
 """Bytes per second, at which a sender reads an object for its chunk list"""
+WRONG_DIGEST = "what it sent does not match its digest"
 
 
 class Caller(Protocol):
@@ -55,7 +59,7 @@ class ParcelSource(Protocol):
     sizes: Mapping[str, int]
     """The bytes of each object, by its name in `listed_objects`"""
 
-    async def pull(self, name: str, digest: str, target: InFile, patience: Patience) -> None: ...
+    async def pull(self, file: Incoming, patience: Patience) -> None: ...
 
 
 class InMemory:
@@ -112,6 +116,34 @@ class InFile:
 Target = InMemory | InFile
 
 
+@dataclass(frozen=True)
+class Incoming:
+    """An object that arrives as a whole file."""
+
+    name: str
+    """In a mailbox"""
+    digest: str
+    size: int
+    path: Path
+    has_digest: Callable[[Path, str], bool]
+
+    @property
+    def partial(self) -> Path:
+        return self.path.with_name(partial_name(self.path.name))
+
+    def place(self) -> bool:
+        """Move the download into place if it has the digest, and return that. A wrong one stays, since another sender's
+        list shows which of its chunks are wrong. Raises OSError."""
+        self.partial.touch(mode=0o600)
+        os.truncate(self.partial, self.size)  # an earlier sender's file may have been longer
+        if not self.has_digest(self.partial, self.digest):
+            return False
+        sync_folder(self.partial)
+        replace_path(self.partial, self.path)
+        sync_folder(self.path.parent)
+        return True
+
+
 class Pull(ChunkTransfer):
     """Fills a target. A subclass implements `request` for its kind of source."""
 
@@ -163,16 +195,35 @@ async def pull_bytes(endpoint: Caller, peer_id: str, which: Header, max_bytes: i
     return bytes(content)
 
 
-async def pull_file(
-    endpoint: Caller, peer_id: str, which: Header, target: InFile, size: int, patience: Patience
-) -> None:
-    """One attempt at a large object. The caller compares it with its digest. Raises NetworkError and OSError."""
-    pull = await _begin(endpoint, peer_id, which, size)
-    if pull.chunks.size != size:
+async def pull_verified(endpoint: Caller, peer_id: str, which: Header, max_bytes: int) -> bytes:
+    """A small object whose digest is its SHA-256. Raises NetworkError."""
+    content = await pull_bytes(endpoint, peer_id, which, max_bytes)
+    if hashlib.sha256(content).hexdigest() != which["digest"]:
+        raise BadMessage(WRONG_DIGEST)
+    return content
+
+
+async def pull_file(endpoint: Caller, peer_id: str, which: Header, file: Incoming, patience: Patience) -> None:
+    """One attempt at a large object, which the caller then places. Raises NetworkError and OSError."""
+    pull = await _begin(endpoint, peer_id, which | {"digest": file.digest}, file.size)
+    if pull.chunks.size != file.size:
         raise BadMessage("an object of the wrong size")
     pull.waits_for_space = patience.is_long
-    await pull.resume(target)
+    await pull.resume(InFile.at(file.partial))
     await pull.attempt([peer_id], patience.on_progress)
+
+
+def prepare_downloads(wanted: Iterable[Incoming]) -> list[Incoming]:
+    """Returns those that are missing or damaged. The download of a damaged file begins with a copy, so that only the
+    wrong chunks are fetched, and nothing is lost if no peer has them. Raises DiskFull and OSError."""
+    missing = [one for one in wanted if not one.has_digest(one.path, one.digest)]
+    if missing:
+        arrived = folder_bytes(one.partial for one in missing)
+        require_room(missing[0].path.parent, sum(one.size for one in missing) - arrived)
+    for one in missing:
+        if one.path.exists() and not one.partial.exists():
+            shutil.copy(one.path, one.partial)
+    return missing
 
 
 async def pull_parcel(
@@ -185,19 +236,15 @@ async def pull_parcel(
         raise DamagedCheckpoint("its checkpoint is incomplete")
     objects = await asyncio.to_thread(open_objects, store)
     await asyncio.to_thread(objects.lease, source.holder, listed.values())
-    missing = {one: name for name, one in listed.items() if not await asyncio.to_thread(objects.has_intact, one)}
-    files = {digest: store.objects / f"{partial_name(digest)}.file" for digest in missing}
-    num_bytes = sum(source.sizes[name] for name in missing.values())
-    require_room(store.objects, num_bytes - sum(file.stat().st_size for file in files.values() if file.exists()))
+    files = {one: Incoming(name, one, source.sizes[name], objects.path(one), is_intact) for name, one in listed.items()}
+    missing = await asyncio.to_thread(prepare_downloads, files.values())
+    num_bytes = sum(file.size for file in missing)
     patience = Patience(is_large=num_bytes >= LARGE_BYTES)
     with operations.track(source.activity, num_bytes, operations.TRANSFERRED):
-        for digest, name in missing.items():
-            await source.pull(name, digest, InFile.at(files[digest]), patience)
-            is_right = partial(is_intact, digest=digest)
-            if not await asyncio.to_thread(
-                place_file, files[digest], source.sizes[name], objects.path(digest), is_right
-            ):
-                raise DamagedCheckpoint("its checkpoint is damaged", why=f"{name} does not match its digest")
+        for file in missing:
+            await source.pull(file, patience)
+            if not await asyncio.to_thread(file.place):
+                raise DamagedCheckpoint("its checkpoint is damaged", why=f"{file.name} does not match its digest")
     try:
         with operations.track("verifying the model", unit=operations.READ):
             adopted = await asyncio.to_thread(adopt, store, parcel, run, with_scores=with_scores)
@@ -206,19 +253,6 @@ async def pull_parcel(
         raise
     await asyncio.to_thread(objects.release, source.holder)
     return adopted
-
-
-def place_file(file: Path, size: int, path: Path, is_right: Callable[[Path], bool]) -> bool:
-    """Move a complete download to `path` if it `is_right`, and return that. A wrong one stays, since another sender's
-    list shows which of its chunks are wrong. Raises OSError."""
-    file.touch(mode=0o600)
-    os.truncate(file, size)  # an earlier sender's file may have been longer
-    if not is_right(file):
-        return False
-    sync_folder(file)
-    replace_path(file, path)
-    sync_folder(path.parent)
-    return True
 
 
 def join_files(files: Mapping[str, bytes]) -> bytes:

@@ -63,6 +63,20 @@ def test_the_migration_keeps_every_state_and_copies_none(name, tmp_path):
         assert all((store.objects / file).exists() for file in files_of(store).values())
 
 
+@pytest.mark.parametrize("name", ["0.7-half", "0.8-finished", "0.9-half", "0.9-stages"])
+def test_bases_tokenizers_and_texts_become_objects_by_renames(name, tmp_path):
+    def inodes(folders):
+        return {path.stat().st_ino for folder in folders for path in folder.rglob("*") if path.is_file()}
+
+    unpack(name, tmp_path)
+    stores = [store for home in tmp_path.iterdir() for store in RunStore.all_in(home)]
+    before = inodes(folder for store in stores for folder in (store.received, store.shared_text))
+    for store in stores:
+        garbage.clear_unfinished(store)
+        assert not store.received.exists() and not store.shared_text.exists()
+    assert before and before <= inodes(store.objects for store in stores)
+
+
 def test_a_model_in_a_stored_mailbox_is_collected(tmp_path):
     unpack("0.7-half", tmp_path)
     [run] = saved_runs(tmp_path / "ada")

@@ -11,7 +11,7 @@ from family_trials import stored_tensors
 from swarm.cli import export
 from swarm.errors import ConfigError
 from swarm.events import Check
-from swarm.model.support.extras import EXTRAS_FILE, persistent_buffers
+from swarm.model.support.extras import persistent_buffers
 from swarm.store import chunks, pull, server
 from tests.swarm.support import peers_in_process, write_run
 
@@ -59,10 +59,10 @@ def test_the_export_of_a_friend_has_every_tensor_of_the_folder(make, folder, nam
 
 def test_other_extras_are_not_kept(make, folder):
     first = start(make, folder, "glm4_moe")
-    (file,) = (folder / "first").rglob(EXTRAS_FILE)
+    (file,) = (folder / "first").rglob("extras-*")
     file.write_bytes(file.read_bytes()[:-4] + bytes(4))
     friend = make(folder / "friend", initial_peers=first.maddrs)
     with pytest.raises(ConfigError, match="does not have the buffers"):
         friend.join()
     assert any("does not match" in event.text for event in friend.events if isinstance(event, Check))
-    assert not list((folder / "friend").rglob(f"{EXTRAS_FILE}*"))
+    assert not list((folder / "friend").rglob("extras-*"))

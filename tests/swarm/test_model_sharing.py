@@ -11,7 +11,8 @@ from swarm.errors import ConfigError
 from swarm.events import Check
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.model.lora import frozen_tensors
-from swarm.store import chunks, pull, server
+from swarm.store import chunks, garbage, pull, server
+from swarm.store.inputs import base_file, model_paths
 from swarm.train.holding import kept_model
 from swarm.train.holding.held_model import build_held_model
 from tests.swarm.support import peers_in_process, wait_until, write_run
@@ -59,7 +60,8 @@ def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base
 def test_a_peer_with_a_part_gets_only_that(make, folder):
     friend = make(folder / "friend", initial_peers=start(make, folder).maddrs, fragments="1:2")
     friend.join()
-    assert [file.name for file in (folder / "friend").rglob("base-*")] == ["base-001.safetensors"]
+    wanted = f"base-{friend.participant.run.base_digests[1]}.safetensors"
+    assert [file.name for file in (folder / "friend").rglob("base-*")] == [wanted]
 
 
 @pytest.mark.slow
@@ -96,7 +98,7 @@ def test_a_run_outlives_the_folder_of_its_model(make, folder, is_old_home):
     first, home = start(make, folder), ["--home", str(folder / "first")]
     first.close()
     if is_old_home:
-        shutil.rmtree(first.participant.entry.base_folder)
+        garbage.delete(*model_paths(first.participant.entry.store))
         (first.participant.entry.folder / "base-stamp.json").unlink()
         first = make(folder / "first")
         first.join()
@@ -129,17 +131,19 @@ def test_runs_share_the_undamaged_fragments_of_a_base_until_the_last_is_deleted(
         first.participant.start_averaging()
         friend = make(folder / "friend", initial_peers=first.maddrs)
         friend.join()
-        runs.append(friend.participant.entry.folder / "received-from-peers")
+        runs.append(friend.participant.entry.store)
+        damaged = base_file(runs[0].objects, friend.participant.run, 1)
         friend.close()
         first.close()
-        (runs[0] / "base-001.safetensors").write_bytes(b"")
+        damaged.write_bytes(b"")
     fetched = [event.text for event in friend.events if isinstance(event, Check) and "frozen model" in event.text]
     assert len(fetched) == 1 and "part 2 of 2" in fetched[0]
-    assert [file.stat().st_nlink for file in (folder / "first").rglob("base-0*")] == [2] * 4
-    size = folder_bytes(runs)
-    assert size == folder_bytes(runs[1:]) and folder_bytes(runs[:1], exclusive=True) == 0
-    shutil.rmtree(runs[0])
-    assert folder_bytes(runs[1:], exclusive=True) == size
+    assert [file.stat().st_nlink for file in (folder / "first").rglob("base-*.safetensors")] == [2] * 4
+    first_base, second_base = ([*store.objects.glob("base-*")] for store in runs)
+    size = folder_bytes([*first_base, *second_base])
+    assert size == folder_bytes(second_base) and folder_bytes(first_base, exclusive=True) == 0
+    shutil.rmtree(runs[0].folder)
+    assert folder_bytes(second_base, exclusive=True) == size
 
 
 @pytest.mark.slow

@@ -77,7 +77,7 @@ def test_a_run_leaves_a_full_mailbox_while_the_owner_runs_another_one(group, tmp
     ada.close()
     with pytest.raises(NobodyAnswers):
         group.join("bob", **bobs_line, join_timeout_s=1.0)
-    assert not [*tmp_path.glob("mailbox/*/pieces/*"), *tmp_path.glob("bob/runs/*/shared-text/*")]
+    assert not [*tmp_path.glob("mailbox/*/pieces/*"), *tmp_path.glob("bob/runs/*/objects/text-*/*")]
 
 
 def test_a_new_run_starts_while_the_rendezvous_peer_of_its_group_is_off(group, tmp_path):

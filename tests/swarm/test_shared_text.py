@@ -16,6 +16,7 @@ from swarm.errors import ConfigError, JoinError
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Activity, Check, Ready, Warning
 from swarm.participant.text import shared_text, text_watch
+from swarm.store.inputs import text_folder
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.swarm.test_invited_run import ask_everything
 from tests.unit.data.task_sets import write_jsonl
@@ -143,7 +144,7 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
     with pytest.raises(JoinError, match="no peer has sent the shared text") as caught:
         misled.join()
     run = first.participant.run
-    chunks = ChunkStore.open(misled.home.run_folder(run.run_id) / "shared-text", run.text_digest)
+    chunks = ChunkStore.open(text_folder(misled.home.run_store(run.run_id), run), run.text_digest)
     assert "does not match its digest" in caught.value.why and chunks.num_present == 0
     assert len([text for text in said(misled, Warning) if "not asked again" in text]) == 1
     misled.close()

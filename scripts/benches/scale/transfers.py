@@ -308,7 +308,7 @@ def frozen_base(bench: Bench) -> bool:
 
 def shared_text(bench: Bench) -> bool:
     def chunks(side: Side) -> dict[str, int]:
-        return {path.name: path.stat().st_size for path in side.home.glob("runs/*/shared-text/*.chunk")}
+        return {path.name: path.stat().st_size for path in side.home.glob("runs/*/objects/text-*/*.chunk")}
 
     rng = random.Random(0)
     with (bench.folder / "text.jsonl").open("w", encoding="ascii") as file:

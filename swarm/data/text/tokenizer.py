@@ -35,6 +35,7 @@ from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 from swarm.host.hub.hub_client import install_hub_client
 from swarm.host.remote_paths import is_local_folder
 from swarm.model.architecture import architecture
+from swarm.store.inputs import settings_folder
 from swarm.units import is_path, printable
 
 BYTES = "bytes"
@@ -111,7 +112,7 @@ def tokenizer_source(run: RunConfig, base: str | None) -> str:
         return local_copy_or(run.tokenizer)
     named = Path(run.tokenizer).expanduser()
     folder = tokenizer_folder(run, base) or (
-        named if is_local_folder(named) or base is None else Path(base).expanduser()
+        named if is_local_folder(named) or base is None else settings_folder(base, run)
     )
     if not is_local_folder(folder):
         raise ConfigError(

@@ -13,6 +13,7 @@ from huggingface_hub import hf_hub_download, try_to_load_from_cache
 
 from swarm.config import RunConfig
 from swarm.host.remote_paths import is_local_folder
+from swarm.store.inputs import settings_folder
 
 VOCABULARY_FILES = (
     "tokenizer.model",
@@ -69,7 +70,7 @@ def files_digest(files: Mapping[str, bytes]) -> str:
 def tokenizer_folder(run: RunConfig, base: str | None) -> Path | None:
     """The folder of this machine that has the run's tokenizer: the one that the run names, or else `base`, where this
     machine has the run's model."""
-    for folder in (Path(name).expanduser() for name in (run.tokenizer, base) if name is not None):
+    for folder in (settings_folder(name, run) for name in (run.tokenizer, base) if name is not None):
         if is_local_folder(folder) and has_tokenizer_of(run, str(folder)):
             return folder
     return None

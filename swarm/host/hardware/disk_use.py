@@ -12,12 +12,13 @@ def existing_folder(path: Path) -> Path:
     return next(filter(os.path.isdir, (path.expanduser().absolute() / "file").parents), Path())
 
 
-def folder_bytes(folders: Iterable[Path], *, exclusive: bool = False) -> int:
-    """With `exclusive`, count only the space that deleting these folders would free."""
+def folder_bytes(paths: Iterable[Path], *, exclusive: bool = False) -> int:
+    """The size of these folders and files. With `exclusive`, count only the space that deleting them would free."""
     links = defaultdict[tuple[int, int], list[os.stat_result]](list)
-    for parent, _, names in (entry for folder in folders for entry in os.walk(folder)):
-        for name in names:
+    for path in paths:
+        below = (Path(parent, name) for parent, _, names in os.walk(path) for name in names)
+        for file in below if os.path.isdir(path) else [path]:
             with contextlib.suppress(OSError):  # a running peer replaces files
-                stat = Path(parent, name).lstat()
+                stat = os.lstat(file)
                 links[stat.st_dev, stat.st_ino].append(stat)
     return sum(found[0].st_size for found in links.values() if not exclusive or len(found) >= found[0].st_nlink)

@@ -126,7 +126,11 @@ class RunStore:
     provenance = File("provenance.json", "History, license and languages from the original model's card", IGNORE)
 
     # Weights
-    objects = Folder("objects", "The states of fragments, named by their digests; downloads, and leases on both", SKIP)
+    objects = Folder(
+        "objects",
+        "States, the frozen base, the tokenizer and the shared text, named by their digests; downloads and leases",
+        SKIP,
+    )
     objects_lock = File("objects.lock", "Held while a lease is taken or garbage is collected", NOT_READ)
     checkpoints = Folder("checkpoints", "Numbered checkpoints of the global state. Each lists its objects", SKIP)
     best = Folder("best", "The checkpoint that did best on held-out text", SKIP)
@@ -135,12 +139,7 @@ class RunStore:
     spares = Folder("spares", "References to spare copies of other peers' fragments", REBUILD)
     paused = Folder("paused", "Drift and inner optimizer state after a clean stop. Used at most once", SKIP)
     position = File("position.json", "The position in the text after the newest round of a state in files", IGNORE)
-    received = Folder(
-        "received-from-peers",
-        "The frozen base, tokenizer and untrained tensors of a model from a folder, also at the starter. Runs share "
-        "fragments with the same digest by hard links",
-        REBUILD,
-    )
+    received = Folder("received-from-peers", "Up to format 9, the objects of a model from a folder", REBUILD)
     base_stamp = File("base-stamp.json", "Sizes and times of the weights in `--base` when they were copied", IGNORE)
     frozen_sample = File(
         "frozen-sample.bin", "The run's sample of frozen parameters, if a training script's own differs", REBUILD
@@ -174,8 +173,8 @@ class RunStore:
     wandb = Folder("wandb", "Logs for Weights & Biases", NOT_READ)
 
     # Text
-    shared_text = Folder("shared-text", "Manifests and chunks of the text that the run shares", REBUILD)
-    own_text = Folder("own-text", "The same for the text that this peer adds, which is never sent", REBUILD)
+    shared_text = Folder("shared-text", "Up to format 9, the object of the shared text", REBUILD)
+    own_text = Folder("own-text", "Lists and chunks of the text that this peer adds, which is never sent", REBUILD)
     shared_files = File("shared-files.txt", "At the starter, the list of the files that were shared", SKIP)
     text_files = File("text-files.json", "Stamps of the files that were read, to detect changes", IGNORE)
     row_hashes = Folder("row-hashes", "Row hashes of recent versions of the own text, which are never sent", IGNORE)
@@ -212,6 +211,7 @@ class RunStore:
     data = File("data.txt", "The value of `--data`", Refuse("start once with --data"))
     data_columns = File("data-columns.json", "The columns that a join command has named", IGNORE)
     base = File("base.txt", "The value of `--base`", Refuse("give --base again"))
+    base_from_peers = File("base-from-peers", "Empty. Marks `--base swarm`", NOT_READ)
     reward = File("reward.txt", "The value of `--reward`", IGNORE)
     rendezvous = File("rendezvous.txt", "The values of `--rendezvous`", IGNORE)
     relay = File("relay.txt", "The value of `--relay`", IGNORE)

@@ -5,20 +5,14 @@ receives as one safetensors file per fragment.
 """
 
 from collections.abc import Mapping
-from pathlib import Path
 
 import torch
 
 from swarm.config import RunConfig
-from swarm.host.store.run_store import RunStore
 from swarm.model.fragments import block_of_each, fragments_of
 from swarm.model.lora import frozen_tensors
 from swarm.model.skeleton import build_skeleton
 from swarm.model.support.extras import persistent_buffers
-
-
-def is_received(folder: str | None) -> bool:
-    return folder is not None and Path(folder).name == RunStore.received.name
 
 
 def base_layouts(run: RunConfig) -> list[dict[str, torch.Tensor]]:

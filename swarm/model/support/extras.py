@@ -32,10 +32,10 @@ from swarm.model.weights.weight_files import plain_name
 from swarm.model.wrappers import is_multimodal as is_multimodal
 from swarm.model.wrappers import is_wrapper, module_prefixes, wrapper_skeleton
 from swarm.model.wrappers import renamed as renamed
+from swarm.store.inputs import extras_file
 
-EXTRAS_FILE = "extras.safetensors"
 BUFFER, TOWER, FILE = "buffer/", "tower/", "file/"
-"""prefixes of the names in that file. A file is stored as a tensor of bytes"""
+"""prefixes of the names in the packed file. A file is stored as a tensor of bytes"""
 PROCESSOR_FILES = (
     "preprocessor_config.json",
     "processor_config.json",
@@ -102,8 +102,8 @@ def open_extras(run: RunConfig, base: str | None) -> Extras:
     if not is_multimodal(config):
         return Extras()
     folder = None if base is None else Path(base).expanduser()
-    if folder is not None and (folder / EXTRAS_FILE).is_file():
-        towers, stored = _in_file(folder / EXTRAS_FILE, TOWER), _in_file(folder / EXTRAS_FILE, FILE)
+    if folder is not None and (file := extras_file(folder, run)).is_file():
+        towers, stored = _in_file(file, TOWER), _in_file(file, FILE)
         files = {name: stored[name]().numpy().tobytes() for name in PROCESSOR_FILES if name in stored}
     elif folder is not None and any(folder.glob("model*.safetensors")):
         towers, files = _of_source(run, str(folder), None)
@@ -162,7 +162,7 @@ def restore_buffers(model: torch.nn.Module, run: RunConfig, received: str | None
     buffers = _constants(model, run) if run.extras_digest else {}
     if not buffers:
         return
-    file = Path(received or "") / EXTRAS_FILE
+    file = extras_file(Path(received or ""), run)
     if received is None or not file.is_file():
         raise ConfigError(
             "this machine does not have the buffers of the run's model",

@@ -14,7 +14,6 @@ import torch
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
 from swarm.model.architecture import architecture, is_folder, match_folder
-from swarm.model.base.received_base import is_received
 from swarm.model.fragments import find_blocks
 from swarm.model.model_builder import CausalModel, build_model
 from swarm.model.skeleton import Skeleton, skeleton_from_config
@@ -25,6 +24,7 @@ from swarm.model.support.extras import persistent_buffers, restore_buffers
 from swarm.model.tensors import named_tensors, set_tensors
 from swarm.model.weights.drawn_tensor import drawn_tensors
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, download_weights, locate_tensors, read_tensors
+from swarm.store.inputs import is_received
 
 SMALL_MODEL_VALUES = 2**24
 """A model up to this size is drawn at once, which is faster than tracing its initialization"""

@@ -29,7 +29,6 @@ from swarm.host.presets import run_file
 from swarm.host.run_lookup import record_inputs, runs_of_file
 from swarm.host.store.run_store import RunStore
 from swarm.model.architecture import architecture, check_positions, is_folder, read_config
-from swarm.model.base.received_base import is_received
 from swarm.model.export.provenance import store_provenance
 from swarm.model.fragments import fragments_of
 from swarm.model.model_builder import embed_local_config
@@ -62,13 +61,13 @@ from swarm.participant.text.long_rows import (
 )
 from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.text_origin import prepare_shared_text
+from swarm.store.inputs import is_received
 from swarm.store.references import NOT_HELD
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model, open_initial_state
-from swarm.train.holding.kept_model import keep_model
+from swarm.train.holding.kept_model import keep_model, store_extras
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_growth import with_grown_model
-from swarm.train.holding.model_sharing import store_extras
 from swarm.train.holding.plan.memory_modes import MemoryMode
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint

@@ -16,11 +16,12 @@ from swarm.data.shared.shared_files import SharedFiles
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.home import Home
 from swarm.host.hub.gated_models import use_local_copy
-from swarm.host.saved_run import base_file, saved_run
+from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import run_of_ticket
 from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
+from swarm.store.inputs import base_file, text_folder
 from swarm.units import is_path
 lazy from swarm.model.architecture import architecture, is_folder
 lazy from swarm.participant.text.text_origin import is_text_origin
@@ -85,12 +86,12 @@ def check_has_base(run: RunConfig, base: str | None) -> None:
 
 
 def resolve_base_folder(run: RunConfig, store: RunStore, base: str | None) -> str | None:
-    """The folder with the frozen base model and the tokenizer: the user's copy, or the one for what other peers send.
+    """The folder with the frozen base model and the tokenizer: the user's copy, or that of the run's objects.
     A given `base` is saved in the run's `store` and found there at the next start. None: the run needs none.
     Raises ConfigError."""
-    received = store.received
     if base == FROM_PEERS:
         store.base.delete()
+        store.base_from_peers.write("")
     elif base is not None:
         check_has_base(run, base)
         store.base.write(os.fsencode(Path(base).expanduser().resolve()))
@@ -99,15 +100,14 @@ def resolve_base_folder(run: RunConfig, store: RunStore, base: str | None) -> st
             return kept  # the user's copy has been replaced or deleted
         allow_local_copy(run, copy)
         return copy
-    if needs_model_from_peers(run, base):
-        received.mkdir(exist_ok=True)
-    return str(received) if received.is_dir() else None
+    is_remembered = store.base_from_peers.exists() or store.received.is_dir()
+    return str(store.objects) if is_remembered or needs_model_from_peers(run, base) else None
 
 
 def kept_base(run: RunConfig, store: RunStore) -> str | None:
     """The copy of the base that the starter has made in the run's `store`, if it is complete."""
-    has_all = all(base_file(store.received, index).is_file() for index in range(run.fragments))
-    return str(store.received) if has_all and store.base_stamp.exists() else None
+    has_all = run.shares_base and all(base_file(store.objects, run, index).is_file() for index in range(run.fragments))
+    return str(store.objects) if has_all and store.base_stamp.exists() else None
 
 
 def is_unchanged(model: str, store: RunStore) -> bool:
@@ -195,7 +195,7 @@ def noted_files(run: RunConfig, store: RunStore) -> LocalFiles | None:
     if noted := store.data.read_path():
         columns = store.data_columns.read_dict() or {}
         local = LocalFiles() if noted == STARTED_HERE else MemberFiles(run, Path(noted), columns)
-    return SharedFiles(run, store.shared_text, local=local) if run.text_digest else local
+    return SharedFiles(run, text_folder(store, run), local=local) if run.text_digest else local
 
 
 def noted_folder(store: RunStore) -> str | None:

@@ -6,24 +6,24 @@ The owner commits one large file at a time, so that checkpoints get their turn a
 from pathlib import Path
 
 from swarm.config import RunConfig
-from swarm.host.saved_run import base_file
 from swarm.host.store.run_store import RunStore
 from swarm.participant.entry.run_folder import kept_base
 from swarm.participant.mailbox.snapshot import RunSnapshot
+from swarm.store import inputs
 
 BASE_GROUP = "model/"
 RESERVED_CHECKPOINTS = 3
 """Room that a base leaves: for the best checkpoint, and for replacing it together with the newest one"""
 
 
-def snapshot_name(path: Path) -> str:
-    return BASE_GROUP + path.name.replace("_", "-")
+def snapshot_name(name: str) -> str:
+    return BASE_GROUP + name.replace("_", "-")
 
 
 def has_model_files(snapshot: RunSnapshot, run: RunConfig) -> bool:
     """Whether a newcomer finds all of them there."""
     fragments = range(run.fragments if _has_folder_base(run) else 0)
-    has_base = all(snapshot_name(base_file(Path(), index)) in snapshot.files for index in fragments)
+    has_base = all(snapshot_name(inputs.base_name(index)) in snapshot.files for index in fragments)
     return has_base and any(name.startswith(BASE_GROUP) for name in snapshot.files)
 
 
@@ -31,10 +31,12 @@ def missing_uploads(snapshot: RunSnapshot, run: RunConfig, store: RunStore) -> l
     """The files in the run's `store` that the snapshot lacks, grouped by commit."""
     if _has_folder_base(run) and not kept_base(run, store):
         return []
-    fragments = [base_file(store.received, index) for index in range(run.fragments)]
-    groups = [[path for path in store.received.glob("[a-z]*") if path not in fragments]]
-    groups += [[path] for path in fragments if _has_folder_base(run)]
-    named = ({snapshot_name(path): path for path in group} for group in groups)
+    small = {path.name: path for path in inputs.tokenizer_object(store.objects, run).glob("[a-z]*")}
+    if (extras := inputs.extras_file(store.objects, run)).is_file():
+        small[inputs.EXTRAS_NAME] = extras
+    fragments = range(run.fragments if _has_folder_base(run) else 0)
+    groups = [small, *({inputs.base_name(i): inputs.base_file(store.objects, run, i)} for i in fragments)]
+    named = ({snapshot_name(name): path for name, path in group.items()} for group in groups)
     return [group for group in named if not group.keys() <= snapshot.files.keys()]
 
 

@@ -1,22 +1,22 @@
 """The box of one run in a mailbox, as a member sees it: a verified snapshot, and files that are read and written."""
 
-import asyncio
+import os
 from collections.abc import Mapping
 from pathlib import Path
 
 from swarm.errors import BadMessage, PeerRefused
 from swarm.host import operations
 from swarm.host.blobs import Blob
+from swarm.host.hardware.disk_use import folder_bytes
 from swarm.network.access.membership import Membership
 from swarm.network.mailbox.client import MailboxClient
 from swarm.network.mailbox.store import MAX_INDEX_BYTES, MAX_PIECES
 from swarm.network.wire.keys import Keypair
 from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunSnapshot
-from swarm.store.caches import partial_beside
 from swarm.store.garbage import require_room
 from swarm.store.mailbox import PLAIN_PIECE_BYTES, RemoteFiles, RunCipher, SealedFile, WrongRunKey
 from swarm.store.parcel import MAX_PARCEL_BYTES, DamagedCheckpoint
-from swarm.store.pull import InFile, place_file
+from swarm.store.pull import Incoming, InFile
 from swarm.store.transfer import LARGE_BYTES, Patience
 
 DOWNLOADING = "downloading from the mailbox"
@@ -55,18 +55,19 @@ class RunBox(RemoteFiles):
         return not self._members.admit(self.snapshot.signer, self.snapshot.ticket)
 
     async def download(self, files: Mapping[Path, SealedFile]) -> None:
-        """Each file appears at its path once it is complete, and its reader verifies it. Also raises DiskFull."""
+        """Complete the files at these paths, which their readers verify. Also raises DiskFull."""
         if not files:
             return
         num_bytes = sum(file.size for file in files.values())
         folder = next(iter(files)).parent
         folder.mkdir(mode=0o700, exist_ok=True)
-        require_room(folder, num_bytes - sum(one.stat().st_size for one in map(partial_beside, files) if one.exists()))
+        require_room(folder, num_bytes - folder_bytes(files))
         patience = Patience(is_large=num_bytes >= LARGE_BYTES)
         with operations.track(DOWNLOADING, num_bytes, operations.TRANSFERRED):
             for path, file in files.items():
-                await self.pull(file, InFile.at(partial_beside(path)), patience)
-                await asyncio.to_thread(place_file, partial_beside(path), file.size, path, Path.exists)
+                await self.pull(file, InFile.at(path), patience)
+                path.touch(mode=0o600)
+                os.truncate(path, file.size)
 
     async def upload(self, blobs: Mapping[str, Blob]) -> dict[str, SealedFile]:
         if sum(map(len, blobs.values())) > MAX_PIECES * PLAIN_PIECE_BYTES:
@@ -100,8 +101,8 @@ class DepositedObjects:
         patience = Patience()
         return {name: await self._box.read(file, patience) for name, file in small.items()}
 
-    async def pull(self, name: str, digest: str, target: InFile, patience: Patience) -> None:
-        await self._box.pull(self._files[name], target, patience)
+    async def pull(self, file: Incoming, patience: Patience) -> None:
+        await self._box.pull(self._files[file.name], InFile.at(file.partial), patience)
 
 
 def too_large_for_mailbox() -> PeerRefused:

@@ -11,7 +11,7 @@ import logging
 import math
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
 from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.blobs import Blob, LazyBytes
+from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
 from swarm.network.mailbox.client import MailboxClient
@@ -30,6 +31,7 @@ from swarm.participant.mailbox.run_box import DepositedObjects, RunBox, too_larg
 from swarm.participant.mailbox.run_key import can_use_mailbox, load_run_key
 from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, SNAPSHOT_FILE_NAME, RunSnapshot, StateProgress
 from swarm.participant.text.own_text import has_private_scores, shares_scores
+from swarm.store.inputs import text_folder
 from swarm.store.mailbox import RunCipher, SealedFile
 from swarm.store.models import Wanted, newest_model, stored_progress
 from swarm.store.parcel import (
@@ -234,21 +236,24 @@ class RunMailbox:
 
     # -- collect ----------------------------------------------------------------------------------------------------
 
-    async def collect_base(self, paths: Sequence[Path], what: str) -> None:
-        """Download those of these files of the model that the mailbox has. Their readers verify the run's digests."""
+    async def collect_base(self, paths: Mapping[str, Path], what: str) -> bool:
+        """Download the model's files with these names to these paths. Returns whether the mailbox has sent any."""
         stored = self.snapshot.files if self.snapshot is not None else {}
-        if files := {path: stored[name] for path in paths if (name := base_files.snapshot_name(path)) in stored}:
+        named = {base_files.snapshot_name(name): path for name, path in paths.items()}
+        if files := {path: stored[name] for name, path in named.items() if name in stored}:
             self._emit(Check("model", f"getting {what} from the mailbox", 0.0))
             with self._reporting("cannot be read"):
                 await self._download(files)
+                return True
+        return False
 
     def _take_amendment(self, snapshot: RunSnapshot) -> None:
         if snapshot.amendment is not None:
             save_if_newer(self._store, snapshot.amendment)
 
     async def _collect_text(self, run: RunConfig, files: Mapping[str, SealedFile], max_bytes: float) -> None:
-        folder = self._store.shared_text
-        missing = {name: file for name, file in files.items() if not (folder / name).is_file()}
+        folder = text_folder(self._store, run)
+        missing = {name: file for name, file in files.items() if folder_bytes([folder / name]) < file.size}
         await self._download({folder / name: one for name, one in missing.items() if not name.endswith(CHUNK_ENDING)})
         store = await asyncio.to_thread(ChunkStore.open, folder, run.text_digest) if missing else None
         if store is None:
@@ -352,7 +357,7 @@ class RunMailbox:
         files = dict(old.files) if old is not None else {}
         if own.states and _state_files(files) == self._damaged:
             progress = None  # once it is replaced, a friend who is further deposits a good copy
-        blobs = await asyncio.to_thread(self._new_text, files)
+        blobs = await asyncio.to_thread(self._new_text, run, files)
         is_ahead = own_progress is not None and own_progress.is_ahead_of(progress)
         # the last validation comes after the last checkpoint, which may have been deposited already
         is_own = is_last and old is not None and old.signer == self._network.peer_id
@@ -385,8 +390,8 @@ class RunMailbox:
             files=files | await self._box.upload(blobs),
         )
 
-    def _new_text(self, files: Mapping[str, SealedFile]) -> dict[str, Blob]:
-        found = {f"text/{path.name}": path for path in self._store.shared_text.glob("*")}
+    def _new_text(self, run: RunConfig, files: Mapping[str, SealedFile]) -> dict[str, Blob]:
+        found = {f"text/{path.name}": path for path in text_folder(self._store, run).glob("*")}
         names = [name for name in found if name not in files and re.fullmatch(SNAPSHOT_FILE_NAME, name)]
         return {name: _file_blob(found[name]) for name in names}
 

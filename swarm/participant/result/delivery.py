@@ -2,7 +2,7 @@
 
 Each request has a ticket of the owner or of its guest, which selects the run. `refs` makes the member pack a parcel
 (store/parcel.py), and only that parcel and its objects can be pulled. Both peers hold leases on the objects, so either
-may be restarted.
+may be restarted. A member that cannot save its newest weights sends them from memory.
 """
 
 import asyncio
@@ -11,14 +11,15 @@ import hashlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Annotated
 
 from pydantic import Field
 
+from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
-from swarm.errors import BadMessage, HomeError, NetworkError, PeerRefused, SwarmError, one_line
+from swarm.errors import BadMessage, HomeError, NetworkError, PeerRefused, StateError, SwarmError, one_line
 from swarm.events import Check, Event, Warning
 from swarm.host import operations
 from swarm.host.blobs import Blob, open_blob
@@ -41,15 +42,24 @@ from swarm.participant.mailbox.snapshot import SnapshotFileName, StateProgress
 from swarm.participant.text.own_text import has_private_scores, shares_scores
 from swarm.store.garbage import RunObjects, open_objects
 from swarm.store.models import Wanted, newest_model, stored_progress
-from swarm.store.parcel import MAX_PARCEL_BYTES, DamagedCheckpoint, export_command, listed_objects, pack, wants_model
-from swarm.store.pull import InFile, join_files, pull_bytes, pull_file, pull_parcel, split_files
-from swarm.store.references import Files
+from swarm.store.objects import DELIVERY
+from swarm.store.parcel import (
+    CHECKPOINT,
+    MAX_PARCEL_BYTES,
+    DamagedCheckpoint,
+    export_command,
+    in_group,
+    listed_objects,
+    pack,
+    wants_model,
+)
+from swarm.store.pull import CALL_S, Incoming, join_files, pull_file, pull_parcel, pull_verified, split_files
+from swarm.store.references import Files, describe
 from swarm.store.server import Header, Shelf
 from swarm.store.transfer import Patience
+from swarm.train.storage.state_file import state_blob
 from swarm.units import printable
 
-DELIVERY = "delivery"
-"""The kind of its requests, and the holder of the member's lease"""
 PACKING_S = 86_400.0
 """The wait for a member's checkpoint ends much sooner if that stands still"""
 DELIVERY_POLL_S = 1.0
@@ -61,6 +71,8 @@ log = logging.getLogger(__name__)
 class _Request(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
     digest: str = ""
+    is_done: bool = False
+    """The owner needs nothing more of the last offer"""
 
 
 class _Offer(Strict):
@@ -72,15 +84,18 @@ class _Offer(Strict):
 
 
 class DeliveryShelf(Shelf):
-    """The member's side. `write_checkpoint` saves the run that the peer is training."""
+    """The member's side. `write_checkpoint` saves the `states` of the run that the peer is training."""
 
-    def __init__(self, home: Home, write_checkpoint: Callable[[], object]) -> None:
+    def __init__(
+        self, home: Home, write_checkpoint: Callable[[], object], states: Callable[[], Sequence[GlobalState]]
+    ) -> None:
         super().__init__()
         self._home = home
         self._write_checkpoint = write_checkpoint
+        self._states = states
         self._packing = threading.Lock()
-        self._parcels: dict[str, tuple[str, bytes]] = {}
-        """The digest and the content of each run's last one"""
+        self._in_memory: dict[str, dict[str, Blob]] = {}
+        """For each run, what its last offer has that is in no file, by digest"""
 
     async def refs(self, link: Link, header: Header) -> Answer:
         return {}, await asyncio.to_thread(self._offer, link.peer_id, parse(_Request, header))
@@ -91,35 +106,53 @@ class DeliveryShelf(Shelf):
     def _offer(self, caller: str, request: _Request) -> bytes:
         preparing = operations.track("preparing the model for its owner", topic=operations.CHECKPOINT)
         with self._run_of(caller, request) as (run, store), self._packing, preparing:
-            if run.run_id == self._home.last_run_id:
-                self._write_checkpoint()
-            objects = open_objects(store)
-            newest = newest_model(store, Wanted(run.fragments))
-            if newest.checkpoint is None or len(newest.states) < run.fragments:
-                return b""
-            parcel = pack(store, run, newest.checkpoint, with_scores=shares_scores(run, store))
-            listed = listed_objects(store, parcel)
-            objects.lease(DELIVERY, listed.values())
-            content = join_files(parcel)
-            self._parcels[run.run_id] = hashlib.sha256(content).hexdigest(), content
             self.forget_hashes()
-            offer = _Offer(
-                ticket=load_access(store).ticket,
-                progress=StateProgress.of(newest),
-                parcel=self._parcels[run.run_id][0],
-                sizes={name: objects.path(digest).stat().st_size for name, digest in listed.items()},
-            )
+            self._in_memory[run.run_id] = {}
+            if request.is_done:
+                RunObjects(store).release(DELIVERY)
+                return b""
+            if states := self._unsaved_states(run):
+                parcel = in_group(CHECKPOINT, describe(states, run.fragments))
+                self._in_memory[run.run_id] = {state.digest: state_blob(state) for state in states}
+                tokens = sum(state.tokens for state in states) // len(states)
+                progress = StateProgress(rollback=states[0].control.changes.rollback_number, tokens=tokens)
+            else:
+                objects = open_objects(store)
+                newest = newest_model(store, Wanted(run.fragments))
+                if newest.checkpoint is None or len(newest.states) < run.fragments:
+                    return b""
+                parcel = pack(store, run, newest.checkpoint, with_scores=shares_scores(run, store))
+                objects.lease(DELIVERY, listed_objects(store, parcel).values())
+                progress = StateProgress.of(newest)
+            digest = hashlib.sha256(content := join_files(parcel)).hexdigest()
+            self._in_memory[run.run_id][digest] = content
+            sizes = {name: len(self._blob(run, store, one)) for name, one in listed_objects(store, parcel).items()}
+            offer = _Offer(ticket=load_access(store).ticket, progress=progress, parcel=digest, sizes=sizes)
             return offer.model_dump_json().encode()
+
+    def _unsaved_states(self, run: RunConfig) -> Sequence[GlobalState]:
+        """Write a checkpoint if the peer is training this run. If that fails, returns the whole model that it has."""
+        try:
+            with contextlib.suppress(StateError):  # its weights are damaged, so the last checkpoint is the newest
+                if run.run_id == self._home.last_run_id:
+                    self._write_checkpoint()
+        except HomeError:
+            if len(states := self._states()) == run.fragments:
+                return states
+        return []
 
     def _offered(self, caller: str, request: _Request) -> Blob:
         with self._run_of(caller, request) as (run, store):
-            digest, content = self._parcels.get(run.run_id, (None, b""))
-            if request.digest == digest:
-                return content
-            objects = RunObjects(store)
-            if (DELIVERY, request.digest) not in objects.leases(DELIVERY):
-                raise FileNotFoundError
-            return open_blob(objects.path(request.digest))
+            return self._blob(run, store, request.digest)
+
+    def _blob(self, run: RunConfig, store: RunStore, digest: str) -> Blob:
+        """Raises OSError unless it has been offered."""
+        if (blob := self._in_memory.get(run.run_id, {}).get(digest)) is not None:
+            return blob
+        objects = RunObjects(store)
+        if (DELIVERY, digest) not in objects.leases(DELIVERY):
+            raise FileNotFoundError
+        return open_blob(objects.path(digest))
 
     @contextlib.contextmanager
     def _run_of(self, caller: str, request: _Request) -> Iterator[tuple[RunConfig, RunStore]]:
@@ -142,11 +175,15 @@ async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, s
     delivery = _Delivery(endpoint, member, ticket, run, store)
     try:
         earlier = await delivery.finish_earlier()
-        with contextlib.suppress(DamagedCheckpoint, BadMessage):
-            return await delivery.fetch_newest() or earlier
-        return await delivery.fetch_newest() or earlier  # the member verifies and hashes its files anew
+        try:
+            newest = await delivery.fetch_newest()
+        except DamagedCheckpoint, BadMessage:
+            newest = await delivery.fetch_newest()  # the member verifies and hashes its files anew
     except OSError as error:
         raise HomeError(f"cannot write to {store.folder}", why=one_line(error)) from None
+    with contextlib.suppress(NetworkError):  # the member's lease also ends by itself
+        await endpoint.call(member, "refs", {"kind": DELIVERY, "ticket": ticket, "is_done": True}, deadline_s=CALL_S)
+    return newest or earlier
 
 
 class _Delivery:
@@ -179,18 +216,15 @@ class _Delivery:
         answer = await self._ask_for_offer()
         if not answer or not await self._is_wanted(offer := parse(_Offer, parse_json(answer))):
             return ""
-        content = await pull_bytes(
+        content = await pull_verified(
             self._endpoint, self._member, self._which | {"digest": offer.parcel}, MAX_PARCEL_BYTES
         )
         parcel = {name: file for name, file in split_files(content).items() if "/" in name}
         await asyncio.to_thread(self._store.offer.write, join_files(parcel | {self._member: answer}))
         return await self._receive(offer, parcel)
 
-    async def pull(self, name: str, digest: str, target: InFile, patience: Patience) -> None:
-        which = self._which | {"digest": digest}
-        await patience.repeat(
-            partial(pull_file, self._endpoint, self._member, which, target, self.sizes[name], patience)
-        )
+    async def pull(self, file: Incoming, patience: Patience) -> None:
+        await patience.repeat(partial(pull_file, self._endpoint, self._member, self._which, file, patience))
 
     async def _ask_for_offer(self) -> bytes:
         """The member first writes a checkpoint."""

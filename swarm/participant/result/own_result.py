@@ -1,4 +1,4 @@
-"""The result that a peer proposes when its run is complete, from its own states and measurements."""
+"""Decides whether the result of a run is its newest model or its best one, for peers and for exports."""
 
 from collections.abc import Sequence
 
@@ -16,6 +16,14 @@ RECENT_SHARE = 0.85
 """Peers measure the model after each tenth of a run, so the last measurement before the end is at least this far"""
 
 
+def result_of(run: RunConfig, store: RunStore, newest: Sequence[GlobalState]) -> RunResult:
+    """The stored result if it is about these states, and otherwise the one that this peer would propose."""
+    stored = load_result(store, run)
+    if stored is not None and stored.weights[0] == [state.digest for state in newest]:
+        return stored
+    return propose_result(run, store, newest, amendment=0)
+
+
 def propose_result(run: RunConfig, store: RunStore, states: Sequence[GlobalState], *, amendment: int) -> RunResult:
     """`states`: the final ones that this peer holds."""
     held = {state.fragment: Tip(version=state.version, digest=state.digest, tokens=state.tokens) for state in states}
@@ -30,14 +38,14 @@ def propose_result(run: RunConfig, store: RunStore, states: Sequence[GlobalState
         return result
     # other peers get only the totals, since they need not have this text
     scores = {"final_score": record.newest.totals()} if record.newest.swarm_tokens == result.tokens else {}
-    is_best = is_best_the_result(store, record, states)
+    is_best = _is_best_the_result(store, record, states)
     best = [state.tip for state in best_model(store, Wanted(run.fragments)).states] if is_best else []
     if len(best) != run.fragments or min(tip.tokens for tip in best) != record.best.swarm_tokens:
         return result.model_copy(update=scores)
     return result.model_copy(update={**scores, "best": best, "best_score": record.best.totals()})
 
 
-def is_best_the_result(store: RunStore, record: ValidationRecord, newest: Sequence[GlobalState]) -> bool:
+def _is_best_the_result(store: RunStore, record: ValidationRecord, newest: Sequence[GlobalState]) -> bool:
     """Whether the best checkpoint in a run's folder is clearly better than the `newest` states, and may replace them.
     An old measurement, as of a peer that was away, says nothing about them."""
     is_recent = record.newest.swarm_tokens >= RECENT_SHARE * min(state.tokens for state in newest)

@@ -32,6 +32,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.participant.text.text_origin import is_text_origin
 from swarm.participant.text.text_watch import added_stamps, noted_stamps
+from swarm.store.inputs import text_folder
 from swarm.train.storage.amendment_file import amendment_lock, load_amendment, next_amendment, save_amendment
 
 SCAN_TIME_SHARE, LONGEST_PAUSE_S = 0.02, 60.0
@@ -113,7 +114,7 @@ class DeletedRows:
         return found
 
     def _missing(self, files: _Files, *, is_added: bool) -> set[str]:
-        store = ChunkStore.open(self._store.shared_text, self._run.text_digest)
+        store = ChunkStore.open(text_folder(self._store, self._run), self._run.text_digest)
         if store is None:
             return set()
         parts: list[Sequence[TextChunk]] = []
@@ -141,7 +142,7 @@ class DeletedRows:
         stamps = _stamps(paths)
         # Only the training files have noted stamps.
         is_complete = is_some_gone or stamps.issuperset((noted_stamps(self._store) or {"": ""}).values())
-        is_untouched = is_complete and _are_older(paths, self._store.shared_text / MANIFEST_FILE)
+        is_untouched = is_complete and _are_older(paths, text_folder(self._store, self._run) / MANIFEST_FILE)
         return _Files(stamps, is_some_gone, is_untouched, lambda: _shards(sources, files))
 
     def _added_files(self) -> _Files:

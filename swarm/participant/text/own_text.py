@@ -30,9 +30,9 @@ def own_validation_files(run: RunConfig, files: LocalFiles) -> LocalFiles | None
         return None
     if not isinstance(files, SharedFiles):
         return files
-    digest = _added_digest(RunStore(files.folder.parent), with_held_out=True)
-    folder = RunStore(files.folder.parent).own_text
-    return SharedFiles(replace(run, text_digest=digest), folder, local=files.local) if digest else None
+    store = RunStore(next(folder for folder in files.folder.parents if folder.name != RunStore.objects.name))
+    digest = _added_digest(store, with_held_out=True)
+    return SharedFiles(replace(run, text_digest=digest), store.own_text, local=files.local) if digest else None
 
 
 def has_private_scores(run: RunConfig, store: RunStore) -> bool:

@@ -22,6 +22,7 @@ from swarm.participant.text.text_found import needed_form
 from swarm.participant.text.text_origin import note_shared_files
 from swarm.participant.text.text_watch import note_added_stamps
 from swarm.participant.text.training_text import vocabulary_of
+from swarm.store.inputs import text_folder
 
 CHECKED_CHUNKS = 2
 """Samples are shuffled over the chunks, so these show whether the text gives rows"""
@@ -41,11 +42,11 @@ class TextAddition:
         self._run = run
         self._run_store = run_store
         self._source = _choose_source(run, source)
-        store = ChunkStore.open(run_store.shared_text, run.text_digest)
+        store = ChunkStore.open(text_folder(run_store, run), run.text_digest)
         if store is None or (added_digest and not store.load_additions(added_digest)):
             raise ConfigError(
                 "the list of the run's shared text is not on this machine",
-                why=f"looked in {run_store.shared_text}",
+                why=f"looked in {text_folder(run_store, run)}",
                 do="start your peer while another one is online, and it fetches the text",
             )
         self._store = store

@@ -34,7 +34,7 @@ from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.records import Strict, parse
-from swarm.store.pull import pull_bytes
+from swarm.store.pull import pull_verified
 from swarm.store.server import Shelf, refuse_if_unread
 
 TEXT = "text"
@@ -140,10 +140,11 @@ class TextFetcher:
             await asyncio.to_thread(store.add_additions, content)
 
     async def _fetch_list(self, digest: str) -> bytes | None:
+        which = {"kind": TEXT, "digest": digest}
         holders = [peer_id for peer_id in self._holders() if self._may_ask(peer_id)]
         for peer_id in random.sample(holders, len(holders)):
             try:
-                return await self._list_from(peer_id, digest)
+                return await pull_verified(self._network.endpoint, peer_id, which, MAX_MANIFEST_BYTES)
             except NetworkError as error:
                 self._failed(peer_id, error)
         return None
@@ -228,14 +229,6 @@ class TextFetcher:
             self._failed(peer_id, error)
         finally:
             self._under_way.discard(chunk)
-
-    async def _list_from(self, peer_id: str, digest: str) -> bytes:
-        content = await pull_bytes(
-            self._network.endpoint, peer_id, {"kind": TEXT, "digest": digest}, MAX_MANIFEST_BYTES
-        )
-        if hashlib.sha256(content).hexdigest() != digest:
-            raise BadMessage("the list of the shared text's chunks does not match its digest")
-        return content
 
     async def _ask(self, peer_id: str, method: str, header: dict[str, Any], *, max_answer: int) -> bytes:
         deadline_s = TEXT_CALL_S + max_answer / SLOWEST_BYTES_PER_S

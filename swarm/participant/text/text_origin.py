@@ -20,6 +20,7 @@ from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_watch import note_stamps, text_stamps
+from swarm.store.inputs import text_folder
 from swarm.train.storage.amendment_file import load_amendment
 from swarm.units import format_bytes, printable
 
@@ -34,7 +35,7 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
     if not run.share_text or not file_sources(run):
         return run
     if run.text_digest:
-        store = ChunkStore.open(home.run_store(run.run_id).shared_text, run.text_digest)
+        store = ChunkStore.open(text_folder(home.run_store(run.run_id), run), run.text_digest)
         if store is not None and store.is_complete:
             return run
     draft = home.path / "cache" / RunStore.shared_text.name
@@ -52,9 +53,10 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
         run_store = home.run_store(run.run_id)
         note_shared_files(run_store, names)
         note_stamps(run_store, stamps)
-        run_store.shared_text.mkdir(mode=0o700, exist_ok=True)
+        run_store.objects.mkdir(mode=0o700, exist_ok=True)
+        (folder := text_folder(run_store, run)).mkdir(mode=0o700, exist_ok=True)
         for file in list(draft.iterdir()):  # one by one, because the folder may hold added text
-            shutil.move(file, run_store.shared_text / file.name)
+            shutil.move(file, folder / file.name)
     except OSError as error:
         raise no_room_for_text(draft, error) from None
     finally:
@@ -76,7 +78,7 @@ def note_shared_files(store: RunStore, names: Sequence[str]) -> None:
 
 def sharing_checks(run: RunConfig, run_store: RunStore) -> Iterator[Check]:
     """Which files leave this machine, and who can read them."""
-    store = ChunkStore.open(run_store.shared_text, run.text_digest) if is_text_origin(run_store) else None
+    store = ChunkStore.open(text_folder(run_store, run), run.text_digest) if is_text_origin(run_store) else None
     if store is None:
         return
     with contextlib.suppress(SwarmError):  # the running peer warns of a damaged file

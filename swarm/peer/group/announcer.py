@@ -24,10 +24,11 @@ from swarm.network.wire.records import PeerIdText, Strict
 from swarm.participant.contacts.access_file import save_changes
 from swarm.participant.contacts.invitation import invite_line
 from swarm.participant.contacts.inviting import needs_own_text
-from swarm.participant.result.delivery import DELIVERY, DeliveryShelf, collect_earlier_runs
+from swarm.participant.result.delivery import DeliveryShelf, collect_earlier_runs
 from swarm.peer.group.letter_poller import POLL_S
 from swarm.peer.group.owned_group import OwnedGroup, refusal_of
 from swarm.peer.participant_views import StateHolder
+from swarm.store.objects import DELIVERY
 from swarm.units import DURATIONS, printable
 
 ANNOUNCE_S, LAST_POST_S = 2.0, 3.0
@@ -51,7 +52,8 @@ def announcing(peer: StateHolder, home: Home, config: PeerConfig, emit: Callable
     network = peer.network
     marker = peer.entry.store.no_group
     if run.access is None or run.access.owner != network.peer_id:
-        peer.entry.server.share(DELIVERY, DeliveryShelf(home, peer.try_checkpoint))
+        shelf = DeliveryShelf(home, peer.write_checkpoint, lambda: held.states() if (held := peer.averager) else [])
+        peer.entry.server.share(DELIVERY, shelf)
         yield
         return
     if config.no_group:

@@ -15,6 +15,7 @@ from swarm.network.group.letters import Letter
 from swarm.network.wire.records import Maddr, Strict
 from swarm.peer.group.owned_group import read_stored
 from swarm.peer.options.peer_options import without_settings
+from swarm.store.inputs import model_paths, text_paths
 from swarm.units import format_bytes
 
 FOLLOWING_FILE = "following.json"
@@ -122,7 +123,7 @@ def hub_cache_bytes() -> int:
 def exceeded_limit(home: Path, run_id: str, consent: Consent, *, hub_bytes: int) -> str:
     """Which limit this run has exceeded, and what to do; empty if none. `hub_bytes`: its downloads from the hub."""
     store = RunStore.of(home, run_id)
-    downloads = hub_bytes + folder_bytes([store.received, store.shared_text])
+    downloads = hub_bytes + folder_bytes([*model_paths(store), *text_paths(store)])
     if downloads > consent.max_download:
         return f"its downloads exceed {format_bytes(consent.max_download)}; swarm follow --max-download allows more"
     if folder_bytes([home]) > consent.max_disk:

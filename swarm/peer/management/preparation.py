@@ -10,10 +10,12 @@ lazy from huggingface_hub import try_to_load_from_cache
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.control_socket import status_in_run
+from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.home import Home
 from swarm.host.program import print_stderr, quiet_libraries
 from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
+from swarm.store.inputs import model_paths
 from swarm.units import format_bytes, format_time_left, printable
 lazy from swarm.forecast.saturation import is_saturated
 
@@ -81,7 +83,7 @@ def _model_bytes(home: Home, run: RunConfig) -> int:
     """The size of the initial weights, as far as this machine's files tell."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         if run.model.source is None:
-            return sum(file.stat().st_size for file in RunStore.of(home.path, run.run_id).received.iterdir())
+            return folder_bytes(model_paths(RunStore.of(home.path, run.run_id)))
         whole, index = (
             try_to_load_from_cache(run.model.source, name, revision=run.model.revision)
             for name in ("model.safetensors", "model.safetensors.index.json")

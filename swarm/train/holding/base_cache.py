@@ -4,7 +4,7 @@
 
 DIGEST is the fragment's base digest, which a run config names and which is checked at each load. SOURCE is a hash of
 what the tensors were made from, by which a new run finds them before it has digests. A file is written whole or not at
-all. The collector may delete any of them (store/caches.py).
+all. The collector may delete any of them (store/garbage.py).
 """
 
 import contextlib
@@ -20,8 +20,8 @@ from huggingface_hub import hf_hub_download
 from swarm.config import RunConfig
 from swarm.errors import HomeError
 from swarm.model.architecture import is_folder
-from swarm.store import caches
-from swarm.store.garbage import free_bytes
+from swarm.store import garbage
+from swarm.store.objects import digest_in
 from swarm.train.storage.tensor_file import write_tensors
 from swarm.units import format_bytes
 
@@ -35,25 +35,25 @@ class BaseCache:
     def __init__(self, home: Path, *, writable: bool = True, say: Callable[[str], None] = lambda text: None) -> None:
         """`writable`: only for the peer that holds the home folder's lock. `say` gets messages for the user."""
         self._home = home.expanduser()
-        self.folder, self._writable, self.say = self._home / caches.BASES, writable, say
+        self.folder, self._writable, self.say = self._home / garbage.CACHED_BASES, writable, say
         self._in_use: set[str] = set()
         self._has_failed = False
 
     def find(self, *, digest: str = "*", source: str = "*") -> tuple[Path, str] | None:
         """(file, the digest that it should have) of the fragment with this digest or from this source."""
         file = next(self.folder.glob(f"{digest}-{source}.safetensors"), None)
-        return None if file is None else (file, caches.base_digest_of(file))
+        return None if file is None else (file, digest_in(file.name))
 
     def mark_used(self, file: Path) -> None:
-        self._in_use.add(caches.base_digest_of(file))
+        self._in_use.add(digest_in(file.name))
         if self._writable:
             with contextlib.suppress(OSError):
                 os.utime(file)
 
-    def discard(self, file: Path, reason: str) -> None:
-        self.say(f"{file} is damaged ({reason}); that part of the frozen model is read from its source again")
+    def discard(self, file: Path) -> None:
+        self.say(f"{file} is damaged; that part of the frozen model is read from its source again")
         if self._writable:
-            caches.drop_file(file)
+            garbage.delete(file)
 
     def store(self, tensors: Mapping[str, torch.Tensor], *, digest: str, source: str, keep: Collection[str]) -> None:
         """Write a fragment's tensors, from any device. `keep`: the digests of the current run. A failure is reported
@@ -65,21 +65,15 @@ class BaseCache:
         try:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             if (same := self.find(digest=digest)) is not None:
-                caches.drop_file(same[0])
-            self._make_room(sum(tensor.nbytes for tensor in tensors.values()))
+                garbage.delete(same[0])
+            num_bytes = sum(tensor.nbytes for tensor in tensors.values())
+            if not garbage.make_room_for_base(self._home, self._in_use, num_bytes + DISK_RESERVE_BYTES):
+                raise HomeError(f"less than {format_bytes(DISK_RESERVE_BYTES)} would stay free in {self.folder}")
             write_tensors(file, tensors, {"format": "pt"})
         except (OSError, HomeError) as error:
             self._has_failed = True
             reason = error.summary if isinstance(error, HomeError) else error.strerror
             self.say(f"the quantised model is not cached, so the next start quantises it again: {reason}")
-
-    def _make_room(self, needed_bytes: int) -> None:
-        """Raises HomeError before it deletes a base, if all of them would not make enough room."""
-        caches.clear_unfinished(self.folder)
-        lacking = needed_bytes + DISK_RESERVE_BYTES - free_bytes(self.folder)
-        if lacking > sum(caches.unused_bases(self._home, self._in_use).values()):
-            raise HomeError(f"less than {format_bytes(DISK_RESERVE_BYTES)} would stay free in {self.folder}")
-        caches.thin_out_bases(self._home, self._in_use, lacking)
 
 
 def source_key(run: RunConfig, weights_from: str | None, layout: Mapping[str, torch.Tensor]) -> str | None:

@@ -5,6 +5,7 @@ run's source. Files are read a tensor at a time, and a source is read and quanti
 goes to the device before the next one is read. Every fragment is checked against its digest.
 """
 
+import contextlib
 import itertools
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -13,11 +14,10 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from swarm.config import RunConfig
-from swarm.errors import ConfigError, StateError, one_line
+from swarm.errors import ConfigError, StateError
 from swarm.host import operations
 from swarm.host.hardware.device import is_single_threaded
-from swarm.host.saved_run import base_file
-from swarm.model.base.received_base import is_received, wire_dtype
+from swarm.model.base.received_base import wire_dtype
 from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
 from swarm.model.lora import base_digest, frozen_tensors, use_kernel_layout
@@ -26,6 +26,7 @@ from swarm.model.stage import Stage
 from swarm.model.stage_builder import build_stage, build_stage_on_base, join_stages, read_buffers
 from swarm.model.tensors import named_tensors
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint
+from swarm.store.inputs import base_file, is_received
 from swarm.train.holding.base_cache import BaseCache, source_key
 from swarm.train.holding.base_placement import stream_layers, streamed_names
 
@@ -96,29 +97,21 @@ class BaseLoader:
 
     def _read_stored(self, fragment: FragmentSpec) -> Tensors:
         """The fragment's frozen tensors from a file in the home folder; empty if there is none."""
-        if self._received is not None and (file := base_file(self._received, fragment.index)).is_file():
-            try:
-                tensors = self._read_file(file, fragment)
-            except (OSError, SafetensorError) as error:
-                do = "delete it: it is fetched again"
-                raise StateError(f"cannot read {file}", why=one_line(error), do=do) from None
-            self._accept(fragment, base_digest(tensors.items()))
-            return tensors
+        run, index = self._run, fragment.index
+        if self._received is not None and run.shares_base and (file := base_file(self._received, run, index)).is_file():
+            if tensors := self._read_intact(file, fragment, run.base_digests[index]):
+                return tensors
+            if run.model.source is None:
+                do = "start your peer while another one is online, which sends the damaged part. Or delete the file, "
+                raise StateError(f"{file} is damaged", do=f"{do}and give the original model with --base DIR")
         if self._cache is None or (found := self._find_cached(self._cache, fragment)) is None:
             return {}
         file, digest = found
-        try:
-            tensors = self._read_file(file, fragment)
-            if base_digest(tensors.items()) == digest:
-                self._cache.mark_used(file)
-                self._accept(fragment, digest)
-                return tensors
-            self._cache.discard(file, "its digest is wrong")
-        except (OSError, SafetensorError) as error:
-            self._cache.discard(file, one_line(error))
-        if fragment.blocks[0] == 0:
-            self._embedding = None
-        return {}
+        if tensors := self._read_intact(file, fragment, digest):
+            self._cache.mark_used(file)
+        else:
+            self._cache.discard(file)
+        return tensors
 
     def _find_cached(self, cache: BaseCache, fragment: FragmentSpec) -> tuple[Path, str] | None:
         if self._run.base_digests:
@@ -126,9 +119,16 @@ class BaseLoader:
         key = source_key(self._run, self._folder, self._layout(fragment)) if self._stores else None
         return None if key is None else cache.find(source=key)
 
-    def _read_file(self, file: Path, fragment: FragmentSpec) -> Tensors:
-        with safe_open(file, framework="pt", backend="pread") as opened:
-            return {name: self._place(name, opened.get_tensor(name)) for name in self._layout(fragment)}
+    def _read_intact(self, file: Path, fragment: FragmentSpec, digest: str) -> Tensors:
+        """Empty if the file does not have this digest."""
+        with contextlib.suppress(OSError, SafetensorError), safe_open(file, framework="pt", backend="pread") as opened:
+            tensors = {name: self._place(name, opened.get_tensor(name)) for name in self._layout(fragment)}
+            if base_digest(tensors.items()) == digest:
+                self._accept(fragment, digest)
+                return tensors
+        if fragment.blocks[0] == 0:
+            self._embedding = None
+        return {}
 
     def _read_source(self, fragment: FragmentSpec) -> Tensors:
         """All tensors of the fragment's stage."""

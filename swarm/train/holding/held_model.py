@@ -18,7 +18,6 @@ from swarm.host.libraries.installation import install_command
 from swarm.host.system import IS_WINDOWS
 from swarm.model.architecture import architecture, is_folder
 from swarm.model.base.frozen_matrix import kernel_problem
-from swarm.model.base.received_base import is_received
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec, fragments_of
 from swarm.model.model_builder import CausalModel
@@ -29,6 +28,7 @@ from swarm.model.support.extras import restore_buffers
 from swarm.model.tensors import share_tensors
 from swarm.model.weights.initial_weights import InitialWeights, open_initial_weights
 from swarm.model.weights.weight_slices import read_into
+from swarm.store.inputs import is_received
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.base_loader import BaseLoader
 from swarm.train.holding.state_weights import flat_parts, state_reader, unstored_state

@@ -1,11 +1,12 @@
 """A run's own copy of a model from a folder, which lets the run outlive that folder.
 
-The starter stores the same files that its friends receive (model_sharing.py). Runs of one home folder share the
+The starter stores the same objects that its friends receive (model_sharing.py). Runs of one home folder share the
 fragments that have the same digest through hard links, so the file system frees a base together with its last run.
 """
 
 import contextlib
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
 from safetensors import SafetensorError
@@ -13,14 +14,16 @@ from safetensors.torch import load_file
 
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import read_tokenizer_files, tokenizer_folder
-from swarm.errors import DiskFull
+from swarm.errors import ConfigError, DiskFull
 from swarm.host.files import atomic_write
-from swarm.host.saved_run import base_file, saved_runs
+from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
 from swarm.model.base.nf4_kernel import in_stored_layout
 from swarm.model.base.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.lora import base_digest, frozen_tensors
+from swarm.model.support.extras import extras_digest, pack_extras
 from swarm.store.garbage import free_bytes
+from swarm.store.inputs import base_file, extras_file, tokenizer_object
 from swarm.train.holding.base_cache import DISK_RESERVE_BYTES, BaseCache
 from swarm.train.holding.held_model import HeldModel, build_held_model
 from swarm.train.storage.tensor_file import write_tensors
@@ -30,14 +33,12 @@ from swarm.units import format_bytes
 def keep_model(run: RunConfig, home: Path, source: str | None, held: HeldModel | None) -> None:
     """Copy the run's tokenizer, and its frozen base from the folder `source`. Fragments that are not in `held` are
     read one at a time. Raises SwarmError."""
-    folder = RunStore.of(home, run.run_id).received
+    folder = RunStore.of(home, run.run_id).objects
+    folder.mkdir(mode=0o700, exist_ok=True)
     if run.shares_tokenizer and (original := tokenizer_folder(run, source)) is not None:
-        folder.mkdir(exist_ok=True)
-        for name, content in read_tokenizer_files(str(original)).items():
-            atomic_write(folder / name, content)
+        write_tokenizer(tokenizer_object(folder, run), read_tokenizer_files(str(original)))
     if source is None or run.model.source is not None or not run.shares_base:
         return
-    folder.mkdir(exist_ok=True)
     missing = {i: layout for i, layout in enumerate(base_layouts(run)) if not link_base(run, i, folder, home)}
     size = sum(wire_bytes(run, layout) for layout in missing.values())
     if free_bytes(folder) < size + min(size, DISK_RESERVE_BYTES):
@@ -50,19 +51,39 @@ def keep_model(run: RunConfig, home: Path, source: str | None, held: HeldModel |
         frozen = dict(frozen_tensors(part.model))
         stored = {name: in_stored_layout(frozen[name].detach().cpu()) for name in missing[index]}
         compact = {name: tensor.to(wire_dtype(run, tensor)) for name, tensor in stored.items()}
-        write_tensors(base_file(folder, index), compact, {})
+        write_tensors(base_file(folder, run, index), compact, {})
 
     for index in missing:
         write(index)
 
 
+def store_extras(run: RunConfig, source: str | None, store: RunStore) -> None:
+    """At the peer that starts a run from the folder `source`. Raises ConfigError and HomeError."""
+    file = extras_file(store.objects, run)
+    if not run.extras_digest or source is None or file.is_file():
+        return
+    content = pack_extras(run, source)
+    if extras_digest(content) != run.extras_digest:
+        raise ConfigError(f"the files in {source} have changed while the run was starting", do="start it again")
+    file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    atomic_write(file, content)
+
+
+def write_tokenizer(folder: Path, files: Mapping[str, bytes]) -> None:
+    """Its readers compare it with the run's digest. Raises HomeError and OSError."""
+    folder.mkdir(mode=0o700, exist_ok=True)
+    for name, content in files.items():
+        atomic_write(folder / name, content)
+
+
 def link_base(run: RunConfig, index: int, folder: Path, home: Path) -> bool:
-    """Link a fragment of the base into `folder` if another run or the cache has it. Returns whether it is there now."""
-    target, digest = base_file(folder, index), run.base_digests[index]
+    """Link a fragment of the base into the objects in `folder` if another run or the cache has it. Returns
+    whether it is there now."""
+    target, digest = base_file(folder, run, index), run.base_digests[index]
     if target.is_file():
         return True
     copies = [
-        base_file(RunStore.of(home, other.run_id).received, other.base_digests.index(digest))
+        base_file(RunStore.of(home, other.run_id).objects, other, other.base_digests.index(digest))
         for other in saved_runs(home)
         if digest in other.base_digests
     ]

@@ -113,5 +113,5 @@ def _with_room[T](store: RunStore, write: Callable[[], T]) -> T:
         try:
             return write()
         except DiskFull:
-            if not garbage.drop_oldest(store):
+            if not garbage.free_up(store, 1):
                 raise

@@ -21,7 +21,7 @@ from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.vectors import Vector, bytes_of
 from swarm.errors import HomeError
-from swarm.host.blobs import open_blob
+from swarm.host.blobs import Blob, open_blob
 from swarm.host.files import TENSOR_BACKEND, replace_path, sync_folder
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.store.entries import UNREADABLE
@@ -39,7 +39,7 @@ from swarm.store.state_file import (
     is_intact,
     vector_names,
 )
-from swarm.train.storage.tensor_file import file_pieces, write_tensors
+from swarm.train.storage.tensor_file import file_pieces, lazy_file, write_tensors
 
 LONG_CONTROL_BYTES = 12 * 1024
 """Beside a longer control state, as in a large swarm, the header has room for less of the credit table"""
@@ -53,6 +53,12 @@ def write_state(path: Path, state: GlobalState) -> None:
     )
     if not (path.exists() if is_its_source else is_intact(path, state.digest, again=True)):
         write_tensors(path, *_content(state))
+
+
+def state_blob(state: GlobalState) -> Blob:
+    """The file of a state that is not on the disk."""
+    tensors, metadata = _content(state)
+    return lazy_file(tensors, metadata, lambda name, span: bytes(bytes_of(tensors[name][span])))
 
 
 def rebase(state: GlobalState, path: Path) -> None:

@@ -1,6 +1,7 @@
 """Writes and reads safetensors files window by window, so that neither needs memory."""
 
 import hashlib
+import json
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +14,7 @@ from swarm.host import operations
 from swarm.host.blobs import LazyBytes, open_blob
 from swarm.host.files import atomic_write
 from swarm.host.hardware.write_budget import ALL_WRITES
-from swarm.host.safetensors_header import dtype_code, encode_header, read_header
+from swarm.host.safetensors_header import LENGTH_BYTES, Header, dtype_code, encode_header, read_header
 from swarm.model.weights.stored_tensor import torch_dtype
 
 
@@ -88,6 +89,24 @@ def file_pieces(
         flat = tensor.detach().reshape(-1) if isinstance(tensor, torch.Tensor) else tensor
         for start, end in vectors.windows(flat.numel()):
             yield bytes_of(flat[start:end].to("cpu", dtypes[name]))
+
+
+def lazy_file(
+    tensors: Mapping[str, Vector], metadata: Mapping[str, str], read_values: Callable[[str, slice], bytes]
+) -> LazyBytes:
+    """The file that `write_tensors` would write. `read_values` returns a span of the flattened tensor with a name."""
+    header = bytes(next(file_pieces(tensors, metadata)))
+    entries = Header.parse(json.loads(header[LENGTH_BYTES:]), len(header)).tensors
+
+    def read(size: int, offset: int) -> bytes:
+        parts = [header[offset : offset + size]]
+        for name, (_, _, span) in entries.items():
+            if part := span[max(0, offset - span.start) : max(0, offset + size - span.start)]:
+                first, end = ((at - span.start) * tensors[name].numel() // len(span) for at in (part.start, part.stop))
+                parts.append(read_values(name, slice(first, end)))
+        return b"".join(parts)
+
+    return LazyBytes(len(header) + sum(len(entry.span) for entry in entries.values()), read)
 
 
 def sha256(path: Path) -> str:

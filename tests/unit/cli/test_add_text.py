@@ -30,6 +30,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.participant.text.text_origin import prepare_shared_text, sharing_checks
 from swarm.participant.text.text_watch import TextWatch
+from swarm.store.inputs import text_folder
 from swarm.train.storage.amendment_file import load_amendment, next_amendment
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
@@ -81,7 +82,7 @@ class Owner:
         return amendment.changes if amendment else NO_CHANGES
 
     def store(self):
-        store = ChunkStore.open(self.folder / "shared-text", self.run.text_digest)
+        store = ChunkStore.open(text_folder(RunStore(self.folder), self.run), self.run.text_digest)
         assert self.changes.added_text is None or store.load_additions(self.changes.added_text.digest)
         return store
 

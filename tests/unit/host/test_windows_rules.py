@@ -116,7 +116,7 @@ def test_checkpoints_are_written_and_pruned_while_their_folders_are_in_use(tmp_p
     store = RunStore(tmp_path)
     for tokens in range(3):
         write_weights(store.checkpoints, RUN, tokens)
-    assert garbage.drop_oldest(store)
+    assert garbage.free_up(store, 1)
     assert refused and sorted(os.listdir(store.checkpoints)) == ["000002", "000003"]
     assert len(object_names(tmp_path)) == 2 * RUN.fragments
 

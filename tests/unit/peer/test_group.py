@@ -263,7 +263,10 @@ def test_a_member_moves_to_each_new_run_retries_a_crash_and_stops_with_its_peer(
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("option, name", [("--max-download", "shared-text"), ("--max-disk", "checkpoints")])
+@pytest.mark.parametrize(
+    "option, name",
+    [("--max-download", "objects/text-0"), ("--max-download", "objects/tokenizer-0"), ("--max-disk", "checkpoints")],
+)
 def test_a_member_leaves_a_run_that_exceeds_a_limit(invited, tmp_path, monkeypatch, option, name):
     member = Member(invited("--group"), tmp_path / "ada", monkeypatch, option, "100kB")
     folder = f"../runs/{FIRST}/{name}"

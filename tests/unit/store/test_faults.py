@@ -20,7 +20,7 @@ from swarm.store import garbage
 from swarm.store.models import Wanted, model_at
 from swarm.store.objects import state_name
 from swarm.store.parcel import object_blobs, pack
-from swarm.store.pull import pull_parcel
+from swarm.store.pull import InFile, pull_parcel
 from swarm.store.references import fragment_name, reference_folders, references, spare_states
 from swarm.store.state_file import is_intact
 from swarm.train.storage.checkpoint import Checkpoint, keep_best, keep_left_history, write_checkpoint
@@ -84,8 +84,8 @@ class Friend:
         self._files = {name: blob[:] for name, blob in object_blobs(store, self._parcel).items()}
         self.sizes = {name: len(content) for name, content in self._files.items()}
 
-    async def pull(self, name, digest, target, patience):
-        await target.write(range(self.sizes[name]), self._files[name])
+    async def pull(self, file, patience):
+        await InFile.at(file.partial).write(range(file.size), self._files[file.name])
 
     def __call__(self, store, states):
         asyncio.run(pull_parcel(store, RUN, self._parcel, self, with_scores=True))

@@ -1,7 +1,9 @@
 """What keeps an object, and what the migration makes of the files of earlier releases."""
 
 import dataclasses
+import itertools
 import os
+import random
 import shutil
 
 import pytest
@@ -11,18 +13,28 @@ from filelock import FileLock
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.config.lora import LoraConfig
 from swarm.config.run import canonical_json
+from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.transaction import numbered_folders
-from swarm.store import caches, garbage
-from swarm.store.caches import ABANDONED_S, partial_beside
-from swarm.store.garbage import open_objects
+from swarm.store import garbage, inputs
+from swarm.store.garbage import ABANDONED_S, open_objects
+from swarm.store.migration import migrate_downloads
 from swarm.store.models import Wanted, model_at
-from swarm.store.objects import partial_name, state_name
+from swarm.store.objects import Objects, partial_name, state_name
 from swarm.store.parcel import keep_checkpoint
 from swarm.train.holding import base_cache
 from swarm.train.storage.state_file import SavedFiles, write_state
 from tests.unit.store.support import file_of, flip_bit, newest_of, object_names
-from tests.unit.store.test_faults import RUN, digests, everything_in, model_after, save, save_spare, write_old_layout
+from tests.unit.store.test_faults import (
+    RUN,
+    digests,
+    everything_in,
+    happens,
+    model_after,
+    save,
+    save_spare,
+    write_old_layout,
+)
 
 
 @pytest.fixture
@@ -101,7 +113,7 @@ def test_a_left_history_is_kept_but_not_served(store):
     keep_checkpoint(store, store.checkpoints / "000001")
     assert saved.open(state, state.digest) is not None
     save(store, model_after(6))
-    garbage.drop_oldest(store)
+    garbage.free_up(store, 1)
     assert saved.objects.has_intact(state.digest) and saved.open(state, state.digest) is None
 
 
@@ -148,18 +160,17 @@ def crowded(tmp_path, monkeypatch):
         save(store, model_after(tokens))
     model = dataclasses.replace(RUN.model, lora=LoraConfig(rank=2))
     store.config.write(canonical_json(dataclasses.replace(RUN, model=model, base_digests=[OWN_BASE] * 2)))
-    (tmp_path / caches.BASES).mkdir(parents=True)
+    (tmp_path / garbage.CACHED_BASES).mkdir(parents=True)
     for used_at, digest in enumerate([OWN_BASE, "linked", "old", "new"]):
-        (file := tmp_path / caches.BASES / f"{digest}-source.safetensors").write_bytes(bytes(BASE_BYTES))
+        (file := tmp_path / garbage.CACHED_BASES / f"{digest}-source.safetensors").write_bytes(bytes(BASE_BYTES))
         os.utime(file, (0, used_at))
-    os.link(tmp_path / caches.BASES / "linked-source.safetensors", tmp_path / "base of another run")
-    for module in garbage, base_cache:
-        monkeypatch.setattr(module, "free_bytes", lambda folder: 0)
+    os.link(tmp_path / garbage.CACHED_BASES / "linked-source.safetensors", tmp_path / "base of another run")
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: 0)
     return store
 
 
 def cached(store):
-    return {caches.base_digest_of(file) for file in (store.home / caches.BASES).iterdir()}
+    return {file.name.partition("-")[0] for file in (store.home / garbage.CACHED_BASES).iterdir()}
 
 
 @pytest.mark.parametrize(
@@ -174,7 +185,7 @@ def test_unused_bases_give_way_before_checkpoints(crowded, num_bytes, bases, che
 
 def test_unused_bases_give_way_first_under_a_quota(crowded):
     left = []
-    while garbage.drop_oldest(crowded):
+    while garbage.free_up(crowded, 1):
         left.append((len(cached(crowded)), len(numbered_folders(crowded.checkpoints))))
     assert left == [(3, 2), (2, 2), (2, 1)]
 
@@ -185,18 +196,88 @@ def test_no_base_is_deleted_for_one_that_does_not_fit_anyway(crowded):
     assert cached(crowded) == {OWN_BASE, "linked", "old", "new"} and "is not cached" in said[0]
 
 
-def test_chunks_of_a_base_are_collected_once_they_are_needless_or_abandoned(store):
-    store.received.mkdir()
-    (store.received / "linked").touch()
-    (killed := store.received / ".copied.abc.tmp").touch()
-    partials = {name: partial_beside(store.received / name) for name in ("linked", "abandoned", "under way")}
-    for file in partials.values():
+ADAPTED = dataclasses.replace(
+    RUN,
+    model=dataclasses.replace(RUN.model, lora=LoraConfig(rank=2)),
+    base_digests=["a" * 32, "b" * 32],
+    tokenizer_digest="c" * 32,
+    extras_digest="d" * 64,
+    text_digest="e" * 64,
+    share_text=True,
+)
+
+
+def input_files(store):
+    return [
+        *(inputs.base_file(store.objects, ADAPTED, index) for index in (0, 1)),
+        inputs.extras_file(store.objects, ADAPTED),
+        inputs.tokenizer_object(store.objects, ADAPTED) / "tokenizer.json",
+        inputs.text_folder(store, ADAPTED) / "manifest.json",
+    ]
+
+
+@pytest.fixture
+def with_old_inputs(store):
+    store.config.write(canonical_json(ADAPTED))
+    names = "base-000.safetensors", "base-001.safetensors", "extras.safetensors", "tokenizer.json"
+    for number, file in enumerate([*(store.received / name for name in names), store.shared_text / "manifest.json"]):
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(str(number))
+    return store
+
+
+@pytest.mark.parametrize("fault", ["kill", "full"])
+def test_a_fault_at_any_step_of_the_migration_loses_no_base_tokenizer_or_text(with_old_inputs, tmp_path_factory, fault):
+    for number in itertools.count():
+        copy = RunStore(shutil.copytree(with_old_inputs.folder, tmp_path_factory.mktemp("copy") / "run"))
+        inodes = [file.stat().st_ino for file in input_files(copy)]
+        is_reached, _ = happens(fault, number, copy, lambda store, _: open_objects(store), [], random.Random(0))
+        assert [file.read_text() for file in input_files(copy)] == list("01234")
+        garbage.clear_unfinished(copy)
+        assert [file.stat().st_ino for file in input_files(copy)] == inodes
+        assert not copy.received.exists() and not copy.shared_text.exists() and copy.base_from_peers.exists()
+        if not is_reached:
+            break
+    assert number > len(inodes)
+
+
+def test_a_text_on_another_drive_stays_there(with_old_inputs, tmp_path_factory):
+    store, drive = with_old_inputs, tmp_path_factory.mktemp("drive") / "text"
+    store.shared_text.rename(drive)
+    store.shared_text.symlink_to(os.path.relpath(drive, store.folder))
+    open_objects(store)
+    assert [file.read_text() for file in input_files(store)] == list("01234")
+
+
+def test_a_base_outlasts_every_collection_and_its_unfinished_files_do_not(with_old_inputs):
+    objects = open_objects(store := with_old_inputs)
+    base, other, _, tokenizer, _ = input_files(store)
+    killed = [file.with_name(f".{file.name}.abc.tmp") for file in (base, tokenizer)]
+    under_way, ended = (file.with_name(partial_name(file.name)) for file in (base, other))
+    objects.lease("model", ADAPTED.base_digests[:1])
+    for file in [*killed, under_way, ended]:
         file.touch()
-    os.utime(partials["abandoned"], (0, 0))
-    save(store, model_after(4))
-    assert [name for name, file in partials.items() if file.exists()] == ["under way"] and killed.exists()
     garbage.clear_unfinished(store)
-    assert not killed.exists() and (store.received / "linked").exists()
+    garbage.make_room(store, 10**18)
+    assert [file for file in [*killed, under_way, ended] if file.exists()] == [under_way]
+    assert [file.read_text() for file in input_files(store)] == list("01234")
+
+
+def test_a_base_is_no_room_for_spare_copies(with_old_inputs, monkeypatch):
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: 10**6)
+    open_objects(with_old_inputs)
+    before = garbage.copies_budget_bytes(None, with_old_inputs, checkpoint_bytes=0)
+    input_files(with_old_inputs)[0].write_bytes(bytes(BASE_BYTES))
+    assert garbage.copies_budget_bytes(None, with_old_inputs, checkpoint_bytes=0) == before
+
+
+def test_the_download_of_an_earlier_releases_command_is_kept(tmp_path):
+    (tmp_path / f"partial-1-5-9-{'1' * 64}").write_bytes(b"half")
+    (tmp_path / "offer-1").write_bytes(b"hashes")
+    migrate_downloads(tmp_path, tmp_path)
+    saved = SavedStates(Objects(DiskSpool(tmp_path)))
+    name = saved.file_for(saved.downloaded_tip(1).digest).name
+    assert [(tmp_path / one).read_bytes() for one in (name, f"{name}.offer")] == [b"half", b"hashes"]
 
 
 def test_the_abandoned_download_of_a_run_that_has_ended_is_collected(tmp_path):
@@ -211,7 +292,7 @@ def test_the_abandoned_download_of_a_run_that_has_ended_is_collected(tmp_path):
 
 
 def test_a_peer_collects_the_abandoned_downloads_of_commands(tmp_path):
-    parent = tmp_path / caches.DOWNLOADS
+    parent = tmp_path / garbage.DOWNLOADS
     for name in "abandoned", "locked", "written":
         (parent / name).mkdir(parents=True)
         (parent / name / "partial").touch()

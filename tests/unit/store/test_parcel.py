@@ -13,10 +13,12 @@ from collections import Counter
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+import torch
 
 from simulators.faults.storage import OpenShelf
+from swarm.averaging.state.global_state import GlobalState
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.errors import DiskFull, PeerRefused, SwarmError
+from swarm.errors import DiskFull, PeerRefused, StateError, SwarmError
 from swarm.host.store.run_store import RunStore
 from swarm.network.mailbox.store import piece_id
 from swarm.participant.mailbox.run_box import RunBox
@@ -24,7 +26,6 @@ from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.mailbox.snapshot import RunSnapshot, StateProgress
 from swarm.participant.result import delivery
 from swarm.store import garbage
-from swarm.store.caches import partial_beside
 from swarm.store.chunks import CHUNK_BYTES
 from swarm.store.garbage import open_objects
 from swarm.store.mailbox import RunCipher
@@ -235,10 +236,64 @@ def test_a_member_gives_only_the_objects_that_it_has_offered(large):
     [older, *_] = newest_of(friend, RUN).checkpoint.digests
     write_weights(friend.checkpoints, RUN, 950, numel=7 * CHUNK_BYTES // 8)
     member = Member(friend)
-    member.deliver(store)
+    asyncio.run(member.call("ada", "refs", {"ticket": ""}))
     for method, digest in itertools.product(["manifest", "chunk"], [older, "../identity.key", ""]):
         with pytest.raises(PeerRefused):
             asyncio.run(member.call("ada", method, {"ticket": "", "digest": digest, "index": 0}))
+
+
+@pytest.mark.parametrize("tokens", [400, 950])
+def test_a_member_keeps_nothing_for_a_delivery_that_has_ended_or_is_not_wanted(large, tokens):
+    friend, store = large
+    write_weights(store.checkpoints, RUN, tokens, numel=7 * CHUNK_BYTES // 8)
+    assert bool(Member(friend).deliver(store)) == (tokens < 900)
+    assert not open_objects(friend).leases()
+
+
+def test_an_unfinished_delivery_gives_way_on_a_full_disk_if_that_frees_anything(large):
+    friend, _ = large
+    asyncio.run(Member(friend).call("ada", "refs", {"ticket": ""}))
+    assert not garbage.free_up(friend, 10**18) and open_objects(friend).leases()
+    write_weights(friend.checkpoints, RUN, 950)
+    assert garbage.has_room(friend, garbage.free_bytes(friend.folder) + CHUNK_BYTES)
+    garbage.make_room(friend, 10**18)
+    assert object_names(friend.folder) == sorted(state.path.name for state in newest_of(friend, RUN).states)
+
+
+@pytest.mark.parametrize(("error", "tokens"), [(DiskFull("full"), 950), (StateError("damaged"), 900)])
+def test_a_member_that_cannot_save_delivers_its_newest_intact_weights(large, error, tokens):
+    friend, store = large
+    weights = torch.arange(7 * CHUNK_BYTES // 8, dtype=torch.float32)
+    states = [GlobalState(index, 2, 950, weights + index, (), credit={"A" * 30: 950}) for index in range(RUN.fragments)]
+    member = Member(friend)
+    vars(member.shelf).update(_write_checkpoint=Mock(side_effect=error), _states=lambda: states)
+    member.shelf._home.last_run_id = RUN.run_id
+    assert f"{tokens} tokens" in member.deliver(store) and stored_progress(store, RUN).tokens == tokens
+
+
+def test_a_parcel_that_is_not_the_offered_one_is_refused(large):
+    def name_another_parcel(method, answer):
+        if method == "refs":
+            [(digest, content)] = (blobs := member.shelf._in_memory[RUN.run_id]).items()
+            blobs[digest] = content.replace(b'"stream": {}', b'"stream":{ }')
+        return answer
+
+    member = Member(large[0], name_another_parcel)
+    with pytest.raises(SwarmError, match="does not match its digest"):
+        member.deliver(large[1])
+
+
+@pytest.mark.parametrize("folder", ["from-member", "mailbox-state"])
+def test_a_download_that_an_earlier_release_has_begun_is_continued(large, folder):
+    friend, store = large
+    (old := store.folder / "partial-files" / folder).mkdir(parents=True)
+    first, second, *_ = (state.path.read_bytes() for state in newest_of(friend, RUN).states)
+    for key, content in enumerate([first, second[: 2 * CHUNK_BYTES], b"{}"]):
+        (old / (str(key) * 64)).write_bytes(content)
+    garbage.clear_unfinished(store)
+    member = Member(friend)
+    assert "900 tokens" in member.deliver(store) and member.calls["chunk"] == WHOLE - 6
+    assert not old.parent.exists()
 
 
 class Pieces:
@@ -282,7 +337,7 @@ def test_a_damaged_byte_in_a_download_from_the_mailbox_costs_one_piece(tmp_path)
     box = RunBox(Pieces(), RunCipher(bytes(16), RUN.run_id), Mock(), Mock())
     content = random.Random(0).randbytes(3 * 2**20)
     [file] = asyncio.run(box.upload({"model/base": content})).values()
-    partial_beside(tmp_path / "base").write_bytes(b"x" + content[1:] + b"of a longer file")
+    (tmp_path / "base").write_bytes(b"x" + content[1:] + b"of a longer file")
     asyncio.run(box.download({tmp_path / "base": file}))
     assert (tmp_path / "base").read_bytes() == content and box.client.reads == 1
 

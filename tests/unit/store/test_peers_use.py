@@ -57,7 +57,7 @@ def test_a_collector_lists_its_copies_in_a_checkpoint_without_writing_them_again
     assert [spare.digest for spare in spare_states(store)] == run.initial_digests
     written = add_spare(store, newer := moved(held.states[1], tokens=100)).stat().st_ino
     collector.write_checkpoint()
-    garbage.drop_oldest(store)
+    garbage.free_up(store, 1)
     model = newest_of(store, run)
     assert [state.digest for state in model.states] == [run.initial_digests[0], newer.digest]
     assert model.states[1].path.stat().st_ino == written and len(object_names(store.folder)) == 2

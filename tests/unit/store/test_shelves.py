@@ -13,19 +13,19 @@ import pytest
 
 from swarm.config.run import canonical_json
 from swarm.data.shared.chunk_store import write_chunk
-from swarm.errors import PeerRefused
-from swarm.host.saved_run import base_file
+from swarm.data.text.tokenizer_files import tokenizer_folder
+from swarm.errors import PeerRefused, StateError
 from swarm.host.store.run_store import RunStore
 from swarm.inference.swarm_download import fetch_model
 from swarm.participant.text.text_exchange import TEXT, TextFetcher, TextShelf
-from swarm.store import chunks, pull, server
-from swarm.store.caches import partial_beside
+from swarm.store import chunks, inputs, pull, server
 from swarm.store.server import Server
+from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.kept_model import has_base_digest
 from swarm.train.holding.model_sharing import MODEL, ModelReceiver, ModelShelf, tensors_of
 from tests.unit.data.shared.support import share_numbered
 from tests.unit.inference.support import adapted, make_run
-from tests.unit.store.support import flip_bit
+from tests.unit.store.support import flip_bit, object_names
 
 
 class Swarm:
@@ -75,67 +75,106 @@ def starter(tmp_path_factory):
 
 
 def shelf_of(run, tensors, folder):
-    return ModelShelf(run, tensors, base=str(folder), store=RunStore(folder))
+    return ModelShelf(run, tensors, base=str(folder), store=RunStore(folder.parent))
 
 
-def receive(run, swarm, folder):
-    folder.mkdir(exist_ok=True)
+def base_file(folder, run, index):
+    return inputs.base_file(RunStore(folder).objects, run, index)
+
+
+def fetch(run, swarm, folder, **options):
     said = []
-    asyncio.run(ModelReceiver(run, swarm, folder, say=said.append).fetch(range(run.fragments)))
-    assert all(has_base_digest(base_file(folder, index), one) for index, one in enumerate(run.base_digests))
+    asyncio.run(ModelReceiver(run, swarm, RunStore(folder), say=said.append, **options).fetch(range(run.fragments)))
     return said
 
 
-def test_a_base_in_memory_arrives_as_files_and_is_passed_on_from_them(starter, tmp_path):
-    run, tensors, folder = starter
-    receive(run, Swarm(MODEL, ada=shelf_of(run, tensors, folder / "model")), tmp_path / "bob")
-    receive(run, Swarm(MODEL, bob=shelf_of(run, lambda fragment: {}, tmp_path / "bob")), tmp_path / "eve")
-    first, second = ({one.name: one.read_bytes() for one in (tmp_path / name).iterdir()} for name in ("bob", "eve"))
-    assert first == second and not any(name.startswith(".") for name in first)
+def receive(run, swarm, folder):
+    said = fetch(run, swarm, folder)
+    assert all(has_base_digest(base_file(folder, run, index), one) for index, one in enumerate(run.base_digests))
+    assert not [name for name in object_names(folder) if name.startswith(("partial-", "lease-"))]
+    return said
 
 
-def test_a_byte_that_is_damaged_at_one_sender_costs_one_chunk(starter, tmp_path):
+@pytest.fixture
+def ada(starter):
     run, tensors, folder = starter
-    intact = shelf_of(run, tensors, folder / "model")
-    receive(run, Swarm(MODEL, ada=intact), tmp_path / "bob")
-    receive(run, Swarm(MODEL, ada=intact), tmp_path / "eve")
-    base_file(tmp_path / "eve", 1).unlink()
-    damaged = base_file(tmp_path / "bob", 1)
-    damaged.write_bytes(damaged.read_bytes()[:-1] + bytes([damaged.read_bytes()[-1] ^ 1]))
-    swarm = Swarm(MODEL, bob=shelf_of(run, lambda fragment: {}, tmp_path / "bob"), ada=intact)
+    return shelf_of(run, tensors, folder / "model")
+
+
+@pytest.fixture
+def bob(starter, ada, tmp_path):
+    """A peer that has received the base, and has none of it in memory."""
+    receive(starter[0], Swarm(MODEL, ada=ada), tmp_path / "bob")
+    return shelf_of(starter[0], lambda fragment: {}, RunStore(tmp_path / "bob").objects)
+
+
+def test_a_base_in_memory_arrives_as_files_and_is_passed_on_from_them(starter, bob, tmp_path):
+    receive(starter[0], Swarm(MODEL, bob=bob), tmp_path / "eve")
+    first, second = (
+        [base_file(tmp_path / name, starter[0], i).read_bytes() for i in (0, 1)] for name in ("bob", "eve")
+    )
+    assert first == second
+
+
+def test_a_tokenizer_arrives_as_an_object_and_is_passed_on(starter, tmp_path):
+    run, tensors, folder = starter
+    shelf = shelf_of(run, tensors, folder / "model")
+    run = dataclasses.replace(run, tokenizer="./on-another-machine")
+    for name in "bob", "eve":
+        receive(run, Swarm(MODEL, ada=shelf), tmp_path / name)
+        objects = RunStore(tmp_path / name).objects
+        assert tokenizer_folder(run, str(objects)) == objects / f"tokenizer-{run.tokenizer_digest}"
+        shelf = shelf_of(run, tensors, objects)
+
+
+def test_a_model_in_a_folder_named_objects_is_the_users_own(starter, tmp_path):
+    assert not inputs.is_received(str(shutil.copytree(starter[2] / "model", tmp_path / "objects")))
+
+
+def test_a_byte_that_is_damaged_at_one_sender_costs_one_chunk(starter, ada, bob, tmp_path):
+    run = starter[0]
+    flip_bit(base_file(tmp_path / "bob", run, 1))
+    swarm = Swarm(MODEL, bob=bob, ada=ada)
     assert any("does not match" in text for text in receive(run, swarm, tmp_path / "eve"))
     assert swarm.calls["bob", "chunk"] > 1 and swarm.calls["ada", "chunk"] == 1
-    assert not partial_beside(base_file(tmp_path / "eve", 1)).exists()
 
 
-def test_a_wrong_byte_in_the_mailbox_costs_one_chunk(starter, tmp_path):
-    async def from_mailbox(files, what):
-        for file in files:
-            if (original := tmp_path / "bob" / file.name).exists():
-                shutil.copy(original, file)
-        if files == [base_file(tmp_path, 1)]:
-            flip_bit(files[0])
-
-    run, tensors, folder = starter
-    intact = shelf_of(run, tensors, folder / "model")
-    receive(run, Swarm(MODEL, ada=intact), tmp_path / "bob")
-    said = []
-    asyncio.run(ModelReceiver(run, Swarm(MODEL), tmp_path, say=said.append, stored=from_mailbox).fetch([0, 1]))
-    assert "in the mailbox does not match" in said[-1] and not base_file(tmp_path, 1).exists()
-    receive(run, swarm := Swarm(MODEL, ada=intact), tmp_path)
+@pytest.mark.parametrize("position", [0, 20, -1])
+def test_a_byte_that_is_damaged_in_a_stored_base_costs_one_chunk(starter, ada, bob, tmp_path, position):
+    run, folder = starter[0], tmp_path / "bob"
+    flip_bit(file := base_file(folder, run, 1), position)
+    damaged = file.read_bytes()
+    fetch(run, Swarm(MODEL), folder)
+    assert file.read_bytes() == damaged, "it may be the only copy"
+    with pytest.raises(StateError, match="is damaged"):
+        build_held_model(run, weights_from=str(file.parent))
+    receive(run, swarm := Swarm(MODEL, ada=ada), folder)
     assert swarm.calls["ada", "chunk"] == 1
 
 
-def test_a_command_does_not_download_a_base_that_its_home_folder_has(starter, tmp_path):
-    run, tensors, folder = starter
-    swarm = Swarm(MODEL, ada=shelf_of(run, tensors, folder / "model"))
+def test_a_wrong_byte_in_the_mailbox_costs_one_chunk(starter, ada, bob, tmp_path):
+    async def from_mailbox(paths, what):
+        for index in 0, 1:
+            if path := paths.get(inputs.base_name(index)):
+                shutil.copy(base_file(tmp_path / "bob", run, index), path)
+        return True
+
+    run = starter[0]
+    flip_bit(base_file(tmp_path / "bob", run, 1))
+    said = fetch(run, Swarm(MODEL), tmp_path, stored=from_mailbox)
+    assert "in the mailbox does not match" in said[-1] and not base_file(tmp_path, run, 1).exists()
+    receive(run, swarm := Swarm(MODEL, ada=ada), tmp_path)
+    assert swarm.calls["ada", "chunk"] == 1
+
+
+def test_a_command_does_not_download_a_base_that_its_home_folder_has(starter, ada, tmp_path):
+    run, swarm = starter[0], Swarm(MODEL, ada=ada)
     store = RunStore.of(tmp_path, run.run_id)
-    store.folder.mkdir(parents=True)
+    receive(run, swarm, store.folder)
     store.config.write(canonical_json(run))
-    receive(run, swarm, store.received)
     swarm.run = asyncio.run
     found = fetch_model(SimpleNamespace(run=run, network=swarm), None, with_base=True, say=print, home=tmp_path)
-    assert all(base_file(Path(found), index).samefile(base_file(store.received, index)) for index in (0, 1))
+    assert all(base_file(Path(found).parent, run, i).samefile(base_file(store.folder, run, i)) for i in (0, 1))
 
 
 def test_the_digest_of_a_base_that_the_run_does_not_share_gives_no_access(starter):
@@ -150,7 +189,7 @@ def test_only_the_listed_text_is_given_and_only_while_it_is_not_withheld(tmp_pat
     is_withheld = AsyncMock(return_value=False)
     swarm = Swarm(TEXT, ada=TextShelf(store, is_withheld))
 
-    async def fetch():
+    async def fetch_text():
         fetcher = TextFetcher(swarm, warn=pytest.fail)
         fetcher.limit_bytes = 10**9
         copy = await fetcher.fetch_manifest(tmp_path / "copy", run.text_digest)
@@ -160,7 +199,7 @@ def test_only_the_listed_text_is_given_and_only_while_it_is_not_withheld(tmp_pat
         fetching.cancel()
         return copy
 
-    assert asyncio.run(fetch()).num_present == store.num_present
+    assert asyncio.run(fetch_text()).num_present == store.num_present
     write_chunk(store.folder, b"a row of my own")
     assert swarm.refuses(TEXT, hashlib.sha256(b"a row of my own").hexdigest())
     is_withheld.return_value = True

@@ -15,7 +15,7 @@ from swarm.errors import ConfigError
 from swarm.model.base import tables
 from swarm.model.support.extras import persistent_buffers
 from swarm.model.tensors import named_tensors
-from swarm.store import caches
+from swarm.store import garbage
 from swarm.train.holding import base_cache, base_loader
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import build_held_model
@@ -174,13 +174,13 @@ def test_leftovers_and_the_oldest_other_bases_make_room(start, monkeypatch):
     for age, name in enumerate(["new-a.safetensors", "old-a.safetensors", ".killed.safetensors.x.tmp"]):
         (start.folder / name).write_bytes(bytes(100))
         os.utime(start.folder / name, (0, 100 - age))
-    monkeypatch.setattr(caches, "OTHER_BASES_BYTES", 150)
+    monkeypatch.setattr(garbage, "OTHER_BASES_BYTES", 150)
     start(run, part=(1, 2))
     assert {file.name.partition("-")[0] for file in start.folder.iterdir()} == {*run.base_digests, "new"}
 
 
 def test_a_disk_that_is_nearly_full_costs_only_the_cache(start, said, monkeypatch):
-    monkeypatch.setattr(base_cache, "free_bytes", lambda folder: 10)
+    monkeypatch.setattr(garbage, "free_bytes", lambda folder: 10)
     assert math.isfinite(start().model(input_ids=torch.tensor([[1]])).logits.sum().item())
     assert len(said) == 1 and "quantises it again" in said[0] and not list(start.folder.iterdir())
 

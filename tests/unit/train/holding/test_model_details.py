@@ -96,7 +96,7 @@ def with_bias(tensors: dict[str, torch.Tensor]) -> None:
 def test_buffers_and_dtype_of_a_folder_are_there_without_it(tmp_path: Path) -> None:
     run, _ = start(write_run(tmp_path, GLM, change=with_bias, dtype=torch.bfloat16))
     assert run.model.config is not None and run.model.config["dtype"] == "bfloat16"
-    received = tmp_path / "home" / "runs" / run.run_id / "received-from-peers"
+    received = tmp_path / "home" / "runs" / run.run_id / "objects"
     held = build_held_model(run, part=(1, 2), weights_from=str(received))
     assert held.model.get_buffer(BIAS).tolist() == [0.5, -0.25, 0.125, 1.0]
     with pytest.raises(ConfigError, match="does not have the buffers"):
