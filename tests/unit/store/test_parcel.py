@@ -232,7 +232,7 @@ def test_an_interrupted_delivery_is_finished_although_both_have_restarted_and_th
 
 
 def test_a_member_gives_only_the_objects_that_it_has_offered(large):
-    friend, store = large
+    friend, _ = large
     [older, *_] = newest_of(friend, RUN).checkpoint.digests
     write_weights(friend.checkpoints, RUN, 950, numel=7 * CHUNK_BYTES // 8)
     member = Member(friend)
