@@ -21,13 +21,13 @@ from swarm.averaging.commits import result_fetcher
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.decisions import finality
 from swarm.averaging.decisions.common_versions import CommonVersions
 from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.handlers import RequestHandlers
 from swarm.averaging.lead import stalled_stages
 from swarm.averaging.methods import method_of
+from swarm.averaging.run_view import RunView
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import OpenStart, SpareKeeper
@@ -52,7 +52,7 @@ UNTRUSTED = (
 )
 
 
-class Averager:
+class Averager(RunView):
     def __init__(
         self,
         context: Context,
@@ -263,12 +263,6 @@ class Averager:
         held = {fragment.index: fragment.applier.history for fragment in self._ready()}
         return {s.fragment: held[s.fragment].leading_to(s.version, s.digest) for s in states if s.fragment in held}
 
-    def tips(self) -> list[Tip | None]:
-        """One tip for each fragment of the run, None where it is not held. The list is empty while this peer holds
-        none, or is joining."""
-        held = {s.fragment: Tip(version=s.version, digest=s.digest, tokens=s.tokens) for s in self.states()}
-        return [held.get(index) for index in range(self.context.run.fragments)] if self.is_serving and held else []
-
     def pending(self) -> list[int]:
         """Tokens that are in no commit yet, one number for each fragment of the run. Empty where `tips` is."""
         held = {fragment.index: fragment.ledger.pending_tokens for fragment in self._ready()}
@@ -368,10 +362,6 @@ class Averager:
         """The owner's newest changes that this peer knows of, even if no commit has them yet."""
         return self.context.amendments.newest_changes(self.states())
 
-    def total_tokens(self) -> int:
-        """The length of the run, with `changes`."""
-        return finality.total_tokens(self.context.run, self.changes())
-
     def is_complete(self) -> bool:
         """Whether the run has all its tokens or was stopped, and this peer is not about to get a rollback."""
         states = self._followed_states()
@@ -420,10 +410,6 @@ class Averager:
         await asyncio.gather(*(self.context.directory.exchange_status(peer_id) for peer_id in openers))
 
     # -- which fragments --------------------------------------------------------------------------------------------
-
-    def held(self) -> list[int]:
-        """Fragments that this peer serves and averages, in their order in the run."""
-        return [fragment.index for fragment in self._ready()]
 
     def dropping(self) -> list[int]:
         """Fragments that `remove` is about to take away."""

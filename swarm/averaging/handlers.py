@@ -17,7 +17,7 @@ from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.messages import Commit, Invitation, RoundProposal
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.round.deadlines import MIN_REPLY_S
-from swarm.averaging.spares.serving import SpareCopies
+from swarm.averaging.spares.serving import StoredStates
 from swarm.averaging.state.credit import split_credit
 from swarm.codec import byte_floats
 from swarm.errors import BadMessage, NetworkError, PeerRefused
@@ -49,7 +49,7 @@ class RequestHandlers(Shelf):
         context: Context,
         fragments: Mapping[int, FragmentAverager],
         is_serving: Callable[[], bool],
-        spares: Callable[[], SpareCopies | None],
+        spares: Callable[[], StoredStates | None],
         latecomers: Latecomers,
         backlog: Backlog,
     ) -> None:
@@ -109,7 +109,7 @@ class RequestHandlers(Shelf):
             raise PeerRefused(f"this peer is repairing fragment {index}")
         return fragment
 
-    def _spares_for(self, header: dict[str, Any]) -> SpareCopies | None:
+    def _spares_for(self, header: dict[str, Any]) -> StoredStates | None:
         """The spare copies if the request is for one of them, or None if it is for a fragment that this peer holds."""
         index, spares = self._index(header), self._spares()
         fragment = self._fragments.get(index)
@@ -247,9 +247,9 @@ class RequestHandlers(Shelf):
         return {}, b""
 
     async def _on_credit(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        donor = await self._donor(header)
-        page, rest = split_credit(donor.credit(header.get("digest")))
-        doubts = donor.agreement(header.get("digest")).model_dump(exclude={"averages"}, exclude_defaults=True)
+        state = (await self._donor(header)).state(header.get("digest"))
+        page, rest = split_credit(state.credit)
+        doubts = state.control.agreement.model_dump(exclude={"averages"}, exclude_defaults=True)
         return {"credit": page, **doubts}, rest if header.get("all") is True else b""
 
     async def _on_notice(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:

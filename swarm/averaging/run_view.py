@@ -4,25 +4,38 @@ from typing import Protocol
 
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.commits.context import Context
+from swarm.averaging.decisions import finality
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.network.wire.records import Tip
 
 
 class RunView(Protocol):
-    """`Averager` describes the methods."""
+    """`Averager` describes the abstract methods."""
 
     context: Context
     amendment_exchange: AmendmentExchange
+    is_serving: bool
 
     def states(self) -> list[GlobalState]: ...
-    def held(self) -> list[int]: ...
-    def tips(self) -> list[Tip | None]: ...
     def pending(self) -> list[int]: ...
     def abstains(self) -> list[int]: ...
     def changes(self) -> Changes: ...
-    def total_tokens(self) -> int: ...
     def swarm_tokens(self) -> int: ...
     def estimated_tokens(self) -> int: ...
     def is_complete(self) -> bool: ...
     async def stop(self) -> None: ...
+
+    def held(self) -> list[int]:
+        """The fragments that this peer serves, in their order in the run."""
+        return [state.fragment for state in self.states()]
+
+    def tips(self) -> list[Tip | None]:
+        """One tip for each fragment of the run, None where it is not held. The list is empty while this peer holds
+        none, or is joining."""
+        held = {one.fragment: Tip(version=one.version, digest=one.digest, tokens=one.tokens) for one in self.states()}
+        return [held.get(index) for index in range(self.context.run.fragments)] if self.is_serving and held else []
+
+    def total_tokens(self) -> int:
+        """The length of the run, with `changes`."""
+        return finality.total_tokens(self.context.run, self.changes())

@@ -25,7 +25,7 @@ from swarm.host.store.transaction import numbered_folders
 from swarm.store.migration import migrate
 from swarm.store.objects import DELIVERY, LEASE_PREFIX, STATE_PREFIX, WRITING, Lease, Objects, digest_in, state_name
 from swarm.store.references import MANIFEST, Reference, State, reference_folders, references, written_at
-from swarm.store.state_file import DIGEST, StoredState, is_intact
+from swarm.store.state_file import DIGEST, is_intact
 from swarm.units import format_bytes
 
 CACHED_BASES = Path("cache", "bases")
@@ -84,28 +84,14 @@ class RunObjects(Objects):
         store = self.store
         if store.pending.exists():
             raise OSError("an adoption has not been finished")
+        if not all(map(self._resolves, numbered_folders(store.checkpoints)[-1:])):
+            raise OSError("the newest checkpoint is damaged, so no state is deleted until another one is written")
         folders = filter(Path.is_dir, reference_folders(store))
         paths = [path for folder in folders for path in folder.iterdir() if path.is_dir() and path.name[0] != "."]
-        found = {digest for path in paths if path not in without for digest in _digests_in(path)}
-        return found | self._unlisted_newest()
+        return {digest for path in paths if path not in without for digest in _digests_in(path)}
 
     def locked(self) -> FileLock:
         return FileLock(self.store.objects_lock.path, mode=0o600, timeout=LOCK_TIMEOUT_S)
-
-    def _unlisted_newest(self) -> set[str]:
-        """The objects that may be the newest model, if the manifest of its checkpoint is damaged: those of which it
-        still has half the digest, and the furthest state of each fragment."""
-        damaged = [path for path in numbered_folders(self.store.checkpoints)[-1:] if not self._resolves(path)]
-        if not damaged:
-            return set()
-        text = _manifest_text(damaged[0])
-        states = []
-        for name in self.spool.sizes(STATE_PREFIX):
-            with contextlib.suppress(*UNREADABLE):
-                states.append(StoredState.read(self.store.objects / name))
-        furthest = {state.fragment: state.digest for state in sorted(states, key=lambda one: one.rank)}
-        named = [state.digest for state in states if state.digest[:32] in text or state.digest[32:] in text]
-        return {*named, *furthest.values()}
 
     def _resolves(self, path: Path) -> bool:
         with contextlib.suppress(*UNREADABLE):
@@ -301,16 +287,12 @@ def _is_abandoned(path: Path) -> bool:
 
 
 def _digests_in(path: Path) -> set[str]:
-    """Of a reference or a lease. A damaged manifest still keeps the objects that it names."""
-    return set(DIGEST.findall(path.name if path.is_file() else _manifest_text(path)))
-
-
-def _manifest_text(path: Path) -> str:
-    """Raises OSError if it may be intact, but cannot be read."""
+    """Of a reference or a lease. A damaged manifest still keeps the objects that it names. Raises OSError if it may be
+    intact, but cannot be read."""
     try:
-        return read_file(path / MANIFEST).decode("latin-1")
+        return set(DIGEST.findall(path.name if path.is_file() else read_file(path / MANIFEST).decode("latin-1")))
     except FileNotFoundError:
-        return ""
+        return set()
 
 
 def _freed_bytes(store: RunStore, paths: Collection[Path]) -> int:

@@ -10,7 +10,6 @@ a wrong one identifies its sender.
 
 import asyncio
 import bisect
-import hashlib
 import itertools
 import os
 import shutil
@@ -26,6 +25,7 @@ lazy from safetensors import SafetensorError
 from swarm.config import RunConfig
 from swarm.errors import BadMessage
 from swarm.host import operations
+from swarm.host.blobs import sha256_of
 from swarm.host.files import replace_path, sync_folder
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.spool import DiskSpool, Spool
@@ -186,21 +186,17 @@ class PeerPull(Pull):
         return (await self._endpoint.call(source, "chunk", header, deadline_s=deadline_s, max_answer=size))[1]
 
 
-async def pull_bytes(endpoint: Caller, peer_id: str, which: Header, max_bytes: int) -> bytes:
-    """A small object. The caller compares it with its digest. Raises NetworkError."""
+async def pull_bytes(
+    endpoint: Caller, peer_id: str, which: Header, max_bytes: int, digest_of: Callable[[bytes], str] = sha256_of
+) -> bytes:
+    """A small object, which `which` names by its digest. Raises NetworkError."""
     pull = await _begin(endpoint, peer_id, which, max_bytes)
     content = bytearray(pull.chunks.size)
     await pull.resume(InMemory([memoryview(content)]))
     await pull.attempt([peer_id], lambda done, total: None)
-    return bytes(content)
-
-
-async def pull_verified(endpoint: Caller, peer_id: str, which: Header, max_bytes: int) -> bytes:
-    """A small object whose digest is its SHA-256. Raises NetworkError."""
-    content = await pull_bytes(endpoint, peer_id, which, max_bytes)
-    if hashlib.sha256(content).hexdigest() != which["digest"]:
+    if digest_of(whole := bytes(content)) != which["digest"]:
         raise BadMessage(WRONG_DIGEST)
-    return content
+    return whole
 
 
 async def pull_file(endpoint: Caller, peer_id: str, which: Header, file: Incoming, patience: Patience) -> None:

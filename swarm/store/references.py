@@ -116,11 +116,11 @@ class Reference:
                 return content
         return b""
 
-    def files(self, **changes: Any) -> Files:
-        """The content of a copy, with these keys of `describe` changed."""
+    def files(self) -> Files:
+        """The content of a copy."""
         commits = {entry.fragment: self.commits(entry.fragment) for entry in self.entries}
-        same: dict[str, Any] = {"stream": self.manifest["stream"], "notes": self.notes, "commits": commits}
-        return describe(self.entries, self.manifest.get("num_fragments", len(self.entries)), **same | changes)
+        num_fragments = self.manifest.get("num_fragments", len(self.entries))
+        return describe(self.entries, num_fragments, stream=self.manifest["stream"], notes=self.notes, commits=commits)
 
 
 def describe(

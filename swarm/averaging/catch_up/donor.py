@@ -11,9 +11,7 @@ from functools import partial
 from typing import Any
 
 from swarm.averaging.state import contributor_history
-from swarm.averaging.state.agreement import Agreement
 from swarm.averaging.state.control import NO_CONTROL
-from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState, Manifest
 from swarm.averaging.state.saved_states import SNAPSHOT, SavedStates
 from swarm.averaging.state.state_store import is_worth_saving
@@ -111,14 +109,9 @@ class Donor:
             header["snapshot"] = Manifest.of(list(self._snapshots.values())[-1].state).tip.model_dump()
         return header, state.chunk_hashes
 
-    def credit(self, digest: object) -> Credit:
-        """Who has trained how much of the state with this digest; None: of the newest state. It is not kept for that.
-        Raises PeerRefused."""
-        return self._find(digest).state.credit
-
-    def agreement(self, digest: object) -> Agreement:
-        """Of the same state as `credit`."""
-        return self._find(digest).state.control.agreement
+    def state(self, digest: object) -> GlobalState:
+        """The state with this digest, or for None the newest one. It is not kept for that. Raises PeerRefused."""
+        return self._find(digest).state
 
     async def chunk(self, digest: object, index: object) -> bytes:
         snapshot = self._add(self._find(digest))

@@ -7,7 +7,6 @@ tip, and pass on the commits that the copy has followed.
 
 import asyncio
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
 from typing import Protocol
 
 from swarm.averaging.catch_up.donor import Donor
@@ -41,11 +40,19 @@ class Store(Protocol):
     def drop(self, fragment: int) -> None: ...
 
 
-@dataclass
+class StoredStates(Protocol):
+    """What a peer serves of fragments that it does not train. `SpareCopies` describes the methods."""
+
+    def has(self, fragment: int) -> bool: ...
+    def history(self, fragment: int) -> CommitHistory: ...
+    async def donor(self, fragment: int) -> Donor: ...
+
+
 class _Open:
-    state: GlobalState
-    donor: Donor
-    used_at: float
+    def __init__(self, state: GlobalState) -> None:
+        self.state = state
+        self.donor = Donor(lambda: [self.state], asyncio.get_running_loop().time)
+        self.used_at = 0.0
 
 
 class SpareCopies:
@@ -93,7 +100,7 @@ class SpareCopies:
                 if state is not None and opened is not None:
                     opened.state = state
                 elif state is not None:
-                    opened = self._open[fragment] = _opened(state)
+                    opened = self._open[fragment] = _Open(state)
             if opened is None:
                 raise PeerRefused(f"this peer has no spare copy of fragment {fragment}")
             opened.used_at = asyncio.get_running_loop().time()
@@ -121,9 +128,3 @@ class SpareCopies:
     def close_idle(self) -> None:
         now = asyncio.get_running_loop().time()
         self._open = {index: opened for index, opened in self._open.items() if now - opened.used_at < CLOSED_S}
-
-
-def _opened(state: GlobalState) -> _Open:
-    clock = asyncio.get_running_loop().time
-    opened = _Open(state, Donor(lambda: [opened.state], clock), clock())
-    return opened

@@ -7,7 +7,6 @@ may be restarted. A member that cannot save its newest weights sends them from m
 
 import asyncio
 import contextlib
-import hashlib
 import logging
 import threading
 import time
@@ -22,7 +21,7 @@ from swarm.config import RunConfig
 from swarm.errors import BadMessage, HomeError, NetworkError, PeerRefused, StateError, SwarmError, one_line
 from swarm.events import Check, Event, Warning
 from swarm.host import operations
-from swarm.host.blobs import Blob, open_blob
+from swarm.host.blobs import Blob, open_blob, sha256_of
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run, saved_runs
 from swarm.host.store.run_store import RunStore
@@ -53,7 +52,7 @@ from swarm.store.parcel import (
     pack,
     wants_model,
 )
-from swarm.store.pull import CALL_S, Incoming, join_files, pull_file, pull_parcel, pull_verified, split_files
+from swarm.store.pull import CALL_S, Incoming, join_files, pull_bytes, pull_file, pull_parcel, split_files
 from swarm.store.references import Files, describe
 from swarm.store.server import Header, Shelf
 from swarm.store.transfer import Patience
@@ -124,7 +123,7 @@ class DeliveryShelf(Shelf):
                 parcel = pack(store, run, newest.checkpoint, with_scores=shares_scores(run, store))
                 objects.lease(DELIVERY, listed_objects(store, parcel).values())
                 progress = StateProgress.of(newest)
-            digest = hashlib.sha256(content := join_files(parcel)).hexdigest()
+            digest = sha256_of(content := join_files(parcel))
             self._in_memory[run.run_id][digest] = content
             sizes = {name: len(self._blob(run, store, one)) for name, one in listed_objects(store, parcel).items()}
             offer = _Offer(ticket=load_access(store).ticket, progress=progress, parcel=digest, sizes=sizes)
@@ -216,7 +215,7 @@ class _Delivery:
         answer = await self._ask_for_offer()
         if not answer or not await self._is_wanted(offer := parse(_Offer, parse_json(answer))):
             return ""
-        content = await pull_verified(
+        content = await pull_bytes(
             self._endpoint, self._member, self._which | {"digest": offer.parcel}, MAX_PARCEL_BYTES
         )
         parcel = {name: file for name, file in split_files(content).items() if "/" in name}

@@ -12,56 +12,32 @@ from swarm.averaging.catch_up.latecomers import Latecomers
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
-from swarm.averaging.decisions import finality
 from swarm.averaging.handlers import RequestHandlers
-from swarm.averaging.spares.serving import SpareCopies
+from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.network.wire.background_tasks import cancel_and_wait
-from swarm.network.wire.records import Duty, Tip
+from swarm.network.wire.records import Duty
 from swarm.train.storage.checkpoint import Checkpoint
 
 
-class _ServedStates(SpareCopies):
-    """The request handlers answer from these, as for any fragment that a peer has but does not train."""
-
-    def __init__(self, final: Checkpoint, best: Sequence[GlobalState]) -> None:
-        self._states = {
-            state.fragment: [state, *(other for other in best if other.fragment == state.fragment)]
-            for state in final.states
-        }
-        self._histories = {state.fragment: CommitHistory() for state in final.states}
-        for state in final.states:
-            self._histories[state.fragment].remember(final.commits.get(state.fragment, ()), state.version, state.digest)
-            self._histories[state.fragment].saw(state.version, state.digest)
-
-    def has(self, fragment: int) -> bool:
-        return fragment in self._states
-
-    def history(self, fragment: int) -> CommitHistory:
-        return self._histories[fragment]
-
-    async def donor(self, fragment: int) -> Donor:
-        return Donor(lambda: self._states[fragment], asyncio.get_running_loop().time)
-
-
-class ResultServer:
-    """A `RunView`. Its request handlers replace those of an earlier averager."""
+class ResultServer(RunView):
+    """Its request handlers replace those of an earlier averager, and answer from it as from `StoredStates`."""
 
     def __init__(self, context: Context, final: Checkpoint, best: Sequence[GlobalState]) -> None:
         """On the network's event loop."""
         self.context = context
         self.duty: Duty = "training"
         """As in the peer's status"""
-        self._is_serving = True
+        self.is_serving = True
         self.serve(final, best)
         synchroniser = Synchroniser(context, appliers=list)
         self.amendment_exchange = AmendmentExchange(context, synchroniser, states=list)
         handlers = RequestHandlers(
             context,
             fragments={},
-            is_serving=lambda: self._is_serving,
-            spares=lambda: self._served,
+            is_serving=lambda: self.is_serving,
+            spares=lambda: self,
             latecomers=Latecomers(),
             backlog=synchroniser.backlog,
         )
@@ -76,22 +52,29 @@ class ResultServer:
 
     def serve(self, final: Checkpoint, best: Sequence[GlobalState]) -> None:
         self._final = final.states
-        self._served = _ServedStates(final, best)
+        self._best = best
+        self._histories = {state.fragment: CommitHistory() for state in final.states}
+        for state in final.states:
+            self._histories[state.fragment].remember(final.commits.get(state.fragment, ()), state.version, state.digest)
+            self._histories[state.fragment].saw(state.version, state.digest)
         self.duty = "training"  # a surplus peer has got the model
 
+    def has(self, fragment: int) -> bool:
+        return fragment in self._histories
+
+    def history(self, fragment: int) -> CommitHistory:
+        return self._histories[fragment]
+
+    async def donor(self, fragment: int) -> Donor:
+        states = [state for state in (*self._final, *self._best) if state.fragment == fragment]
+        return Donor(states.copy, asyncio.get_running_loop().time)
+
     async def stop(self) -> None:
-        self._is_serving = False
+        self.is_serving = False
         await cancel_and_wait(list(self.context.tasks))
 
     def states(self) -> list[GlobalState]:
         return self._final
-
-    def held(self) -> list[int]:
-        return [state.fragment for state in self._final]
-
-    def tips(self) -> list[Tip | None]:
-        held = {one.fragment: Tip(version=one.version, digest=one.digest, tokens=one.tokens) for one in self._final}
-        return [held.get(index) for index in range(self.context.run.fragments)] if self._is_serving and held else []
 
     def pending(self) -> list[int]:
         return [0] * len(self.tips())
@@ -102,9 +85,6 @@ class ResultServer:
 
     def changes(self) -> Changes:
         return self.context.amendments.newest_changes(self._final)
-
-    def total_tokens(self) -> int:
-        return finality.total_tokens(self.context.run, self.changes())
 
     def swarm_tokens(self) -> int:
         return min((state.tokens for state in self._final), default=0)

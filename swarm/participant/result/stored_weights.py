@@ -2,7 +2,7 @@
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.state import outer_step
@@ -11,12 +11,13 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import HomeError
 from swarm.host import operations
+from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.records import Tip
-from swarm.store.garbage import RunObjects, open_objects, require_room
-from swarm.store.models import StoredModel, Wanted, best_model, newest_model
+from swarm.store.garbage import open_objects, require_room
+from swarm.store.models import Wanted, best_model, newest_model
 from swarm.store.parcel import BEST, CHECKPOINT, adopt, in_group, note_name
 from swarm.store.pull import InFile
 from swarm.store.references import Entry, Files, Reference, describe, references, spare_states
@@ -61,11 +62,10 @@ class StoredWeights:
         reader = StateReader(self._numels, self._num_buffers)
         states = []
         commits = {}
-        for entry in _entries(tips, range(len(tips))):
-            if (checkpoint := self._listing(entry)) is not None:
-                with contextlib.suppress(*UNREADABLE):
-                    states.append(reader.read(checkpoint.state(entry)))
-                    commits[entry.fragment] = read_commits(checkpoint, entry.fragment)
+        for entry, checkpoint in self._listed(tips).items():
+            with contextlib.suppress(*UNREADABLE):
+                states.append(reader.read(checkpoint.state(entry)))
+                commits[entry.fragment] = read_commits(checkpoint, entry.fragment)
         return Checkpoint(states, commits=commits)
 
     def spares(self) -> list[GlobalState]:
@@ -79,54 +79,43 @@ class StoredWeights:
     def store(self, result: RunResult, fragments: Sequence[int], download: Download, *, is_new: bool) -> None:
         """Adopt a result together with these fragments of its weights. Unless it `is_new`, nothing is written if they
         are there. Raises HomeError and StateError; what has arrived is kept for the next call."""
-        store = self._store
-        wanted = Wanted(self._run.fragments)
+        store, run = self._store, self._run
+        best = result.best if len(fragments) == run.fragments else []
+        parcel = self._scores(result)
+        entries: set[Entry] = set()
         try:
-            saved = SavedFiles(objects := open_objects(store))
-            groups = {CHECKPOINT: self._to_store(newest_model(store, wanted), result.final, fragments)}
-            if result.best and len(fragments) == self._run.fragments:
-                groups[BEST] = self._to_store(best_model(store, wanted), result.best, fragments)
-            entries = [entry for group in groups.values() for entry in group]
-            if not (entries or is_new):
-                return
-            objects.lease(RESULT, [lease.digest for lease in objects.leases(RESULT)] + [one.digest for one in entries])
-            self._fetch(saved, [entry for entry in entries if not objects.has_intact(entry.digest)], download)
-            parcel = self._scores(result)
-            for name, group in groups.items():
-                parcel |= in_group(name, self._describe(group)) if group else {}
-            adopt(store, parcel, self._run, result=result.model_dump_json().encode())
-            objects.release(RESULT)
+            objects = open_objects(store)
+            for group, tips, stored in (CHECKPOINT, result.final, newest_model), (BEST, best, best_model):
+                needed = {entry for entry in _entries(tips) if entry.fragment in fragments}
+                if needed and needed - set(map(Entry.of, stored(store, Wanted(run.fragments)).states)):
+                    listed = self._listed(tips)
+                    needed |= {entry for entry in listed if objects.has_intact(entry.digest)}
+                    commits = {entry.fragment: found.commits(entry.fragment) for entry, found in listed.items()}
+                    parcel |= in_group(group, describe(sorted(needed), run.fragments, commits=commits))
+                    entries |= needed
+            if entries or is_new:
+                objects.lease(RESULT, {one.digest for one in objects.leases(RESULT)} | {one.digest for one in entries})
+                missing = [entry for entry in sorted(entries) if not objects.has_intact(entry.digest)]
+                self._fetch(SavedFiles(objects), missing, download)
+                adopt(store, parcel, run, result=result.model_dump_json().encode())
+                objects.release(RESULT)
         except OSError as error:
             raise HomeError(f"cannot write to {store.folder}", why=str(error), do="free some disk space") from None
-
-    def _to_store(self, own: StoredModel, tips: Sequence[Tip | None], fragments: Sequence[int]) -> list[Entry]:
-        """The entries of a new checkpoint: these fragments, and those that are here. Empty if `own` will do."""
-        needed = _entries(tips, fragments)
-        if set(needed) <= set(map(Entry.of, own.states)):
-            return []
-        objects = RunObjects(self._store)
-        listed = [entry for entry in _entries(tips, range(len(tips))) if self._listing(entry)]
-        return sorted({*needed, *(entry for entry in listed if objects.has_intact(entry.digest))})
 
     def _fetch(self, saved: SavedFiles, missing: Sequence[Entry], download: Download) -> None:
         total = sum(file_bytes(self._numels[entry.fragment], self._num_buffers) for entry in missing)
         files = [saved.file_for(entry.digest) for entry in missing]
-        sizes = saved.objects.spool.sizes("")
-        require_room(self._store.folder, total - sum(sizes.get(file.name, 0) for file in files))
+        require_room(self._store.folder, total - folder_bytes(self._store.objects / file.name for file in files))
         with operations.track("downloading the result" if missing else "", total, operations.TRANSFERRED):
             for entry, file in zip(missing, files, strict=True):
-                if not saved.objects.has_intact(entry.digest):  # the best model may share it with the final one
-                    shape = StateShape(entry.fragment, self._numels[entry.fragment], self._num_buffers)
-                    saved.complete(file, download(shape, entry.digest, file))
+                shape = StateShape(entry.fragment, self._numels[entry.fragment], self._num_buffers)
+                saved.complete(file, download(shape, entry.digest, file))
 
-    def _describe(self, entries: Sequence[Entry]) -> Files:
-        commits = {one.fragment: found.commits(one.fragment) for one in entries if (found := self._listing(one))}
-        return describe(entries, self._run.fragments, commits=commits)
-
-    def _listing(self, entry: Entry) -> Reference | None:
-        """The newest checkpoint that lists this state."""
-        checkpoints = references(self._store, self._store.checkpoints, self._store.best)
-        return next((checkpoint for checkpoint in checkpoints if entry in checkpoint.entries), None)
+    def _listed(self, tips: Sequence[Tip | None]) -> dict[Entry, Reference]:
+        """Those of these states that a checkpoint lists, each with the newest one that does."""
+        checkpoints = list(references(self._store, self._store.checkpoints, self._store.best))
+        newest = {entry: checkpoint for checkpoint in reversed(checkpoints) for entry in checkpoint.entries}
+        return {entry: newest[entry] for entry in _entries(tips) if entry in newest}
 
     def _scores(self, result: RunResult) -> Files:
         """Keeps the validation record in step with the best checkpoint, which may be replaced."""
@@ -137,5 +126,5 @@ class StoredWeights:
         return {note_name(self._store.validation): dataclasses.replace(record, best=best).to_json().encode()}
 
 
-def _entries(tips: Sequence[Tip | None], fragments: Iterable[int]) -> list[Entry]:
-    return [Entry(index, tip.version, tip.tokens, tip.digest) for index in fragments if (tip := tips[index])]
+def _entries(tips: Sequence[Tip | None]) -> list[Entry]:
+    return [Entry(index, tip.version, tip.tokens, tip.digest) for index, tip in enumerate(tips) if tip]

@@ -34,7 +34,7 @@ from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.records import Strict, parse
-from swarm.store.pull import pull_verified
+from swarm.store.pull import pull_bytes
 from swarm.store.server import Shelf, refuse_if_unread
 
 TEXT = "text"
@@ -144,7 +144,7 @@ class TextFetcher:
         holders = [peer_id for peer_id in self._holders() if self._may_ask(peer_id)]
         for peer_id in random.sample(holders, len(holders)):
             try:
-                return await pull_verified(self._network.endpoint, peer_id, which, MAX_MANIFEST_BYTES)
+                return await pull_bytes(self._network.endpoint, peer_id, which, MAX_MANIFEST_BYTES)
             except NetworkError as error:
                 self._failed(peer_id, error)
         return None

@@ -223,12 +223,14 @@ class ModelReceiver:
         """One from the mailbox is verified when it is loaded."""
         which = {"kind": MODEL, "digest": self._run.tokenizer_digest}
 
+        def files_in(content: bytes) -> dict[str, bytes]:
+            return {name: file for name, file in split_files(content).items() if name in TOKENIZER_FILES}
+
         async def fetch(peer_id: str) -> None:
-            sent = split_files(await pull_bytes(self._network.endpoint, peer_id, which, MAX_TOKENIZER_BYTES))
-            files = {name: sent[name] for name in TOKENIZER_FILES if name in sent}
-            if files_digest(files) != which["digest"]:
-                raise BadMessage(WRONG_DIGEST)
-            await asyncio.to_thread(write_tokenizer, folder, files)
+            content = await pull_bytes(
+                self._network.endpoint, peer_id, which, MAX_TOKENIZER_BYTES, lambda sent: files_digest(files_in(sent))
+            )
+            await asyncio.to_thread(write_tokenizer, folder, files_in(content))
 
         if not await self._from_peers("the tokenizer", fetch) and self._stored is not None:
             await self._stored({name: folder / name for name in TOKENIZER_FILES}, "the tokenizer")

@@ -11,6 +11,7 @@ import pytest
 from simulators.faults.loop import play
 from swarm.errors import BadMessage, PeerGone, PeerRefused
 from swarm.host import operations
+from swarm.host.blobs import sha256_of
 from swarm.network import progress_exchange
 from swarm.store.chunks import CHUNK_BYTES, ChunkList, cut, hash_blake3
 from swarm.store.pull import InFile, PeerPull, pull_bytes
@@ -249,7 +250,8 @@ def pull_through(change, *, kind="one", max_bytes=10**6):
     async def call(peer_id, method, header, **_):
         return change(method, *await handlers[method](SimpleNamespace(waiting_bytes=0), header, b""))
 
-    return asyncio.run(pull_bytes(SimpleNamespace(call=call), "a", {"kind": kind, "digest": "d"}, max_bytes))
+    which = {"kind": kind, "digest": sha256_of(OneObject.content)}
+    return asyncio.run(pull_bytes(SimpleNamespace(call=call), "a", which, max_bytes))
 
 
 def test_an_object_in_memory_is_served_and_only_by_the_shelf_of_its_kind():

@@ -90,7 +90,7 @@ class Wire:
             if method == "manifest":
                 answer = donor.manifest(header.get("digest"))
             elif method == "credit":
-                answer = {"credit": donor.credit(header["digest"])}, b""
+                answer = {"credit": donor.state(header["digest"]).credit}, b""
             else:
                 answer = {}, await donor.chunk(header["digest"], header["index"])
             if peer_id in self.faults:

@@ -135,7 +135,7 @@ class Peer:
         if method == "manifest":
             return self.donor.manifest(header.get("digest"))
         if method == "credit":
-            return {"credit": self.donor.credit(header.get("digest"))}, b""
+            return {"credit": self.donor.state(header.get("digest")).credit}, b""
         return {}, await self.donor.chunk(header["digest"], header["index"])
 
 
