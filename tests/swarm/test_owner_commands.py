@@ -54,7 +54,7 @@ def test_a_friend_delivers_her_model_before_she_is_removed_and_only_to_the_owner
     bob.close()
     ada, tips = night_of_ada(group)
     peer = ada.participant
-    peer.entry.server.share(DELIVERY, DeliveryShelf(ada.home, peer.write_checkpoint))
+    peer.entry.server.share(DELIVERY, DeliveryShelf(ada.home, peer.write_checkpoint, peer.averager.states))
     network = (bob := group.join("bob")).participant.network
     claims = [encode(Ticket(run_id=peer.run.run_id, owner=one)) for one in (network.peer_id, peer.run.access.owner)]
     for ticket in (network.membership.ticket, *claims, "x"):
