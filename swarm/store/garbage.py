@@ -125,9 +125,8 @@ def clear_unfinished(store: RunStore) -> None:
 def delete(*paths: Path) -> None:
     """For files and folders that no reference lists."""
     for path in paths:
-        remove_folder(path)
         with contextlib.suppress(OSError):
-            remove_file(path)
+            (remove_folder if path.is_dir() else remove_file)(path)
 
 
 def drop(store: RunStore, paths: Iterable[Path]) -> None:

@@ -202,7 +202,7 @@ def test_copies_get_the_room_for_a_6b_model_that_the_peers_own_files_leave(monke
 def test_copies_from_an_earlier_start_do_not_shrink_their_own_room(monkeypatch, tmp_path):
     store = RunStore(tmp_path)
     store.objects.mkdir()
-    (store.objects / "copy").write_bytes(bytes(600))
+    (store.objects / "fragment-copy").write_bytes(bytes(600))
     monkeypatch.setattr(garbage, "free_bytes", lambda folder: 400)
     assert copies_budget_bytes(None, store, checkpoint_bytes=10) == 850
 
