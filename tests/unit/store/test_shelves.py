@@ -17,8 +17,9 @@ from swarm.data.text.tokenizer_files import tokenizer_folder
 from swarm.errors import PeerRefused, StateError
 from swarm.host.store.run_store import RunStore
 from swarm.inference.swarm_download import fetch_model
+from swarm.participant.entry.run_folder import FROM_PEERS, resolve_base_folder
 from swarm.participant.text.text_exchange import TEXT, TextFetcher, TextShelf
-from swarm.store import chunks, inputs, pull, server
+from swarm.store import chunks, garbage, inputs, pull, server
 from swarm.store.server import Server
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.kept_model import has_base_digest
@@ -150,6 +151,37 @@ def test_a_byte_that_is_damaged_in_a_stored_base_costs_one_chunk(starter, ada, b
         build_held_model(run, weights_from=str(file.parent))
     receive(run, swarm := Swarm(MODEL, ada=ada), folder)
     assert swarm.calls["ada", "chunk"] == 1
+
+
+def test_an_interrupted_base_is_continued_after_a_restart(starter, ada, tmp_path):
+    async def break_off(peer_id, method, header, **options):
+        if first.calls["ada", "chunk"] >= 2:
+            raise asyncio.CancelledError
+        return await Swarm.call(first, peer_id, method, header, **options)
+
+    run = starter[0]
+    first, second, whole = (Swarm(MODEL, ada=ada) for _ in range(3))
+    first.call = break_off
+    with pytest.raises(asyncio.CancelledError):
+        fetch(run, first, tmp_path / "eve")
+    garbage.clear_unfinished(RunStore(tmp_path / "eve"))
+    receive(run, second, tmp_path / "eve")
+    receive(run, whole, tmp_path / "bob")
+    assert second.calls["ada", "chunk"] < whole.calls["ada", "chunk"]
+
+
+def test_a_damaged_base_is_read_from_its_source_if_the_run_has_one(starter, bob, tmp_path):
+    run, _, folder = starter
+    flip_bit(file := base_file(tmp_path / "bob", run, 1))
+    public = dataclasses.replace(run, model=dataclasses.replace(run.model, config=None, source=str(folder / "model")))
+    assert list(build_held_model(public, weights_from=str(file.parent)).base_digests.values()) == run.base_digests
+
+
+def test_a_base_from_peers_is_remembered(starter, tmp_path):
+    model = dataclasses.replace(starter[0].model, config=None, source="a/b")
+    run, store = dataclasses.replace(starter[0], model=model, tokenizer="a/b"), RunStore(tmp_path)
+    found = [resolve_base_folder(run, store, base) for base in (None, FROM_PEERS, None)]
+    assert found == [None, str(store.objects), str(store.objects)]
 
 
 def test_a_wrong_byte_in_the_mailbox_costs_one_chunk(starter, ada, bob, tmp_path):
