@@ -490,7 +490,7 @@ def _better_model(
     run: RunConfig, store: RunStore, newest: list[GlobalState], wanted: Wanted, say: Say
 ) -> StoredModel | None:
     """The best checkpoint, if it is the result of a complete run in place of the `newest` states."""
-    result = result_of(run, store, newest)
+    result = result_of(run, store, newest, wanted)
     if not result.best:
         return None
     found = best_model(store, wanted) if _progress_of(run, store, newest).is_complete else NO_MODEL

@@ -16,16 +16,18 @@ RECENT_SHARE = 0.85
 """Peers measure the model after each tenth of a run, so the last measurement before the end is at least this far"""
 
 
-def result_of(run: RunConfig, store: RunStore, newest: Sequence[GlobalState]) -> RunResult:
+def result_of(run: RunConfig, store: RunStore, newest: Sequence[GlobalState], wanted: Wanted) -> RunResult:
     """The stored result if it is about these states, and otherwise the one that this peer would propose."""
     stored = load_result(store, run)
     if stored is not None and stored.weights[0] == [state.digest for state in newest]:
         return stored
-    return propose_result(run, store, newest, amendment=0)
+    return propose_result(run, store, newest, amendment=0, wanted=wanted)
 
 
-def propose_result(run: RunConfig, store: RunStore, states: Sequence[GlobalState], *, amendment: int) -> RunResult:
-    """`states`: the final ones that this peer holds."""
+def propose_result(
+    run: RunConfig, store: RunStore, states: Sequence[GlobalState], *, amendment: int, wanted: Wanted | None = None
+) -> RunResult:
+    """`states`: the final ones that this peer holds. `wanted` says how the best checkpoint is read."""
     held = {state.fragment: Tip(version=state.version, digest=state.digest, tokens=state.tokens) for state in states}
     earlier = load_result(store, run, even_obsolete=True)
     if earlier is not None and held and held.items() <= dict(enumerate(earlier.final)).items():
@@ -39,7 +41,7 @@ def propose_result(run: RunConfig, store: RunStore, states: Sequence[GlobalState
     # other peers get only the totals, since they need not have this text
     scores = {"final_score": record.newest.totals()} if record.newest.swarm_tokens == result.tokens else {}
     is_best = _is_best_the_result(store, record, states)
-    best = [state.tip for state in best_model(store, Wanted(run.fragments)).states] if is_best else []
+    best = [state.tip for state in best_model(store, wanted or Wanted(run.fragments)).states] if is_best else []
     if len(best) != run.fragments or min(tip.tokens for tip in best) != record.best.swarm_tokens:
         return result.model_copy(update=scores)
     return result.model_copy(update={**scores, "best": best, "best_score": record.best.totals()})

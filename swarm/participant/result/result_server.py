@@ -51,12 +51,12 @@ class ResultServer(RunView):
         return cls(context, final, best)
 
     def serve(self, final: Checkpoint, best: Sequence[GlobalState]) -> None:
-        self._final = final.states
-        self._best = best
-        self._histories = {state.fragment: CommitHistory() for state in final.states}
+        """Any thread may call it."""
+        histories = {state.fragment: CommitHistory() for state in final.states}
         for state in final.states:
-            self._histories[state.fragment].remember(final.commits.get(state.fragment, ()), state.version, state.digest)
-            self._histories[state.fragment].saw(state.version, state.digest)
+            histories[state.fragment].remember(final.commits.get(state.fragment, ()), state.version, state.digest)
+            histories[state.fragment].saw(state.version, state.digest)
+        self._final, self._best, self._histories = final.states, best, histories
         self.duty = "training"  # a surplus peer has got the model
 
     def has(self, fragment: int) -> bool:
