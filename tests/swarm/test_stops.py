@@ -17,6 +17,7 @@ from swarm.train.loop import trainer
 from swarm.train.storage import autosave, checkpoint
 from swarm.train.storage.paused import PausedState
 from tests.cheap_peers import cheap_peer
+from tests.swarm.network_support import kill_daemon
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run
 from tests.swarm.test_result import wait_for, wait_for_exit
 
@@ -109,7 +110,7 @@ def test_a_peer_that_has_left_does_not_keep_saving_the_rounds_of_others(tmp_path
         assert checkpoint.all_checkpoints(peer.entry.store.checkpoints) == saved
 
 
-def test_a_peer_whose_daemon_has_ended_keeps_its_work_for_a_round_with_its_friend(tmp_path, monkeypatch):
+def test_a_peer_whose_daemon_has_ended_keeps_its_work_for_a_round_with_its_friend(tmp_path):
     with peers_in_process() as make:
         friend = make(tmp_path / "friend", new_swarm=True, run=str(write_run(tmp_path, averaging=RARE_ROUNDS)))
         friend.join()
@@ -119,7 +120,8 @@ def test_a_peer_whose_daemon_has_ended_keeps_its_work_for_a_round_with_its_frien
         peer = leaver.participant
         peer.start()
         wait_until(lambda: peer.trainer.tokens > 0, timeout_s=60, what="a step")
-        monkeypatch.setattr(peer.network, "daemon_alive", lambda: False)
+        kill_daemon(peer.network)
+        wait_until(lambda: not peer.network.daemon_alive(), timeout_s=60, what="the end of the daemon")
         peer.leave()
         assert peer.is_saved and list(peer.averager.pending()) == [peer.trainer.tokens] * 2
 
