@@ -106,6 +106,7 @@ class SpareKeeper:
         """the last input of `assign`, and the fragments that it gave to this peer"""
 
     async def poll_forever(self) -> None:
+        self._context.directory.subscribe(on_ended=self._on_ended)
         while True:
             await self._wait_for_check()
             try:
@@ -113,12 +114,16 @@ class SpareKeeper:
             except Exception:  # copies are a precaution, whose failure must not stop the peer
                 log.exception("spare copies could not be renewed")
 
+    def _on_ended(self, peer_id: str) -> None:
+        self._candidates.pop(peer_id, None)
+
     async def _wait_for_check(self) -> None:
-        """The loss of a fragment's holders ends the wait, since a successor may need all copies to agree."""
+        """The loss of a fragment's holders ends the wait, since a successor may need all copies to agree. So does a
+        peer that arrives, moves or ends, since a fragment may then have no copy until the next check."""
         held = self._held_elsewhere()
         for _ in range(1 if self._is_run_young() else round(SPARES_CHECK_S / YOUNG_CHECK_S)):
             await asyncio.sleep(YOUNG_CHECK_S)
-            if held - self._held_elsewhere():
+            if held - self._held_elsewhere() or self._peers() != self._assigned[0]:
                 return
 
     def _held_elsewhere(self) -> set[int]:
@@ -129,7 +134,7 @@ class SpareKeeper:
         now = asyncio.get_running_loop().time()
         self._budget = self._budget or WriteBudget.for_spares(now)
         self.copies.close_idle()
-        wanted = await self._wanted(now)
+        wanted = await self._wanted()
         self._note_kept(wanted, now)
         vacant = self._store.tips().keys() - self._held_elsewhere() - set(self._held())
         for index in sorted({*wanted, *vacant}, key=lambda index: (len(self._copies(index)), index)):
@@ -154,21 +159,24 @@ class SpareKeeper:
             elif versions and max(versions) <= 1:
                 self.kept_from_start.add(index)
 
-    async def _wanted(self, now: float) -> list[int]:
+    async def _wanted(self) -> list[int]:
         """Fragments of which this peer should keep a copy."""
-        if self.keeps_all:
-            return list(self._layouts)
-        me = self._context.keypair.peer_id
+        if (peers := self._peers()) != self._assigned[0]:
+            sizes = [self._store.size_bytes(index) for index in range(self._context.run.fragments)]
+            assigned = await asyncio.to_thread(assign, peers, sizes)
+            self._assigned = peers, assigned[self._context.keypair.peer_id]
+        return list(self._layouts) if self.keeps_all else self._assigned[1]
+
+    def _peers(self) -> dict[str, SpareCandidate]:
+        """This peer, the live ones, and those that have only just fallen silent."""
+        now = asyncio.get_running_loop().time()
         for peer_id, status in self._alive().items():
             room = 0 if status.leaving else status.spare_room_bytes
             self._candidates[peer_id] = SpareCandidate(frozenset(status.held()), room), now
         self._candidates = {p: (peer, at) for p, (peer, at) in self._candidates.items() if now - at < GONE_S}
         peers = {p: peer for p, (peer, _) in self._candidates.items()}
-        peers[me] = SpareCandidate(frozenset(self._held()), self._store.room_bytes)
-        if peers != self._assigned[0]:
-            sizes = [self._store.size_bytes(index) for index in range(self._context.run.fragments)]
-            self._assigned = peers, (await asyncio.to_thread(assign, peers, sizes))[me]
-        return self._assigned[1]
+        peers[self._context.keypair.peer_id] = SpareCandidate(frozenset(self._held()), self._store.room_bytes)
+        return peers
 
     def _is_due(self, index: int, now: float) -> bool:
         """Whether another peer has a newer version, and it is time to renew the copy or no holder will remain."""

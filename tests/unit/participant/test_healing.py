@@ -118,7 +118,7 @@ def test_an_older_copy_neither_delays_a_move_nor_costs_a_round(is_known, has_own
         stages = [middle, last, mover, other]
         for stage in stages:
             stage.mover._may_move = stage is mover
-            stage.averager._spare_keeper._wanted = lambda now: asyncio.sleep(0, [])
+            stage.averager._spare_keeper._wanted = lambda: asyncio.sleep(0, [])
             stage.averager.spares._store._copies.clear()
             if is_known:
                 stage.averager._keeping_spares.cancel()

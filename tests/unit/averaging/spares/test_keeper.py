@@ -299,6 +299,23 @@ def test_a_keeper_that_dies_is_replaced_and_a_short_silence_moves_nothing(
     play(scenario())
 
 
+@pytest.mark.parametrize("seed", [7, 8, 9])
+def test_the_copies_of_a_keeper_that_has_ended_are_made_again_at_once(
+    make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    async def scenario() -> None:
+        world, _ = make_spared(make_run, keys, tmp_path, seed=seed)
+        await until(lambda: everything_is_spared(world))
+        monkeypatch.setattr(spare_keeper, "SPARES_CHECK_S", 600.0)
+        monkeypatch.setattr(spare_keeper, "YOUNG_VERSIONS", 0)
+        await asyncio.sleep(10.0)
+        await world.peers[next(iter(spared(world, 1)))].kill()
+        assert len(spared(world, 1)) < spare_keeper.SPARES
+        await until(lambda: len(spared(world, 1)) == spare_keeper.SPARES, limit_s=5.0)
+
+    play(scenario())
+
+
 @pytest.mark.slow
 def test_a_copy_that_another_peer_should_keep_now_stays_until_that_one_has_it(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
