@@ -58,9 +58,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _start(arguments: Sequence[str]) -> int:
     raft, arguments = take_raft_option(arguments)
-    config = start_config(arguments)
-    raft = checked_raft_source(config, raft)
-    code = launch(config)
+    with listing_once():  # for the questions and the early checks
+        config = start_config(arguments)
+        raft = checked_raft_source(config, raft)
+        code = launch(config)
     if code == 0 and raft is not None and not config.check:
         score_complete_run(config, raft)
     return code
@@ -97,9 +98,8 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     config = dataclasses.replace(config, lora="--full" not in flags, private="--open" not in flags)
     if is_new_model(config.model):
         config = dataclasses.replace(config, from_scratch=True, lora="--lora" in flags)
-    with listing_once():  # the start lists the files again after these questions
-        config = _ask_about_labels(config)
-        shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
+    config = _ask_about_labels(config)
+    shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
     return dataclasses.replace(config, share_text=shares)
 
 

@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 
 from swarm.config import PeerConfig
 from swarm.config.consent import NeedsConsent, TextWithheld
-from swarm.data.files.listing import listing_once
+from swarm.data.files.listing import end_listing, listing_once
 from swarm.errors import NetworkError, SwarmError, one_line
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host import operations, system
@@ -91,6 +91,7 @@ def launch(config: PeerConfig) -> int:
         config = dataclasses.replace(restart.resume_config(config), run_id=run_id)
     if warning := check_early(config):
         print(warning, file=sys.stderr, flush=True)
+    end_listing()  # the files may have been edited during a question, or will be during a pause
     check_trackers(config.report_to)
     quiet_libraries(config.verbose)
     _end_with_parents()

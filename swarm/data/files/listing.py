@@ -33,7 +33,13 @@ def listing_once() -> Iterator[None]:
     try:
         yield
     finally:
-        _known = None
+        end_listing()
+
+
+def end_listing() -> None:
+    """End `listing_once` before its block does."""
+    global _known
+    _known = None
 
 
 def is_listing_once() -> bool:

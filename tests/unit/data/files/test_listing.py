@@ -8,13 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from swarm.cli import start
 from swarm.config import SourceConfig
-from swarm.data.files.listing import listing_once
+from swarm.data.files.listing import is_listing_once, listing_once
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.sources import kept_samples, row_reader
 from swarm.data.sources.left_out import LeftOut
 from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
+from swarm.peer import process
 from tests.unit.data.task_sets import run_over
 
 ROW = json.dumps({"id": "n1", "text": "A note."})
@@ -53,6 +55,14 @@ def test_a_start_lists_each_folder_and_opens_each_file_once(source, monkeypatch)
         assert read(source) == read(replace(source, held_out_percent=9.0)) == expected
     assert [*listed.values()] == [1] * 4 and [*opened.values()] == [1] * 3 and searched.total() == 1
     assert len(expected[0]) == 60 and "id_rsa" in expected[1][0]
+
+
+def test_the_checks_of_a_start_share_a_listing_that_the_peer_does_not_get(source, tmp_path, monkeypatch):
+    listed = counted(monkeypatch, os, "scandir")
+    monkeypatch.setattr(process, "quiet_libraries", lambda verbose: None)
+    monkeypatch.setattr(process, "show_preview", lambda config: int(is_listing_once()))
+    assert start.main(["some/model", str(tmp_path), "--check", "--home", str(tmp_path / ".home")]) == 0
+    assert listed[str(tmp_path / "x")] == 1
 
 
 def test_kept_samples_keep_their_warnings(source, tmp_path):
