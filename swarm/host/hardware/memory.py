@@ -17,8 +17,8 @@ from swarm.host.hardware.workload import BF16_BYTES, FP32_BYTES, StageSize, Work
 from swarm.units import format_bytes, format_count
 
 PROGRAM_BYTES = 750_000_000
-"""Python, torch, transformers, datasets, hivemind: 540 MB after the imports, 750 MB with the text open. The mapped files
-of the libraries are not counted, since the system can evict them"""
+"""Python, torch, transformers, datasets, hivemind: 540 MB after the imports, 750 MB with the text open. The mapped
+files of the libraries are not counted, since the system can evict them"""
 EIGHT_BIT_BYTES = 70_000_000
 """memory of bitsandbytes, if it is used"""
 CUDA_BYTES = 850_000_000
