@@ -16,12 +16,15 @@ from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.host import operations
 from swarm.inference.global_weights import from_home
 from swarm.peer.supervision import shutdown_deadline
+from swarm.pipeline.origin import Origin
 from swarm.pipeline.span import SpanCompute
+from swarm.train.holding.plan.microbatches import FEWEST_OVERLAPPED_STEPS
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.paused import PausedState
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import GPTJ, QUICK, Swarm, write_run
 from tests.swarm.test_result import digests, exported, wait_for, wait_for_exit
+from tests.unit.inference.support import adapted
 
 TOTAL_TOKENS = 3_000
 ENDINGS = int(os.environ.get("ENDINGS", "0"))
@@ -90,10 +93,22 @@ def peer_with_a_slow_shutdown(arguments):
     return cheap_peer(arguments)
 
 
-def start_stages(swarm, folder, mains):
+def peer_that_notes_its_overlap(file, arguments):
+    wait_for_steps = Origin.wait_for_steps
+
+    async def noted(self, ahead):
+        if (ahead := await wait_for_steps(self, ahead)) and self._steps:
+            file.touch()
+        return ahead
+
+    Origin.wait_for_steps = noted
+    return cheap_peer(arguments)
+
+
+def start_stages(swarm, folder, mains, **changes):
     """Starts one peer for each of `mains`, with one layer each."""
     model, train = {"config": GPTJ | {"n_layer": len(mains)}}, {"total_tokens": TOTAL_TOKENS, "final_learning_rate": 0}
-    run = write_run(folder, model=model, fragments=len(mains), train=train, averaging=QUICK)
+    run = write_run(folder, fragments=len(mains), **{"model": model, "train": train, "averaging": QUICK} | changes)
     arguments = ["--new-swarm", "--run", str(run)]
     for index, main in enumerate(mains):
         swarm._launch = functools.partial(forked.Forked, main)
@@ -109,6 +124,22 @@ def test_four_stages_end_with_the_same_model(tmp_path, last):
         peers = start_stages(swarm, tmp_path, [*[cheap_peer] * 3, last])
         wait_for_exit(swarm, *peers)
     assert len({tuple(digests(peer)) for peer in peers}) == 1 and exported(peers[0]).tokens >= TOTAL_TOKENS
+
+
+def test_stages_whose_steps_overlap_end_with_equal_credit(tmp_path):
+    steps, step_tokens = FEWEST_OVERLAPPED_STEPS, 32
+    changes = adapted(tmp_path / "model") | {
+        "train": {"batch_sequences": 1, "total_tokens": steps * step_tokens},
+        "averaging": QUICK | {"adaptive": True},
+    }
+    first = functools.partial(peer_that_notes_its_overlap, tmp_path / "overlapped")
+    with Swarm(tmp_path) as swarm:
+        peers = start_stages(swarm, tmp_path, [first, cheap_peer], **changes)
+        wait_for_exit(swarm, *peers)
+    assert (tmp_path / "overlapped").exists()
+    assert digests(peers[0]) == digests(peers[1]) and exported(peers[0]).tokens >= steps * step_tokens
+    credit = [len(peers) * peer.last("progress", "tokens") / step_tokens for peer in peers]
+    assert min(credit) > steps - 1 and max(credit) - min(credit) < 2.5, "at most two steps were in flight at the end"
 
 
 def test_the_owner_gets_the_fragment_of_a_stage_that_never_proposes_a_result(tmp_path):
