@@ -45,6 +45,8 @@ class Patience:
 
     def __init__(self, *, is_large: bool = False) -> None:
         self.is_long = is_large
+        self.has_source = False
+        """Whether a chunk has moved, or the caller knows of a source for another reason"""
         self._first_chunk_at: float | None = None
         self._most_chunks = 0
         self._stalled_s = 0.0
@@ -56,6 +58,7 @@ class Patience:
             now = asyncio.get_running_loop().time()
             if self._first_chunk_at is None:
                 self._first_chunk_at = now
+            self.has_source = True
             self.is_long |= now - self._first_chunk_at > LONG_TRANSFER_S
             self._most_chunks = done
             self._stalled_s = 0.0
@@ -71,15 +74,14 @@ class Patience:
         return self._stalled_s < (operations.STALL_S if self.is_long and has_donors else SHORT_STALL_S)
 
     async def repeat[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Make attempts for as long as only links fail. Until this or an earlier transfer has moved a chunk, the first
-        failure is final, since there may be no source at all."""
+        """Make attempts for as long as only links fail. Without `has_source`, the first failure is final."""
         self._most_chunks = 0
         while True:
             try:
                 return await attempt()
             except (NetworkError, StateError) as error:
                 is_temporary = isinstance(error, PeerGone | StateError) or STARTING in str(error)
-                if self._first_chunk_at is None or not is_temporary or not await self.retries():
+                if not self.has_source or not is_temporary or not await self.retries():
                     raise
 
 

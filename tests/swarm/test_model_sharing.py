@@ -7,7 +7,7 @@ import torch
 
 from swarm.cli import export
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.errors import ConfigError
+from swarm.errors import ConfigError, PeerGone, PeerRefused
 from swarm.events import Check
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.model.lora import frozen_tensors
@@ -58,6 +58,41 @@ def test_a_peer_with_a_part_gets_only_that(make, folder):
     friend = make(folder / "friend", initial_peers=start(make, folder).maddrs, fragments="1:2")
     friend.join()
     assert [file.name for file in (folder / "friend").rglob("base-*")] == ["base-001.safetensors"]
+
+
+@pytest.mark.slow
+def test_a_sender_that_falls_silent_before_its_first_chunk_is_awaited(make, folder, monkeypatch):
+    """It is then missing from the senders twice, and another friend has nothing yet."""
+    first = start(make, folder)
+    shutil.rmtree(folder / "model")
+    ask, find_senders = model_sharing._ask, model_sharing.ModelReceiver._senders
+    absences = None
+
+    async def ask_once_in_vain(endpoint, peer_id, *request):
+        nonlocal absences
+        if peer_id == "another friend":
+            raise PeerRefused("it is not here")
+        if absences is None:
+            absences = [["another friend"]] * 2
+            raise PeerGone("it has stopped responding")
+        return await ask(endpoint, peer_id, *request)
+
+    def senders(receiver, fragment):
+        return absences.pop() if absences else find_senders(receiver, fragment)
+
+    monkeypatch.setattr(model_sharing, "_ask", ask_once_in_vain)
+    monkeypatch.setattr(model_sharing.ModelReceiver, "_senders", senders)
+    friend = make(folder / "friend", initial_peers=first.maddrs)
+    friend.join()
+    assert absences == []
+    assert load_tokenizer(friend.participant.run, base=friend.participant.entry.base_folder)
+
+
+def test_a_tokenizer_that_no_peer_has_sent_is_named(make, folder):
+    run = start(make, folder).participant.run
+    shutil.rmtree(folder / "model")
+    with pytest.raises(ConfigError, match="does not have the run's tokenizer"):
+        load_tokenizer(run, base=str(folder / "friend"))
 
 
 @pytest.mark.slow

@@ -113,6 +113,13 @@ def tokenizer_source(run: RunConfig, base: str | None) -> str:
     folder = tokenizer_folder(run, base) or (
         named if is_local_folder(named) or base is None else Path(base).expanduser()
     )
+    is_received = run.shares_tokenizer and folder != named
+    if is_received and not (is_local_folder(folder) and read_tokenizer_files(str(folder))):
+        raise ConfigError(
+            "this machine does not have the run's tokenizer",
+            why="it comes from other peers, and none has sent it",
+            do="try again while the person who started the run is online",
+        )
     if not is_local_folder(folder):
         raise ConfigError(
             f"this machine has no tokenizer folder {printable(str(folder))}",

@@ -243,6 +243,7 @@ class ModelReceiver:
         self, files: Sequence[Path], what: str, fetch: Callable[[str], Awaitable[None]], *, fragment: int = 0
     ) -> None:
         said: set[str] = set()
+        lost: dict[str, PeerGone] = {}  # a sender whose line is full seems gone for a while
 
         def say_once(text: str) -> None:
             if text not in said:
@@ -253,13 +254,18 @@ class ModelReceiver:
             problems: list[NetworkError] = []
             for peer_id in self._senders(fragment)[:SENDERS_TRIED]:
                 say_once(f"getting {what} from a peer")
+                lost.pop(peer_id, None)
                 try:
                     return await fetch(peer_id)
                 except NetworkError as error:
                     if isinstance(error, BadMessage):
                         self._liars.add(peer_id)
+                    elif isinstance(error, PeerGone):
+                        lost[peer_id] = error
+                        self._patience.has_source = True
                     say_once(f"that peer did not send {what}: {error.summary}")
                     problems.append(error)
+            problems += lost.values()
             if not problems and not self._liars:
                 raise PeerGone("no peer is online")
             raise max(problems, key=lambda error: isinstance(error, PeerGone), default=PeerRefused("nobody is left"))
@@ -343,6 +349,7 @@ class ModelReceiver:
                 chunks.append(body)
                 if (room := room - len(body)) < 0:
                     raise BadMessage(f"it sent more than {format_bytes(MAX_TOKENIZER_BYTES)}")
+                self._patience.on_progress(MAX_TOKENIZER_BYTES - room, MAX_TOKENIZER_BYTES)
             if answer.get("exists"):
                 files[name] = b"".join(chunks)
         if files_digest(files) != self._run.tokenizer_digest:
