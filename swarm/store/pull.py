@@ -38,7 +38,7 @@ from swarm.store.parcel import Adopted, DamagedCheckpoint, adopt, listed_objects
 from swarm.store.references import Files
 from swarm.store.server import CHUNKS, Header
 from swarm.store.state_file import is_intact
-from swarm.store.transfer import LARGE_BYTES, ChunkTransfer, Patience
+from swarm.store.transfer import LARGE_BYTES, ChunkTransfer, OnProgress, Patience
 
 CALL_S = 60.0
 SLOWEST_HASHING = 10**7
@@ -187,13 +187,19 @@ class PeerPull(Pull):
 
 
 async def pull_bytes(
-    endpoint: Caller, peer_id: str, which: Header, max_bytes: int, digest_of: Callable[[bytes], str] = sha256_of
+    endpoint: Caller,
+    peer_id: str,
+    which: Header,
+    max_bytes: int,
+    *,
+    digest_of: Callable[[bytes], str] = sha256_of,
+    on_progress: OnProgress = lambda done, total: None,
 ) -> bytes:
     """A small object, which `which` names by its digest. Raises NetworkError."""
     pull = await _begin(endpoint, peer_id, which, max_bytes)
     content = bytearray(pull.chunks.size)
     await pull.resume(InMemory([memoryview(content)]))
-    await pull.attempt([peer_id], lambda done, total: None)
+    await pull.attempt([peer_id], on_progress)
     if digest_of(whole := bytes(content)) != which["digest"]:
         raise BadMessage(WRONG_DIGEST)
     return whole

@@ -173,6 +173,7 @@ class ModelReceiver:
     async def _from_peers(self, what: str, fetch: Callable[[str], Awaitable[None]], fragment: int = 0) -> bool:
         """Ask one peer after the other. Returns whether one has sent it."""
         said: set[str] = set()
+        lost: dict[str, PeerGone] = {}  # a sender whose line is full seems gone for a while
 
         def say_once(text: str) -> None:
             if text not in said:
@@ -183,13 +184,18 @@ class ModelReceiver:
             problems: list[NetworkError] = []
             for peer_id in self._senders(fragment)[:SENDERS_TRIED]:
                 say_once(f"getting {what} from a peer")
+                lost.pop(peer_id, None)
                 try:
                     return await fetch(peer_id)
                 except NetworkError as error:
                     if isinstance(error, BadMessage):
                         self._liars.add(peer_id)
+                    elif isinstance(error, PeerGone):
+                        lost[peer_id] = error
+                        self._patience.has_source = True
                     say_once(f"that peer did not send {what}: {error.summary}")
                     problems.append(error)
+            problems += lost.values()
             if not problems and not self._liars:
                 raise PeerGone("no peer is online")
             raise max(problems, key=lambda error: isinstance(error, PeerGone), default=PeerRefused("nobody is left"))
@@ -228,7 +234,12 @@ class ModelReceiver:
 
         async def fetch(peer_id: str) -> None:
             content = await pull_bytes(
-                self._network.endpoint, peer_id, which, MAX_TOKENIZER_BYTES, lambda sent: files_digest(files_in(sent))
+                self._network.endpoint,
+                peer_id,
+                which,
+                MAX_TOKENIZER_BYTES,
+                digest_of=lambda sent: files_digest(files_in(sent)),
+                on_progress=self._patience.on_progress,
             )
             await asyncio.to_thread(write_tokenizer, folder, files_in(content))
 
