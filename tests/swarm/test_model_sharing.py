@@ -7,12 +7,13 @@ import torch
 
 from swarm.cli import export
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.errors import ConfigError
+from swarm.errors import ConfigError, PeerGone, PeerRefused
 from swarm.events import Check
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.model.lora import frozen_tensors
-from swarm.store import chunks, pull, server
-from swarm.train.holding import kept_model
+from swarm.store import chunks, garbage, pull, server
+from swarm.store.inputs import base_file, model_paths
+from swarm.train.holding import kept_model, model_sharing
 from swarm.train.holding.held_model import build_held_model
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.unit.inference.support import adapted
@@ -59,7 +60,43 @@ def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base
 def test_a_peer_with_a_part_gets_only_that(make, folder):
     friend = make(folder / "friend", initial_peers=start(make, folder).maddrs, fragments="1:2")
     friend.join()
-    assert [file.name for file in (folder / "friend").rglob("base-*")] == ["base-001.safetensors"]
+    wanted = f"base-{friend.participant.run.base_digests[1]}.safetensors"
+    assert [file.name for file in (folder / "friend").rglob("base-*")] == [wanted]
+
+
+@pytest.mark.slow
+def test_a_sender_that_falls_silent_before_its_first_chunk_is_awaited(make, folder, monkeypatch):
+    """It is then missing from the senders twice, and another friend has nothing yet."""
+    first = start(make, folder)
+    shutil.rmtree(folder / "model")
+    ask, find_senders = model_sharing.pull_bytes, model_sharing.ModelReceiver._senders
+    absences = None
+
+    async def ask_once_in_vain(endpoint, peer_id, *request, **options):
+        nonlocal absences
+        if peer_id == "another friend":
+            raise PeerRefused("it is not here")
+        if absences is None:
+            absences = [["another friend"]] * 2
+            raise PeerGone("it has stopped responding")
+        return await ask(endpoint, peer_id, *request, **options)
+
+    def senders(receiver, fragment):
+        return absences.pop() if absences else find_senders(receiver, fragment)
+
+    monkeypatch.setattr(model_sharing, "pull_bytes", ask_once_in_vain)
+    monkeypatch.setattr(model_sharing.ModelReceiver, "_senders", senders)
+    friend = make(folder / "friend", initial_peers=first.maddrs)
+    friend.join()
+    assert absences == []
+    assert load_tokenizer(friend.participant.run, base=friend.participant.entry.base_folder)
+
+
+def test_a_tokenizer_that_no_peer_has_sent_is_named(make, folder):
+    run = start(make, folder).participant.run
+    shutil.rmtree(folder / "model")
+    with pytest.raises(ConfigError, match="does not have the run's tokenizer"):
+        load_tokenizer(run, base=str(folder / "friend"))
 
 
 @pytest.mark.slow
@@ -96,7 +133,7 @@ def test_a_run_outlives_the_folder_of_its_model(make, folder, is_old_home):
     first, home = start(make, folder), ["--home", str(folder / "first")]
     first.close()
     if is_old_home:
-        shutil.rmtree(first.participant.entry.base_folder)
+        garbage.delete(*model_paths(first.participant.entry.store))
         (first.participant.entry.folder / "base-stamp.json").unlink()
         first = make(folder / "first")
         first.join()
@@ -129,17 +166,19 @@ def test_runs_share_the_undamaged_fragments_of_a_base_until_the_last_is_deleted(
         first.participant.start_averaging()
         friend = make(folder / "friend", initial_peers=first.maddrs)
         friend.join()
-        runs.append(friend.participant.entry.folder / "received-from-peers")
+        runs.append(friend.participant.entry.store)
+        damaged = base_file(runs[0].objects, friend.participant.run, 1)
         friend.close()
         first.close()
-        (runs[0] / "base-001.safetensors").write_bytes(b"")
+        damaged.write_bytes(b"")
     fetched = [event.text for event in friend.events if isinstance(event, Check) and "frozen model" in event.text]
     assert len(fetched) == 1 and "part 2 of 2" in fetched[0]
-    assert [file.stat().st_nlink for file in (folder / "first").rglob("base-0*")] == [2] * 4
-    size = folder_bytes(runs)
-    assert size == folder_bytes(runs[1:]) and folder_bytes(runs[:1], exclusive=True) == 0
-    shutil.rmtree(runs[0])
-    assert folder_bytes(runs[1:], exclusive=True) == size
+    assert [file.stat().st_nlink for file in (folder / "first").rglob("base-*.safetensors")] == [2] * 4
+    first_base, second_base = ([*store.objects.glob("base-*")] for store in runs)
+    size = folder_bytes([*first_base, *second_base])
+    assert size == folder_bytes(second_base) and folder_bytes(first_base, exclusive=True) == 0
+    shutil.rmtree(runs[0].folder)
+    assert folder_bytes(second_base, exclusive=True) == size
 
 
 @pytest.mark.slow

@@ -54,7 +54,7 @@ def test_a_friend_delivers_her_model_before_she_is_removed_and_only_to_the_owner
     bob.close()
     ada, tips = night_of_ada(group)
     peer = ada.participant
-    peer.entry.server.share(DELIVERY, DeliveryShelf(ada.home, peer.write_checkpoint))
+    peer.entry.server.share(DELIVERY, DeliveryShelf(ada.home, peer.write_checkpoint, peer.averager.states))
     network = (bob := group.join("bob")).participant.network
     claims = [encode(Ticket(run_id=peer.run.run_id, owner=one)) for one in (network.peer_id, peer.run.access.owner)]
     for ticket in (network.membership.ticket, *claims, "x"):
@@ -77,7 +77,7 @@ def test_a_run_leaves_a_full_mailbox_while_the_owner_runs_another_one(group, tmp
     ada.close()
     with pytest.raises(NobodyAnswers):
         group.join("bob", **bobs_line, join_timeout_s=1.0)
-    assert not [*tmp_path.glob("mailbox/*/pieces/*"), *tmp_path.glob("bob/runs/*/shared-text/*")]
+    assert not [*tmp_path.glob("mailbox/*/pieces/*"), *tmp_path.glob("bob/runs/*/objects/text-*/*")]
 
 
 def test_a_new_run_starts_while_the_rendezvous_peer_of_its_group_is_off(group, tmp_path):

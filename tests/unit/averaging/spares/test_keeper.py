@@ -304,6 +304,23 @@ def test_a_keeper_that_dies_is_replaced_and_a_short_silence_moves_nothing(
     play(scenario())
 
 
+@pytest.mark.parametrize("seed", [7, 8, 9])
+def test_the_copies_of_a_keeper_that_has_ended_are_made_again_at_once(
+    make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    async def scenario() -> None:
+        world, _ = make_spared(make_run, keys, tmp_path, seed=seed)
+        await until(lambda: everything_is_spared(world))
+        monkeypatch.setattr(spare_keeper, "SPARES_CHECK_S", 600.0)
+        monkeypatch.setattr(spare_keeper, "YOUNG_VERSIONS", 0)
+        await asyncio.sleep(10.0)
+        await world.peers[next(iter(spared(world, 1)))].kill()
+        assert len(spared(world, 1)) < spare_keeper.SPARES
+        await until(lambda: len(spared(world, 1)) == spare_keeper.SPARES, limit_s=5.0)
+
+    play(scenario())
+
+
 @pytest.mark.slow
 def test_a_copy_that_another_peer_should_keep_now_stays_until_that_one_has_it(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
@@ -419,14 +436,25 @@ def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
     play(scenario())
 
 
-def test_the_last_holder_says_so_if_it_cannot_keep_a_fragment(
-    make_run: MakeRun, keys: list[Keypair], tmp_path: Path
+@pytest.mark.parametrize("rescue", ["its own disk", "another holder", "another peer's copy"])
+def test_the_last_holder_keeps_a_fragment_until_it_is_stored_somewhere(
+    make_run: MakeRun, keys: list[Keypair], tmp_path: Path, rescue: str
 ) -> None:
     async def scenario() -> None:
-        _, peers = make_spared(make_run, keys, tmp_path, ((0, 1), (2,)), rooms=[0, 0], seed=13)
-        await asyncio.sleep(5)
-        await remove(peers[0], 1)
-        assert "no other peer holds fragment 1, and its newest weights were not kept" in warnings(peers[0])
+        world, (last, other) = make_spared(make_run, keys, tmp_path, ((0, 1), (2,)), rooms=[0, 0], seed=13)
+        await until(lambda: last.tip_of(1)[0] > 0)
+        removal = asyncio.ensure_future(remove(last, 1))
+        await asyncio.sleep(100)
+        newest = tip_in(last, 1)
+        assert not removal.done() and warnings(last).count("keeps fragment 1 until another one has it") == 1
+        if rescue == "another holder":
+            other.untrained.add(1)
+            await add(other, 1)
+        else:
+            disk = copies(last if rescue == "its own disk" else other)._store
+            disk.room_bytes = disk._limit_bytes = AMPLE
+        await asyncio.wait_for(removal, 60)
+        assert newest in ([tip_in(other, 1)] if rescue == "another holder" else spared(world, 1).values())
 
     play(scenario())
 
