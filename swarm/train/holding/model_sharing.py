@@ -108,7 +108,9 @@ class ModelShelf(Shelf):
 
 class ModelReceiver:
     """Downloads the objects that a store lacks or has damaged, on the network's event loop. If no peer sends one, `say`
-    gets the reasons, and the code that needs it later tries the run's own source."""
+    gets the reasons, and the code that needs it later tries the run's own source.
+
+    A base that the `home` folder has is not downloaded. `stored` is asked for what no peer sends."""
 
     def __init__(
         self,

@@ -79,6 +79,12 @@ def test_a_plug_in_that_cannot_work_is_refused_at_the_start(run, said):
         with_plugin_digests(run)
 
 
+def test_a_codec_whose_messages_could_be_larger_than_fp32_is_refused(example, monkeypatch):
+    monkeypatch.setattr(example.TopK, "max_bytes", lambda self, shape: 4 * 256 * shape.num_blocks + 1)
+    with pytest.raises(PluginError, match="exceed four bytes"):
+        with_plugin_digests(sparse())
+
+
 @pytest.mark.parametrize(("run", "has_files"), [(PLAIN, True), (sparse(), False)])
 def test_a_codec_without_ranges_never_gets_a_state_in_files(run, has_files):
     modes = with_each_retention(MemoryMode(), run, round_bytes=2**30)
