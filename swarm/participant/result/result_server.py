@@ -51,7 +51,7 @@ class ResultServer(RunView):
         return cls(context, final, best)
 
     def serve(self, final: Checkpoint, best: Sequence[GlobalState]) -> None:
-        """Any thread may call it."""
+        """Serve these final and best states. Any thread may call it."""
         histories = {state.fragment: CommitHistory() for state in final.states}
         for state in final.states:
             histories[state.fragment].remember(final.commits.get(state.fragment, ()), state.version, state.digest)

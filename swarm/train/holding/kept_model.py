@@ -58,7 +58,8 @@ def keep_model(run: RunConfig, home: Path, source: str | None, held: HeldModel |
 
 
 def store_extras(run: RunConfig, source: str | None, store: RunStore) -> None:
-    """At the peer that starts a run from the folder `source`. Raises ConfigError and HomeError."""
+    """Store the model's extras, at the peer that starts a run from the folder `source`. Raises ConfigError and
+    HomeError."""
     file = extras_file(store.objects, run)
     if not run.extras_digest or source is None or file.is_file():
         return
@@ -70,7 +71,7 @@ def store_extras(run: RunConfig, source: str | None, store: RunStore) -> None:
 
 
 def write_tokenizer(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Its readers compare it with the run's digest. Raises HomeError and OSError."""
+    """Write the files of a tokenizer. Its readers compare it with the run's digest. Raises HomeError and OSError."""
     folder.mkdir(mode=0o700, exist_ok=True)
     for name, content in files.items():
         atomic_write(folder / name, content)
