@@ -55,29 +55,24 @@ def draw_round() -> bytes:
 
 
 def record_demo(home: Path) -> None:
-    """Copies what the plot needs from the journals of the demo's peers to KILL_EVENTS."""
-    kept = []
-    for number, journal in enumerate(sorted(home.glob("peer-*/runs/*/events.jsonl")), start=1):
-        events = [json.loads(line) for line in journal.read_text().splitlines()]
-        for event in events:
-            if event["event"] == "progress":
-                kept.append({"peer": number} | {key: event[key] for key in ("time", "event", "loss", "trained_tokens")})
-        if not any(event["event"] == "left" for event in events):
-            kept.append({"peer": number, "time": events[-1]["time"], "event": "killed"})
-    if sum(event["event"] == "killed" for event in kept) != 1:
+    """Copies the time of the kill, and the progress of one survivor, from the peers' journals to KILL_EVENTS."""
+    files = sorted(home.glob("peer-*/runs/*/events.jsonl"))
+    journals = [[json.loads(line) for line in file.read_text().splitlines()] for file in files]
+    survivors = [events for events in journals if any(event["event"] == "left" for event in events)]
+    victims = [events for events in journals if events not in survivors]
+    if len(victims) != 1 or not survivors:
         raise SystemExit(f"{home} is not the folder of a demo in which one peer was killed")
-    kept.sort(key=lambda event: event["time"])
-    KILL_EVENTS.write_text("".join(json.dumps(event) + "\n" for event in kept))
+    keys = ("time", "event", "loss", "trained_tokens")
+    reports = [{key: event[key] for key in keys} for event in survivors[0] if event["event"] == "progress"]
+    kill = {"time": victims[0][-1]["time"], "event": "killed"}
+    KILL_EVENTS.write_text("".join(json.dumps(event) + "\n" for event in [kill, *reports]))
 
 
 def draw_kill(demo: Path | None) -> bytes:
-    """Draws the loss and the tokens that the demo's surviving peers have reported."""
+    """Draws the loss and the tokens of KILL_EVENTS, which are first replaced by those of a `demo`."""
     if demo is not None:
         record_demo(demo)
-    events = [json.loads(line) for line in KILL_EVENTS.read_text().splitlines()]
-    [kill] = (event for event in events if event["event"] == "killed")
-    reports = [event for event in events if event["peer"] != kill["peer"]]
-    reports = [event for event in reports if event["peer"] == reports[0]["peer"]]
+    kill, *reports = map(json.loads, KILL_EVENTS.read_text().splitlines())
     began = reports[0]["time"]
     seconds = [event["time"] - began for event in reports]
     left = _axes(height=2.8)

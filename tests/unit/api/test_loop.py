@@ -105,7 +105,7 @@ def test_an_outer_momentum_selects_diloco_and_leaves_buffers_their_plain_mean():
     moves = []
     for state, fragment in zip(tensors.initial_states(1).values(), tensors.fragments, strict=True):
         layout = fragment_layout(fragment)
-        after = outer_step.advance(run, state, {"a": 5, "b": 5}, torch.ones(layout.numel), layout)
+        after = outer_step.advance(run, state, {"a": 7, "b": 3}, torch.ones(layout.numel), layout)
         assert len(after.buffers) == outer_step.num_buffers(run) == 1
         moves.append(float((state.weights - after.weights).mean()))
     assert moves == pytest.approx([0.7 * 1.9, 1.0])
