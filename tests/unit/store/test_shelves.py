@@ -155,8 +155,10 @@ def test_a_byte_that_is_damaged_in_a_stored_base_costs_one_chunk(starter, ada, b
 
 def test_an_interrupted_base_is_continued_after_a_restart(starter, ada, tmp_path):
     async def break_off(peer_id, method, header, **options):
-        if first.calls["ada", "chunk"] >= 2:
-            raise asyncio.CancelledError
+        while header.get("index"):  # only the first chunk arrives
+            if any(file.stat().st_size for file in tmp_path.glob("eve/objects/partial-*")):
+                raise asyncio.CancelledError
+            await asyncio.sleep(0.01)
         return await Swarm.call(first, peer_id, method, header, **options)
 
     run = starter[0]
@@ -167,7 +169,7 @@ def test_an_interrupted_base_is_continued_after_a_restart(starter, ada, tmp_path
     garbage.clear_unfinished(RunStore(tmp_path / "eve"))
     receive(run, second, tmp_path / "eve")
     receive(run, whole, tmp_path / "bob")
-    assert second.calls["ada", "chunk"] < whole.calls["ada", "chunk"]
+    assert second.calls["ada", "chunk"] == whole.calls["ada", "chunk"] - 1
 
 
 def test_a_damaged_base_is_read_from_its_source_if_the_run_has_one(starter, bob, tmp_path):
