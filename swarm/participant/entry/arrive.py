@@ -11,7 +11,7 @@ import functools
 import math
 import shutil
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -425,6 +425,8 @@ class SwarmConnection:
                 break
             if alive and all(status.role == "rendezvous" for status in alive.values()):
                 break
+            if alive.keys() >= set(directory.known()) and is_untrained(alive.values()):
+                break
             await asyncio.sleep(0.3)
             self._ask(directory.known())  # again, because the others may hold more by now
         for peer_id in dict.fromkeys(map(peer_id_of, self._initial_maddrs)):
@@ -522,3 +524,12 @@ def covers(statuses: Iterable[Status], num_fragments: int) -> bool:
     fragment would take the initial weights for the newest state."""
     held = {fragment for status in statuses for fragment in status.held()}
     return held.issuperset(range(num_fragments))
+
+
+def is_untrained(statuses: Collection[Status]) -> bool:
+    """Whether these peers hold some fragments, and know of no training at all. No holder of the others can then have
+    more than the initial weights, as when the first stages of a run join together."""
+    tips = [tip for status in statuses for tip in status.held().values()]
+    tips += [spare.tip for status in statuses for spare in status.spares]
+    has_history = any(any(status.pending) or status.vacancies or status.is_returning for status in statuses)
+    return bool(tips) and not has_history and not any(tip.version for tip in tips)

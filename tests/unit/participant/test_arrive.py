@@ -12,7 +12,7 @@ from swarm.errors import PeerGone
 from swarm.network.nat import reachability
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Status, Tip
+from swarm.network.wire.records import Spare, Status, Tip, Vacancy
 from swarm.participant.entry import arrive
 from swarm.participant.entry.arrive import SwarmConnection, covers
 
@@ -209,6 +209,32 @@ def test_joiner_continues_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> No
         began = asyncio.get_running_loop().time()
         assert (await made.meet_peers(RUN, lambda: holder([0, 1]), [])).num_others == 1  # type: ignore[arg-type]
         assert arrive.MEET_S <= asyncio.get_running_loop().time() - began < arrive.MEET_S + 1.0
+
+    play(scenario())
+
+
+@pytest.mark.parametrize(
+    ("changes", "dead", "waits"),
+    [
+        ({}, (), False),
+        ({}, ("b",), True),
+        ({"tips": []}, (), True),
+        ({"tips": holder([0, 1]).tips}, (), True),
+        ({"pending": [64, 0]}, (), True),
+        ({"is_returning": True}, (), True),
+        ({"spares": [Spare(fragment=1, tip=holder([0, 1]).tips[0])]}, (), True),
+        ({"vacancies": [Vacancy(peer_id="", name="", fragments=[1])]}, (), True),
+    ],
+)
+def test_stages_that_join_an_untrained_run_do_not_wait_for_each_other(monkeypatch, changes, dead, waits) -> None:
+    async def scenario() -> None:
+        untrained = {"tips": [Tip(version=0, digest="0" * 64, tokens=0), None]}
+        others = {"a": holder([0, 1]).model_copy(update=untrained | changes)}
+        others["b"] = holder([0, 1]).model_copy(update={"tips": []})
+        made, _ = arriving(monkeypatch, others, nothing, answered=("a",), dead=dead)
+        began = asyncio.get_running_loop().time()
+        await made.meet_peers(RUN, lambda: holder([0, 1]), [])  # type: ignore[arg-type]
+        assert (asyncio.get_running_loop().time() - began >= arrive.MEET_S) == waits
 
     play(scenario())
 
