@@ -24,8 +24,11 @@ from swarm.events import Bus, Check, Round, Validation, Warning
 from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
 from swarm.inference.local_model import LocalModel
+from swarm.participant.result.own_result import result_of
+from swarm.store.models import Wanted
 from swarm.train.holding.model_sharing import tensors_of
 from swarm.train.holding.plan.memory_planner import planner_of
+from swarm.train.storage.result_file import save_result
 from swarm.train.storage.validation_record import (
     MAX_CURVE_POINTS,
     extend_curve,
@@ -124,6 +127,18 @@ def test_before_the_last_phase_only_a_collapse_is_reported(tmp_path, tokens, los
 def test_a_checkpoint_of_an_earlier_phase_is_never_the_best(tmp_path):
     weights = make_weights(tmp_path, **recipe(tmp_path))
     assert note(tmp_path, weights, result(1000, 1.0), result(2000, 3.0), result(3000, 4.0)).best.swarm_tokens == 2000
+
+
+def test_a_stored_result_overrules_this_peers_measurements_only_for_its_own_weights(tmp_path):
+    weights, store = make_weights(tmp_path, tokens=100_000), RunStore(tmp_path)
+    note(tmp_path, weights, result(0, 5.0), result(20, 2.0), result(100_000, 3.0))
+    wanted = Wanted(weights.run.fragments)
+    proposed = result_of(weights.run, store, weights.states, wanted)
+    assert {tip.tokens for tip in proposed.best} == {20}
+    save_result(store, proposed.model_copy(update={"best": []}))
+    assert not result_of(weights.run, store, weights.states, wanted).best
+    further = [moved(state, tokens=100_001) for state in weights.states]
+    assert result_of(weights.run, store, further, wanted).best == proposed.best
 
 
 @pytest.mark.slow_repeats
@@ -317,8 +332,8 @@ def test_large_best_checkpoints_are_spread_over_the_run(tmp_path, no_samples, mo
     size = sum(state.num_bytes for state in weights.states)
     monkeypatch.setattr("swarm.host.hardware.write_budget.BEST_BYTES", 3.3 * size)
     monkeypatch.setattr(
-        "swarm.evaluation.online.best_checkpoint.write_checkpoint",
-        lambda folder, saved, **_: written.append(saved.states[0].tokens),
+        "swarm.evaluation.online.best_checkpoint.keep_best",
+        lambda store, states: written.append(states[0].tokens),
     )
     Peer(tmp_path, weights).train(*[(tokens,) for tokens in (20_000, 40_000, 50_000, 70_000, 100_000)])
     assert written == [40_000, 70_000, 100_000]
