@@ -42,6 +42,8 @@ class Network:
     def __init__(self, loop: StepLoop, rng: random.Random, *, loss: float, twice: float, delay_s: float) -> None:
         self._loop, self._rng = loop, rng
         self.loss, self.twice, self.delay_s = loss, twice, delay_s
+        self.storms: list[float] = []
+        """the loss rate of each storm that is going on"""
         self.parties: dict[str, Party] = {}
         """by peer id: the process that has that identity now"""
         self._links: dict[frozenset[str], Link] = {}
@@ -119,7 +121,7 @@ class Network:
         """`deliver` is called when the message is there, in no process's context."""
         if sender.process.dead or link.closed:
             return
-        if self._rng.random() >= self.loss:
+        if self._rng.random() >= max([self.loss, *self.storms]):
             self._travel(link, sender, deliver)
         if self._rng.random() < self.twice:
             self._travel(link, sender, deliver)

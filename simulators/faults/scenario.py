@@ -269,8 +269,8 @@ class Scenario:
             self.fill_uplink(fault)
         elif isinstance(fault, Storm):
             self.checker.say(None, f"{fault}")
-            before, self.network.loss = self.network.loss, max(fault.loss, self.network.loss)
-            self.loop.call_later(fault.for_s, setattr, self.network, "loss", before)
+            self.network.storms.append(fault.loss)
+            self.loop.call_later(fault.for_s, self.network.storms.remove, fault.loss)
         elif isinstance(fault, Crash | Freeze):
             peer = self.peers.get(fault.peer)
             if peer is None or peer.process.dead:
