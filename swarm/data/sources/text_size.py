@@ -2,8 +2,10 @@
 
 import json
 import math
+import os
 import statistics
 from array import array
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -13,6 +15,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig, SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
+from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.spread_sample import spread_sample
 from swarm.data.examples.long_texts import LONGEST_ROW
 from swarm.data.files.local_files import LocalFiles
@@ -25,6 +28,9 @@ from swarm.model.architecture import architecture, max_positions
 
 SAMPLE_CHARS = 1_000_000
 """So many characters from all over the text are tokenized. Their ratio of tokens to bytes is applied to the rest."""
+MEASURED_FILES = 20_000
+"""Of more small files of one type, about so many are read, since opening one takes longer than reading it."""
+SMALL_FILE_BYTES = 2**13
 EXCERPT_CHARS = 1_000
 EXAMPLE_CHARS = 2**15
 """Of a longer example, only so much is tokenized."""
@@ -87,16 +93,15 @@ def measure_text(
     def read() -> Iterator[Sample]:
         nonlocal count, total, longest
         for source in sources:
-            samples, share = typical_samples(source, files, reads_all_local=on_sample is not None)
-            for sample in samples:
+            for sample, weight in _weighted_samples(source, files, reads_all_local=on_sample is not None):
                 if size := _size(sample):
                     if on_sample is not None:
                         on_sample(sample)
-                    count += 1 / share
+                    count += weight
                     if is_oversize(sample):
-                        oversize.append(_Oversize(_turns(sample), size, 1 / share))
+                        oversize.append(_Oversize(_turns(sample), size, weight))
                     else:
-                        total += size / share
+                        total += size * weight
                     if sample.prompt or not source.documents:  # documents continue in further rows
                         longest = max(longest, size)
                         needs.append(_kept_together(sample, size) if source.format == "chat" else size)
@@ -149,15 +154,33 @@ def measure_longest(source: SourceConfig, tokenizer: PreTrainedTokenizerBase, fi
     return min(limit, max((_fit(one, limit, source.cut_prompts).longest for one in measured), default=0) + markers)
 
 
-def typical_samples(
-    source: SourceConfig, files: LocalFiles, *, reads_all_local: bool = False
-) -> tuple[Iterator[Sample], float]:
+def typical_samples(source: SourceConfig, files: LocalFiles) -> tuple[Iterator[Sample], float]:
     """Samples, and their share of the source: all of it, unless it is large and streamed."""
     shards = find_shards(source, files=files)
-    if not source.streaming or (source.hub is None and reads_all_local):
+    if not source.streaming:
         return (sample for shard in shards for sample in shard.samples()), 1.0
     samples, share = sample_source(shards)
     return iter(samples), share
+
+
+def _weighted_samples(
+    source: SourceConfig, files: LocalFiles, *, reads_all_local: bool
+) -> Iterator[tuple[Sample, float]]:
+    """Samples, each with the number of samples that it stands for."""
+    reads_all = reads_all_local and source.hub is None
+    if source.streaming and not reads_all:
+        samples, share = typical_samples(source, files)
+        yield from ((sample, 1 / share) for sample in samples)
+        return
+    shards = find_shards(source, files=files)
+    # Each type is drawn from separately, so that a few texts among many pictures are all read
+    types = [os.path.splitext(shard.name)[1] if shard.size <= SMALL_FILE_BYTES else None for shard in shards]
+    counts = Counter(types)
+    rng = seeded_rng("measured files")
+    for shard, kind in zip(shards, types, strict=True):
+        weight = 1.0 if reads_all or kind is None else max(1.0, counts[kind] / MEASURED_FILES)
+        if rng.rand() * weight < 1:
+            yield from ((sample, weight) for sample in shard.samples())
 
 
 def _usual(lengths: Sequence[int]) -> int:

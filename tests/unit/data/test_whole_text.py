@@ -16,6 +16,7 @@ from swarm.data.base.sample import Sample
 from swarm.data.base.spread_sample import spread_sample
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.sources import shards, text_size
 from swarm.data.sources.added_text import write_new_text
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.sources.held_out_split import HeldOutRule, split_samples
@@ -203,3 +204,25 @@ def test_long_chat_is_trained_on_if_it_exceeds_the_held_out_share(tmp_path):
     assert held_out_questions(tmp_path, rows, by="document") == [first, *others]
     assert held_out_questions(tmp_path, [*rows, chat_row(first, 5)]) == [first, first, *others]
     assert held_out_questions(tmp_path, [chat_row(one, 6_000) for one in questions]) == [first, *others]
+
+
+def test_size_of_many_small_files_is_estimated_from_some(tmp_path, monkeypatch):
+    monkeypatch.setattr(text_size, "MEASURED_FILES", 100)
+    for number in range(600):
+        (tmp_path / f"{number}.txt").write_text(f"{number} " + "river " * 9)
+    for number in range(10):
+        (tmp_path / f"{number}.md").write_text(f"{number} " + "ocean " * 999)
+    (tmp_path / "book.txt").write_text("delta " * 10_000)
+    run = distinct_rows.run_on({"sources": {"a": {"format": "text", "files": [str(tmp_path)]}}})
+    opened = []
+    read = shards.read_samples
+    monkeypatch.setattr(shards, "read_samples", lambda path, *rest: opened.append(path.name) or read(path, *rest))
+
+    estimate = measure_text(run, word_tokenizer(), LocalFiles())
+    assert len(opened) < 150
+    assert {"book.txt", *(f"{number}.md" for number in range(10))} <= set(opened)
+
+    seen = []
+    exact = measure_text(run, word_tokenizer(), LocalFiles(), on_sample=seen.append)
+    assert len(seen) == exact.documents == 611
+    assert estimate.tokens == pytest.approx(exact.tokens, rel=0.05)
