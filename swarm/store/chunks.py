@@ -20,7 +20,7 @@ def hash_blake3(data: bytes | memoryview) -> bytes:
 
 
 def hash_named(name: str) -> Hash:
-    """A state names its hash function, so that a stored one can be verified without its run config."""
+    """The hash function with this name. A state names its own, so that it can be verified without its run config."""
     return hash_blake3 if name == "blake3" else lambda data: hashlib.sha256(data).digest()
 
 
@@ -31,15 +31,18 @@ def cut(sizes: Sequence[int], chunk_bytes: int) -> list[range]:
 
 
 class ChunkList:
+    """The byte ranges of an object's chunks, and their hashes.
+
+    `hashes` follow each other. There may be more of them than `spans`, if only the first parts are wanted."""
+
     def __init__(self, spans: Sequence[range], hashes: bytes, hash_of: Hash = hash_blake3) -> None:
-        """`hashes` follow each other. There may be more of them than `spans`, if only the first parts are wanted."""
         self.spans = spans
         self.hashes = hashes
         self._hash_of = hash_of
 
     @classmethod
     def of(cls, blob: Blob) -> ChunkList:
-        """Reads all of it. Raises OSError."""
+        """Read and hash all chunks of an object. Raises OSError."""
         spans = cut([len(blob)], CHUNK_BYTES)
         hashes = bytearray()
         for span in spans:

@@ -68,7 +68,8 @@ class RunObjects(Objects):
 
     @contextlib.contextmanager
     def holding(self, states: Sequence[State]) -> Iterator[None]:
-        """For a block that writes a reference to stored states. Raises OSError if one has just been deleted."""
+        """Keep stored states for a block that writes a reference to them. Raises OSError if one has just been
+        deleted."""
         with self.writing([state.digest for state in states]):
             for state in states:
                 self.path(state.digest).stat()
@@ -123,7 +124,7 @@ def clear_unfinished(store: RunStore) -> None:
 
 
 def delete(*paths: Path) -> None:
-    """For files and folders that no reference lists."""
+    """Delete files and folders that no reference lists."""
     for path in paths:
         with contextlib.suppress(OSError):
             (remove_folder if path.is_dir() else remove_file)(path)

@@ -61,7 +61,8 @@ def text_paths(store: RunStore) -> list[Path]:
 
 
 def object_names(run: RunConfig) -> dict[Path, str]:
-    """By their paths in the run's folder up to format 9, where a folder follows the files that it had."""
+    """The names of the run's objects, by their paths in its folder up to format 9. A folder follows the files that it
+    had."""
     bases = {RunStore.received / base_name(i): f"base-{one}.safetensors" for i, one in enumerate(run.base_digests)}
     return bases | {
         RunStore.received / EXTRAS_NAME: f"extras-{run.extras_digest}.safetensors",

@@ -53,7 +53,7 @@ class RunCipher:
         return nonce + self._aes.encrypt(nonce, content, self.run_id.encode())
 
     def unseal(self, sealed: bytes) -> bytes:
-        """Raises WrongRunKey."""
+        """Decrypt a piece. Raises WrongRunKey."""
         try:
             return self._aes.decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], self.run_id.encode())
         except InvalidTag, ValueError:
@@ -121,7 +121,7 @@ class _PiecePull(Pull):
         self._pieces = file.pieces
 
     async def request(self, source: str, index: int) -> bytes:
-        """The client has compared the piece with its name."""
+        """Download and decrypt a piece, which the client has compared with its name."""
         data = self._box.cipher.unseal(await self._box.client.read(self._pieces[index]))
         if len(data) != len(self.chunks.spans[index]):
             raise BadMessage("a file in it does not have the size that its index says")
@@ -158,4 +158,4 @@ class _PiecePush(ChunkTransfer):
         return content
 
     async def keep(self, index: int, data: bytes) -> None:
-        """The mailbox has done that."""
+        """Do nothing, since the mailbox has stored the piece."""

@@ -28,7 +28,7 @@ OLD_STAGING = ("downloads", "delivery", "mailbox-transfer", "partial-files", ".l
 
 
 def migrate(store: RunStore) -> None:
-    """The caller holds the lock of the objects. Raises OSError and HomeError."""
+    """Move a run's files into its objects. The caller holds their lock. Raises OSError and HomeError."""
     objects = store.objects
     folders = [folder for folder in reference_folders(store) if any(folder.glob(f"[0-9]*/{OLD_STATE}"))]
     for reference in references(store, *folders):

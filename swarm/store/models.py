@@ -37,7 +37,8 @@ class StoredModel:
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Among the checkpoints of other peers: the newest rollback that it includes, and its mean tokens."""
+        """The model's order among the checkpoints of other peers: the newest rollback that it includes, and its mean
+        tokens."""
         return self.states[0].schedule.rollback_number, sum(state.tokens for state in self.states) // len(self.states)
 
 

@@ -42,12 +42,13 @@ def state_name(digest: str) -> str:
 
 
 def partial_name(name: str) -> str:
-    """`name` is the digest of a state whose vectors are downloaded, or the name of a file that arrives whole."""
+    """The file name of a download. `name` is the digest of a state whose vectors are downloaded, or the name of a file
+    that arrives whole."""
     return PARTIAL_PREFIX + name
 
 
 def digest_in(name: str) -> str:
-    """Of the object to which a file belongs. Empty for a foreign file."""
+    """The digest of the object to which a file belongs. Empty for a foreign file."""
     found = re.search("[0-9a-f]{32,}", name)
     return found[0] if found else ""
 
@@ -59,7 +60,7 @@ class Objects:
         self.spool = spool
 
     def leases(self, prefix: str = "") -> list[Lease]:
-        """Those whose holders begin with `prefix`."""
+        """The leases whose holders begin with `prefix`."""
         names = (name.removeprefix(LEASE_PREFIX) for name in self.spool.sizes(LEASE_PREFIX + prefix))
         return [Lease(*name.rpartition(".")[::2]) for name in names]
 
@@ -98,7 +99,7 @@ class Objects:
         return set()
 
     def locked(self) -> AbstractContextManager[object]:
-        """Keeps a sweep from deleting an object between the lease on it and its use."""
+        """The lock that keeps a sweep from deleting an object between the lease on it and its use."""
         return contextlib.nullcontext()
 
     def _renew(self, lease: Lease) -> None:

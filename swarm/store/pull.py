@@ -81,10 +81,11 @@ class InMemory:
 
 
 class InFile:
-    """Chunks that go into a file, where a later process finds them. Methods raise OSError."""
+    """Chunks that go into a file, where a later process finds them. Methods raise OSError.
+
+    `start` bytes are left for a header."""
 
     def __init__(self, spool: Spool, name: str, start: int = 0) -> None:
-        """`start` bytes are left for a header."""
         self.spool = spool
         self.name = name
         self.start = start
@@ -162,10 +163,11 @@ class Pull(ChunkTransfer):
 
 
 class PeerPull(Pull):
+    """Fills a target from other peers. `which` names the object in requests."""
+
     window = 4
 
     def __init__(self, endpoint: Caller, which: Header, chunks: ChunkList) -> None:
-        """`which` names the object in requests."""
         super().__init__(chunks)
         self._endpoint = endpoint
         self._which = which
@@ -195,7 +197,7 @@ async def pull_bytes(
     digest_of: Callable[[bytes], str] = sha256_of,
     on_progress: OnProgress = lambda done, total: None,
 ) -> bytes:
-    """A small object, which `which` names by its digest. Raises NetworkError."""
+    """Download a small object, which `which` names by its digest. Raises NetworkError."""
     pull = await _begin(endpoint, peer_id, which, max_bytes)
     content = bytearray(pull.chunks.size)
     await pull.resume(InMemory([memoryview(content)]))
@@ -206,7 +208,7 @@ async def pull_bytes(
 
 
 async def pull_file(endpoint: Caller, peer_id: str, which: Header, file: Incoming, patience: Patience) -> None:
-    """One attempt at a large object, which the caller then places. Raises NetworkError and OSError."""
+    """Make one attempt at a large object, which the caller then places. Raises NetworkError and OSError."""
     pull = await _begin(endpoint, peer_id, which | {"digest": file.digest}, file.size)
     if pull.chunks.size != file.size:
         raise BadMessage("an object of the wrong size")
@@ -216,8 +218,9 @@ async def pull_file(endpoint: Caller, peer_id: str, which: Header, file: Incomin
 
 
 def prepare_downloads(wanted: Iterable[Incoming]) -> list[Incoming]:
-    """Returns those that are missing or damaged. The download of a damaged file begins with a copy, so that only the
-    wrong chunks are fetched, and nothing is lost if no peer has them. Raises DiskFull and OSError."""
+    """Find the files that are missing or damaged, and check that they fit. The download of a damaged file begins with a
+    copy, so that only the wrong chunks are fetched, and nothing is lost if no peer has them. Raises DiskFull and
+    OSError."""
     missing = [one for one in wanted if not one.has_digest(one.path, one.digest)]
     if missing:
         arrived = folder_bytes(one.partial for one in missing)
@@ -258,12 +261,12 @@ async def pull_parcel(
 
 
 def join_files(files: Mapping[str, bytes]) -> bytes:
-    """Several small files as one object."""
+    """Pack several small files into one object."""
     return safetensors.numpy.save({name: np.frombuffer(content, np.uint8) for name, content in files.items()})
 
 
 def split_files(content: bytes) -> dict[str, bytes]:
-    """Raises BadMessage."""
+    """Unpack the files of `join_files`. Raises BadMessage."""
     try:
         return {name: array.tobytes() for name, array in safetensors.numpy.load(content).items()}
     except (SafetensorError, *UNREADABLE):

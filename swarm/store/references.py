@@ -60,7 +60,7 @@ class Entry(NamedTuple):
 
 @dataclass(frozen=True)
 class Reference:
-    """Methods raise one of `UNREADABLE`."""
+    """A folder that lists states, such as a checkpoint. Methods raise one of `UNREADABLE`."""
 
     store: RunStore
     path: Path
@@ -90,19 +90,19 @@ class Reference:
         return notes if isinstance(notes, dict) else {}
 
     def check_run(self, num_fragments: int) -> None:
-        """It must list fragments of such a run, each once and in order."""
+        """Check that it lists fragments of such a run, each once and in order."""
         indices = [entry.fragment for entry in self.entries]
         said = self.manifest.get("num_fragments", len(indices))  # without the key, it has all fragments
         if said != num_fragments or indices != sorted(set(indices).intersection(range(num_fragments))):
             raise ValueError("it does not hold fragments of this run")
 
     def file_of(self, entry: Entry) -> Path:
-        """Until its folder is migrated, a checkpoint of an earlier release has the file itself."""
+        """The file of a state. Until its folder is migrated, a checkpoint of an earlier release has the file itself."""
         own = self.path / fragment_name(entry.fragment)
         return own if own.exists() else self.store.objects / state_name(entry.digest)
 
     def state(self, entry: Entry) -> StoredState:
-        """Only its header is read."""
+        """Read the header of a listed state."""
         state = StoredState.read(self.file_of(entry))
         if Entry.of(state) != entry:
             raise ValueError(f"{state.path.name} does not contain the expected state")
@@ -117,7 +117,7 @@ class Reference:
         return b""
 
     def files(self) -> Files:
-        """The content of a copy."""
+        """The files that a copy of this reference would have."""
         commits = {entry.fragment: self.commits(entry.fragment) for entry in self.entries}
         num_fragments = self.manifest.get("num_fragments", len(self.entries))
         return describe(self.entries, num_fragments, stream=self.manifest["stream"], notes=self.notes, commits=commits)
@@ -166,7 +166,7 @@ def references(store: RunStore, *folders: Path) -> Iterator[Reference]:
 
 
 def listed_states(store: RunStore, *folders: Path) -> Iterator[tuple[Reference, Sequence[StoredState]]]:
-    """As `references`, but only those whose objects have the right headers. The weights are not verified."""
+    """Yield the `references` whose objects have the right headers, with these. The weights are not verified."""
     for reference in references(store, *folders):
         with contextlib.suppress(*UNREADABLE):
             yield reference, [reference.state(entry) for entry in reference.entries]

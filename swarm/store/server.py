@@ -66,7 +66,8 @@ class Shelf:
         return {}, await _read(lambda: blob[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES])
 
     def forget_hashes(self) -> None:
-        """Call it when the bytes of an object may have changed, as by damage or its repair."""
+        """Drop the cached chunk lists. Call it when the bytes of an object may have changed, as by damage or its
+        repair."""
         self._chunk_lists = {}
 
     def _chunk_list(self, digest: str, blob: Blob) -> ChunkList:
@@ -76,7 +77,7 @@ class Shelf:
 
 
 class Server:
-    """A peer has one, since it replaces the handlers of any other."""
+    """Passes each request to the shelf of its kind. A peer has one, since it replaces the handlers of any other."""
 
     def __init__(self, endpoint: Listener) -> None:
         self._shelves: dict[str, Shelf] = {}

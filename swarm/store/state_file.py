@@ -70,7 +70,8 @@ class StoredState:
 
     @property
     def rank(self) -> tuple[int, int]:
-        """A state without the owner's last rollback has training that was discarded, however many tokens it has."""
+        """The order of a fragment's states. One without the owner's last rollback has training that was discarded,
+        however many tokens it has."""
         return self.schedule.rollback_number, self.tokens
 
     @property
@@ -121,7 +122,8 @@ def file_bytes(numel: int, num_buffers: int) -> int:
 
 
 def state_digest(fragment: int, version: int, tokens: int, content: bytes) -> str:
-    """`content` is the hashes of the chunks, followed by the canonical contributor history and control state."""
+    """Compute a state's digest. `content` is the hashes of the chunks, followed by the canonical contributor history
+    and control state."""
     return hashlib.sha256(b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens) + content).hexdigest()
 
 

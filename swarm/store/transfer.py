@@ -48,7 +48,7 @@ class Patience:
         self._failed_at: float | None = None
 
     def on_progress(self, done: int, total: int) -> None:
-        """A transfer that begins anew again and again does not advance."""
+        """Record how many chunks have moved. A transfer that begins anew again and again does not advance."""
         if done > self._most_chunks:
             now = asyncio.get_running_loop().time()
             if self._first_chunk_at is None:
@@ -101,7 +101,7 @@ class ChunkTransfer(ABC):
 
     @abstractmethod
     async def keep(self, index: int, data: bytes) -> None:
-        """Raises OSError."""
+        """Store a chunk that has arrived. Raises OSError."""
 
     def reserve(self, source: str) -> AbstractAsyncContextManager[object]:
         """Wait until the source has room for a request, if other traffic shares its window."""
