@@ -70,7 +70,7 @@ def test_a_peer_joins_late_is_killed_while_it_saves_and_returns(tmp_path):
 
         (friend.home / "kill").touch()
         wait_for(lambda: friend.process.poll() is not None, what="the kill")
-        assert stored_digests(friend) and list(friend.home.glob("runs/*/checkpoints/.*.tmp"))
+        assert stored_digests(friend) and list(friend.home.glob("runs/*/objects/.*.tmp"))
         assert list(friend.home.glob("runs/*/catch-up/result-*.seek"))
         leftovers = list(friend.home.glob("runs/*/catch-up/scratch-*"))
 

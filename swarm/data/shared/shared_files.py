@@ -17,11 +17,16 @@ from swarm.errors import ConfigError
 class SharedFiles(LocalFiles):
     """The files of a run that shares its text. No file of this machine is read through it.
 
-    `folder`: of the chunks; `local`: the files that the user has named, if any."""
+    `folder`: of the chunks; `local`: the files that the user has named, if any; `own_folder`: of the chunks that
+    this peer has made of those."""
 
-    def __init__(self, run: RunConfig, folder: Path, *, local: LocalFiles | None = None) -> None:
+    def __init__(
+        self, run: RunConfig, folder: Path, *, local: LocalFiles | None = None, own_folder: Path | None = None
+    ) -> None:
         super().__init__()
-        self.folder, self.local = folder, local
+        self.folder = folder
+        self.local = local
+        self.own_folder = own_folder
         self.may_replace_hub = local is not None and local.may_replace_hub
         self._digest, self._names = run.text_digest, set(file_sources(run))
 

@@ -196,7 +196,9 @@ def noted_files(run: RunConfig, store: RunStore) -> LocalFiles | None:
     if noted := store.data.read_path():
         columns = store.data_columns.read_dict() or {}
         local = LocalFiles() if noted == STARTED_HERE else MemberFiles(run, Path(noted), columns)
-    return SharedFiles(run, text_folder(store, run), local=local) if run.text_digest else local
+    if not run.text_digest:
+        return local
+    return SharedFiles(run, text_folder(store, run), local=local, own_folder=store.own_text)
 
 
 def noted_folder(store: RunStore) -> str | None:

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.data.files.local_files import LocalFiles
@@ -20,7 +21,7 @@ NOT_READ = (
 
 def has_own_text(run: RunConfig, files: LocalFiles) -> bool:
     if isinstance(files, SharedFiles):
-        return files.local is not None and bool(_added_digest(RunStore(files.folder.parent)))
+        return files.local is not None and files.own_folder is not None and bool(_added_digest(files.own_folder))
     return bool(file_sources(run)) and files.problem() is None
 
 
@@ -30,14 +31,14 @@ def own_validation_files(run: RunConfig, files: LocalFiles) -> LocalFiles | None
         return None
     if not isinstance(files, SharedFiles):
         return files
-    store = RunStore(next(folder for folder in files.folder.parents if folder.name != RunStore.objects.name))
-    digest = _added_digest(store, with_held_out=True)
-    return SharedFiles(replace(run, text_digest=digest), store.own_text, local=files.local) if digest else None
+    assert files.own_folder is not None
+    digest = _added_digest(files.own_folder, with_held_out=True)
+    return SharedFiles(replace(run, text_digest=digest), files.own_folder, local=files.local) if digest else None
 
 
 def has_private_scores(run: RunConfig, store: RunStore) -> bool:
     """Whether the scores and samples in a run's `store` may be of rows that other peers do not have."""
-    return bool(_added_digest(store, with_held_out=True) if run.share_text else file_sources(run))
+    return bool(_added_digest(store.own_text, with_held_out=True) if run.share_text else file_sources(run))
 
 
 def shares_scores(run: RunConfig, store: RunStore) -> bool:
@@ -45,12 +46,12 @@ def shares_scores(run: RunConfig, store: RunStore) -> bool:
     return bool(run.text_digest) and not has_private_scores(run, store)
 
 
-def _added_digest(run_store: RunStore, *, with_held_out: bool = False) -> str:
+def _added_digest(folder: Path, *, with_held_out: bool = False) -> str:
     """The digest of what this peer has added to a shared text; empty if nothing."""
     try:
-        digest: str = json.loads((run_store.own_text / OWN_TEXT_NOTE).read_bytes())["digest"]
+        digest: str = json.loads((folder / OWN_TEXT_NOTE).read_bytes())["digest"]
     except OSError, ValueError, KeyError, TypeError:
         return ""
-    store = ChunkStore.open(run_store.own_text, digest)
+    store = ChunkStore.open(folder, digest)
     sources = store.manifest.sources.values() if store is not None else ()
     return digest if any(source.held_out or not with_held_out for source in sources) else ""
