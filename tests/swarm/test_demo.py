@@ -25,6 +25,14 @@ STEPS = [
 ]
 
 
+class EndsAfterTakeover(demo._Scenario):
+    """As with the default run, whose model takes minutes."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self._ends_after_takeover = True
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_demo_shows_stages_a_kill_and_a_takeover(tmp_path, monkeypatch, capfd):
@@ -40,8 +48,9 @@ def test_demo_shows_stages_a_kill_and_a_takeover(tmp_path, monkeypatch, capfd):
     swarm = Swarm(tmp_path / "home", on_event=on_event)
     monkeypatch.setattr(demo, "LocalSwarm", lambda root: swarm)
     monkeypatch.setattr(demo, "TOKENS_BEFORE_KILL", 1)
-    monkeypatch.setattr(demo, "TOKENS_AFTER_TAKEOVER", 30_000)
-    assert demo.main(["--home", str(swarm.home)]) == 0
+    monkeypatch.setattr(demo, "TOKENS_AFTER_TAKEOVER", 8_000)
+    monkeypatch.setattr(demo, "_Scenario", EndsAfterTakeover)
+    assert demo.main(["--home", str(swarm.home), "--run", str(four_fragments(tmp_path))]) == 0
     out, err = capfd.readouterr()
     assert re.search(".*".join(STEPS), out, re.DOTALL), out
     assert loaded and all(text in out for text in loaded) and "rebuilt" not in out

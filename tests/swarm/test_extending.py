@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("warm_python")
 
 
 def recipe(heading):
-    section = (ROOT / "docs/extending.md").read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/extending.md").read_text().partition(f"### {heading}\n")[2].partition("\n##")[0]
     return re.findall(r"```python\n(.*?)```", section, re.DOTALL)
 
 

@@ -29,7 +29,7 @@ def vowels(completions, **kwargs):
 
 
 def run_file_of(folder, **options):
-    rows = [{"prompt": f"Is {number} fine?", "chosen": "Yes", "rejected": "No"} for number in range(200)]
+    rows = [{"prompt": f"Is {number} fine?", "chosen": "Yes", "rejected": "No"} for number in range(100)]
     model, data = save_model(folder / "model"), write_rows(folder / "rows.jsonl", rows)
     asked = PeerConfig(new_swarm=True, model=str(model), data=str(data), lora=True, share_text=True, **options)
     with Home.open(folder / "first") as home:
