@@ -61,6 +61,7 @@ def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True
         config=PeerConfig(device="cpu", threads=1),
         reward=None,
         trainer=None,
+        averager=None,
         run_view=SimpleNamespace(
             states=lambda: weights.states, total_tokens=lambda: weights.run.train.total_tokens, changes=Changes
         ),
