@@ -171,7 +171,7 @@ def test_in_a_crowd_what_all_are_told_is_worked_out_once(monkeypatch: pytest.Mon
         {"base": "0" * 16, "gone": 1},
         {"base": "0" * 16, "status": status().model_dump()},
         {"base": "0" * 16, "gone": [1]},
-        {"base": "0" * 16, "gone": ["name"] * 40},
+        {"base": "0" * 16, "gone": ["name"] * 100},
         {"base": "0" * 16, "contacts": [THIRD.model_dump()] * 9},
     ],
 )
