@@ -107,6 +107,11 @@ def assert_right(peer, exact):
     assert loss == pytest.approx(exact[0], rel=1e-3) and error(gradient, exact[1]) < 0.1
 
 
+def fail_all_remedies(monkeypatch):
+    for comparison in "overall", "in_float16":
+        monkeypatch.setattr(SpanComparison, comparison, lambda self, parts: Difference(gradient=1.0))
+
+
 def spoil(monkeypatch, broken, change, applies=lambda result: result.dtype == torch.bfloat16):
     compute = kernels._compute
 
@@ -200,7 +205,7 @@ def test_a_later_stage_whose_check_cannot_run_computes_its_first_row_in_fp32(mon
 
 
 def test_a_model_that_no_remedy_makes_right_is_refused(monkeypatch):
-    monkeypatch.setattr(SpanComparison, "overall", lambda self, parts: Difference(gradient=1.0))
+    fail_all_remedies(monkeypatch)
     with pytest.raises(ConfigError, match="--weights fp32"):
         Peer(AUTOCAST)
 
@@ -220,7 +225,9 @@ def test_scores_that_grow_during_training_are_found_by_a_repeated_check(mode):
 
 
 @pytest.mark.slow
-def test_a_repeated_check_leaves_the_microbatches_in_flight_right():
+def test_a_repeated_check_leaves_the_microbatches_in_flight_right(monkeypatch):
+    monkeypatch.setattr(precision_check, "FP32_SHARE", 1.0)  # the MLP is most of a stage
+
     def gradient_of(first, between):
         compute = stage_compute(first.step)
         first.check.control(compute.spans, compute.graphs)
@@ -341,6 +348,7 @@ def test_a_peer_on_a_bfloat16_base_scores_as_in_fp32(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_each_stage_of_a_pipeline_avoids_a_fault_in_its_layers(tmp_path, monkeypatch):
+    monkeypatch.setattr(precision_check, "FP32_SHARE", 1.0)  # the MLP is most of a stage
     verdicts = []
     monkeypatch.setattr(device_check, "CHECK_CASES", ())
     monkeypatch.setattr(PrecisionCheck, "report", lambda self, verdict, seconds: verdicts.append(verdict))
@@ -357,7 +365,7 @@ def test_a_peer_repeats_the_check_and_stops_if_no_remedy_is_left(tmp_path, monke
     with peers_in_process() as make:
         peer = make(tmp_path / "home", new_swarm=True, run=run_file(tmp_path), device="cuda")
         peer.join()
-        monkeypatch.setattr(SpanComparison, "overall", lambda self, parts: Difference(gradient=1.0))
+        fail_all_remedies(monkeypatch)
         peer.participant.start()
         wait_until(lambda: peer.participant.trainer.error, timeout_s=60, what="the refusal")
         with pytest.raises(ConfigError, match="--weights fp32"):
