@@ -6,7 +6,6 @@ import json
 import os
 import random
 import shutil
-import signal
 import subprocess
 import sys
 from collections import Counter
@@ -31,11 +30,10 @@ from swarm.store.garbage import open_objects
 from swarm.store.mailbox import RunCipher
 from swarm.store.models import stored_progress
 from swarm.store.parcel import DamagedCheckpoint, adopt, listed_objects, object_blobs, pack
-from tests.systems import posix_only
 from tests.unit.store.support import file_of, flip_bit, newest_of, object_names, write_weights
+from tests.unit.store.test_faults import happens
 
 RUN = RunConfig("a", ModelConfig(source="a/b"), DataConfig(files=["a"]), train=TrainConfig(total_tokens=1000))
-FILE_OPERATIONS = {"open", "os.rename", "os.mkdir", "os.remove", "os.rmdir", "os.link"}
 
 
 def make_store(folder, tokens, trainer):
@@ -95,35 +93,13 @@ def test_weights_and_scores_are_replaced_and_the_old_model_is_kept(store, parcel
     assert [path.name for path in store.best.iterdir()] == ["000002" if with_scores else "000001"]
 
 
-def is_killed(operation, store, parcel, result):
-    """Adopts in a child process, which is killed just before its file operation with this number."""
-    if pid := os.fork():
-        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        assert code in (0, -signal.SIGKILL)
-        return code != 0
-    count = itertools.count()
-
-    def kill(event, arguments):
-        if event in FILE_OPERATIONS and next(count) == operation:
-            os.kill(os.getpid(), signal.SIGKILL)
-
-    try:
-        sys.addaudithook(kill)
-        adopt(store, parcel, RUN, result=result)
-        os._exit(0)
-    finally:
-        os._exit(1)
-
-
-@posix_only("fork")
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("result", [None, b"{}"])
 def test_a_kill_at_any_file_operation_leaves_the_old_or_the_new_state(store, parcel, tmp_path, result):
     outcomes = []
     for operation in itertools.count():
         copy = RunStore(shutil.copytree(store.folder, tmp_path / str(operation)))
-        killed = is_killed(operation, copy, parcel, result)
+        killed, _ = happens("kill", operation, copy, lambda one, _: adopt(one, parcel, RUN, result=result), [], None)
         outcomes.append(content_of(copy))
         if not killed:
             break
