@@ -99,6 +99,23 @@ def test_a_step_that_overflows_is_repeated_in_fp32(mode):
     assert set(products) == {torch.float32} and len(warnings) == 1 and "overflows in float16" in warnings[0]
 
 
+def test_a_later_verdict_does_not_undo_the_fallback_to_fp32():
+    peer = Peer(LORA, offset)
+    overflow(peer.model)
+    peer.outcome()
+    precision = peer.step.compute.precision
+    precision.use_float16()
+    assert not precision.is_enabled
+
+
+def test_a_repeated_check_leaves_wrong_float16_even_if_bfloat16_has_become_right():
+    peer = Peer(LORA, offset)
+    peer.model.base_model.layers[0].mlp.dense_4h_to_h.bias.data -= 8
+    overflow(peer.model)
+    peer.wait_and_pass(REPEAT_S)
+    assert peer.events[1].text.startswith("computing all layers in fp32")
+
+
 def test_a_repeated_check_leaves_float16_if_it_no_longer_suffices():
     peer = Peer(LORA, offset)
     large_hidden_states(peer.model)
