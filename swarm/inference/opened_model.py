@@ -104,7 +104,7 @@ class OpenedModel:
         return self.prompt_format.sequence_length if is_new else self.longest_context
 
     def check_context(self, num_tokens: int) -> int:
-        """Return `num_tokens`, or raise ConfigError if the model cannot read so many."""
+        """Return `num_tokens`, or raise ConfigError if that exceeds the model's context."""
         if num_tokens > self.longest_context:
             why = f"the model has {self.longest_context:,} positions"
             raise ConfigError("--context-length is too large", why=why, do="leave it out")

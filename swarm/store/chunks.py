@@ -1,4 +1,4 @@
-"""The chunks of an object and their hashes. With this list, each chunk is verified as it arrives, whoever sends it."""
+"""The chunks of an object and their hashes. With this list, each chunk from any peer is verified as it arrives."""
 
 import hashlib
 import itertools

@@ -29,7 +29,7 @@ from swarm.model.architecture import architecture, max_positions
 SAMPLE_CHARS = 1_000_000
 """So many characters from all over the text are tokenized. Their ratio of tokens to bytes is applied to the rest."""
 MEASURED_FILES = 20_000
-"""Of more small files of one type, about so many are read, since opening one takes longer than reading it."""
+"""The size of the sample of small files of one type. Opening such a file takes longer than reading it."""
 SMALL_FILE_BYTES = 2**13
 EXCERPT_CHARS = 1_000
 EXAMPLE_CHARS = 2**15
