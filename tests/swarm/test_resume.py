@@ -153,6 +153,8 @@ def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path
         peer.close()
         folders = sorted((tmp_path / "0" / "runs").glob("*/checkpoints/*"))
         file = file_of(folders[-1], 1)
+        # A stop can write two checkpoints, which share each fragment that the last round has not changed.
+        damaged = [folder.name for folder in reversed(folders) if file_of(folder, 1) == file]
         data = bytearray(file.read_bytes())
         if damage == "truncated":
             del data[len(data) // 2 :]
@@ -165,8 +167,8 @@ def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path
         assert peer.participant.averager is not None
         found = [state.version for state in peer.participant.averager.states()]
         assert all(old <= now for old, now in zip(older, found, strict=True)) and found[1] < newest[1]
-        [warning] = [text for text in texts(peer, "warning") if "is damaged and was ignored" in text]
-        assert folders[-1].name in warning
+        warnings = [text for text in texts(peer, "warning") if "is damaged and was ignored" in text]
+        assert [warning.split()[1] for warning in warnings] == damaged
         peer.participant.start()
         wait_for_rounds([peer])
 
