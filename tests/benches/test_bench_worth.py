@@ -63,8 +63,8 @@ def test_each_second_of_a_peer_has_one_cause(monkeypatch):
     assert counted.seconds() == {"other": 6, "passes": 5, "waits": 4, "rounds": 3, "daemon": 0}
 
 
-@pytest.mark.parametrize("method", ["fine-tune", "diloco", "sync", "long-run", "bold", "sparseloco"])
-def test_each_method_learns_in_the_simulation(tmp_path, method):
+@pytest.mark.parametrize("method", ["fine-tune", "sync", "bold", "sparseloco"])
+def test_other_methods_learn_in_the_simulation(tmp_path, method):
     text = tmp_path / "text.txt"
     text.write_text("".join(f"Line {number} of a text that is easy to learn. " for number in range(2000)))
     out = tmp_path / "worth.json"

@@ -109,6 +109,7 @@ def test_a_process_in_the_lab_has_a_group_of_its_own_in_our_session() -> None:
 
 
 @pytest.mark.parametrize("program", ["bench.py", "faults.py", "stories.py"])
+@pytest.mark.usefixtures("warm_python")
 def test_a_script_finds_the_simulators_without_a_pythonpath(program: str, tmp_path: Path) -> None:
     scripts = Path(__file__).parents[2] / "scripts"
     code = f"import runpy, sys; sys.path[0] = {str(scripts)!r}; runpy.run_path(sys.argv[1]); import simulators"

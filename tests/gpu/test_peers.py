@@ -1,14 +1,9 @@
 """Real peers on a GPU."""
 
-import json
-import subprocess
-import sys
-
 import pytest
 
-from swarm.cli import pause, resume
-from swarm.testing.gpu.launch import StandIn
-from tests.gpu.support import run_file, train_alone, train_in_stages
+from swarm.cli import chat, export, pause, resume
+from tests.gpu.support import run_file, short_device_check, train_alone, train_in_stages
 from tests.swarm.support import Swarm
 
 pytestmark = pytest.mark.slow
@@ -24,13 +19,7 @@ def test_two_stages_train(folder, meter):
     train_in_stages(folder, "cuda", "cuda")
 
 
-def test_a_peer_pauses_and_resumes_and_its_model_answers_and_is_exported(folder):
-    def swarm_command(*words):
-        environ = StandIn(report=str(folder / f"{words[0]}.json")).environment()
-        done = subprocess.run([sys.executable, "-m", "swarm", *words], env=environ, capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-        return json.loads((folder / f"{words[0]}.json").read_text().splitlines()[-1])
-
+def test_a_peer_pauses_and_resumes_and_its_model_answers_and_is_exported(folder, meter):
     with Swarm(folder, forked=False) as swarm:
         peer = swarm.start_peer("--new-swarm", "--run", run_file(folder, lora=True), "--device", "cuda")
         home = ["--home", str(peer.home)]
@@ -42,5 +31,9 @@ def test_a_peer_pauses_and_resumes_and_its_model_answers_and_is_exported(folder)
         swarm.wait_for(lambda: peer.tips[0][0] > paused, timeout_s=200, what="a round after the pause")
         swarm.finish()
         assert peer.process.returncode == 0, peer.stderr
-    swarm_command("export", str(folder / "model"), *home)
-    assert swarm_command("chat", str(peer.home), "--prompt", "The", "--max-tokens", "4")["launches"]["mm"]
+    assert export.main([str(folder / "model"), *home]) == 0
+    with short_device_check():
+        for _ in range(2):  # the first call checks the device, which launches kernels too
+            with meter.measure() as used:
+                assert chat.main([str(peer.home), "--prompt", "The", "--max-tokens", "4"]) == 0
+    assert used.launches["mm"]

@@ -39,8 +39,7 @@ def start(make, folder, name, lora=None):
     return first
 
 
-@pytest.mark.parametrize("name", ["glm4_moe", "qwen3_5"])
-@pytest.mark.parametrize("lora", [None, {"rank": 2, "base": "fp32"}])
+@pytest.mark.parametrize(("name", "lora"), [("glm4_moe", None), ("qwen3_5", {"rank": 2, "base": "fp32"})])
 def test_the_export_of_a_friend_has_every_tensor_of_the_folder(make, folder, name, lora):
     first = start(make, folder, name, lora)
     wanted = stored_tensors(folder / "model")

@@ -69,12 +69,12 @@ class Shell:
             process.wait()
 
 
-def test_the_tutorial_runs_as_written(folder):
+def test_the_tutorial_runs_as_written(folder, warm_executable):
     install, check, start, invite, status, export, chat, serve, runs = "".join(BLOCKS).splitlines()
     assert install.startswith("scripts/setup") and "`--home ada`" in PAGE
     (folder / "examples").symlink_to(ROOT / "examples")
-    shell = Shell(folder)
-    assert re.search(r"\d\d-\d\d\s+\d\d:\d\d", shell.run(check))
+    assert re.search(r"\d\d-\d\d\s+\d\d:\d\d", Shell(folder).run(check))
+    shell = Shell(folder, warm_executable)
 
     with shell.peer(start, "starter") as starter_prints:
         starter_prints(r"loss \d")

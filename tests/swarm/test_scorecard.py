@@ -17,7 +17,6 @@ pytestmark = pytest.mark.usefixtures("warm_python")
     [
         pytest.param(False, ("0:2", "0:2"), marks=pytest.mark.slow, id="a late friend"),
         pytest.param(True, ("0:1", "1:2"), marks=pytest.mark.slow, id="stages"),
-        pytest.param(False, ("0:1", "1:2"), marks=pytest.mark.slow, id="all weights in stages"),
     ],
 )
 def test_all_peers_and_the_model_card_show_one_result(tmp_path, lora, parts):

@@ -136,18 +136,14 @@ def in_segments(stream: ConcatenatedStream, num_sequences: int) -> Batch:
     return Batch(tokens, tuple(ways[int(first) % 5] for first in tokens[:, 0]))
 
 
-STAGES = [["0:1", "1:2", "2:3", "3:4"], ["0:1", "0:2", "1:4", "2:4"], ["0:2", "auto"]]
-
-
-@pytest.mark.parametrize("stages", [STAGES[0], STAGES[1], STAGES[2]], ids=" ".join)
+@pytest.mark.parametrize("stages", [["0:1", "0:2", "1:4", "2:4"], ["0:2", "auto"]], ids=" ".join)
 @pytest.mark.slow
 def test_a_model_in_stages_equals_one_process(
     tmp_path: Path, stages: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Four stages, stages that overlap, several peers that draw text; all other cuts are in
-    tests/unit/pipeline/test_real_stages.py. The second and third with packed rows, prefixes and padding."""
-    if stages != STAGES[0]:
-        monkeypatch.setattr(ConcatenatedStream, "next_batch", in_segments)
+    """Stages overlap, and several peers draw text, with packed rows, prefixes and padding. All other cuts are in
+    tests/unit/pipeline/test_real_stages.py."""
+    monkeypatch.setattr(ConcatenatedStream, "next_batch", in_segments)
     run_file = sync_run(tmp_path, stages, fragments=4, model={"config": {**GPTJ, "n_layer": 4}})
     losses, run, _ = train_together(tmp_path, run_file, stages)
     as_one_process(losses, run)

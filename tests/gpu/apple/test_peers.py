@@ -18,6 +18,7 @@ from tests.gpu.support import (
     gradient_of,
     prepared,
     run_file,
+    short_device_check,
     tiny_run,
     train_alone,
     train_in_stages,
@@ -75,10 +76,10 @@ def test_a_stage_draws_the_same_dropout_masks_again():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lora", [False, True])
-def test_a_peer_trains_validates_and_resumes(folder, meter, lora):
+def test_a_peer_trains_validates_and_resumes(folder, meter):
+    """The stages below train all weights."""
     with meter.measure() as used:
-        train_alone(folder, "mps", lora=lora)
+        train_alone(folder, "mps", lora=True)
     assert not used.wrong_threads
 
 
@@ -93,7 +94,7 @@ def test_a_stage_trains(folder, meter, devices):
 @pytest.mark.slow
 def test_a_fragment_is_loaded_while_the_peer_trains(folder, meter):
     """A newcomer with a part of the model starts with one fragment."""
-    with peers_in_process() as make, meter.measure() as used:
+    with peers_in_process() as make, short_device_check(), meter.measure() as used:
         first = make(folder / "first", new_swarm=True, run=run_file(folder, layers=3))
         first.join()
         first.participant.start_averaging()

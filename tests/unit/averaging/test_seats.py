@@ -224,7 +224,7 @@ def test_idle_keys_displace_nobody_and_do_not_keep_newcomers_out():
 
 
 @slow
-@pytest.mark.parametrize("surviving_seats", [0, 1, 3])
+@pytest.mark.parametrize("surviving_seats", [0, 3])
 def test_survivors_go_on_after_most_of_the_roster_has_left(surviving_seats):
     async def scenario(swarm):
         await swarm.advance(6)

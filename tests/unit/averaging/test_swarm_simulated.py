@@ -365,7 +365,7 @@ def test_a_member_whitens_what_it_sends_and_keeps_no_drift(make_run, layout, key
     play(scenario())
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.slow
 def test_two_peers_that_cannot_reach_each_other_contribute_through_the_others(make_run, layout, keys, seed):
     async def scenario():

@@ -140,8 +140,9 @@ def test_only_our_part_of_the_users_cache_is_emptied(monkeypatch, cache, imports
 
 
 def test_a_small_round_does_not_import_numba():
+    """test_peer_options.py checks that the participant does not import it either."""
     program = (
-        "import sys, torch, swarm.participant.participant; from swarm.codec import compress;"
+        "import sys, torch; from swarm.codec import compress;"
         "compress.compress_values(torch.ones(256), 0, 1); assert 'numba' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -80,6 +80,7 @@ def test_plain_transformers_reads_it_bit_for_bit(name: str, tmp_path: Path) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_python")
 def test_export_loads_without_swarm(tmp_path: Path) -> None:
     export(trained("gptj"), byte_tokenizer(), tmp_path / "model")
     program = (

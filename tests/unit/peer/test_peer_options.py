@@ -391,13 +391,13 @@ def test_help_imports_nothing_heavy():
 
 
 @pytest.mark.slow
-def test_participant_does_not_import_dataset_libraries():
+def test_participant_does_not_import_dataset_libraries_or_numba():
     """A second or two of a start, and memory: of a chain only who holds the first fragment draws text."""
     program = "import sys, swarm.participant.participant\nprint('\\n'.join(sys.modules))"
     environ = {**os.environ, "PYTHONPATH": "."}
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, env=environ)
     loaded = {name.split(".")[0] for name in done.stdout.split()}
-    assert "torch" in loaded and not loaded & {"datasets", "pandas", "pyarrow"}
+    assert "torch" in loaded and not loaded & {"datasets", "numba", "pandas", "pyarrow"}
 
 
 def test_the_defaults_are_written_once():

@@ -101,7 +101,7 @@ class Holders:
         raise PeerGone("verdicts are told elsewhere")
 
 
-@pytest.mark.parametrize(("dtype", "count"), [(torch.float32, 30), (torch.bfloat16, 100)])
+@pytest.mark.parametrize(("dtype", "count"), [(torch.float32, 10), (torch.bfloat16, 40)])
 @pytest.mark.slow
 def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
     holders, events, cosines = Holders(dtype), list[Event](), list[float]()

@@ -22,7 +22,6 @@ from swarm.train.holding.plan.microbatches import own_in_flight, steps_ahead
 from swarm.train.loop.stage_steps import AdaptiveSteps
 from swarm.train.loop.trainer import DRAIN_S, Trainer
 from swarm.train.optim.step_size import OwnStep
-from tests.seeds import some
 from tests.unit.pipeline import chains
 from tests.unit.pipeline.test_pieces import LENGTH, SHAPE, STAGES, packed
 from tests.unit.pipeline.test_prefix import Looking
@@ -227,7 +226,7 @@ def test_the_tuner_gets_the_mean_time_of_steps_whose_neighbours_were_cut_alike()
 
 
 @pytest.mark.slow_repeats
-@pytest.mark.parametrize("seed", some(range(6), always=3))
+@pytest.mark.parametrize("seed", range(3))
 def test_each_token_counts_once_although_holders_die_and_freeze(seed, monkeypatch) -> None:
     monkeypatch.setattr("swarm.pipeline.origin.KEPT_PATHS", 1)  # so that steps overlap at each failure
 

@@ -1,4 +1,5 @@
-"""The trials of docs/reference/model-families.md give what that page says, for one family of each kind."""
+"""The trials of docs/reference/model-families.md give what that page says, for one family of each kind that
+test_published_configs.py does not have."""
 
 import json
 
@@ -11,14 +12,9 @@ FAILED = json.loads(families.RESULTS.read_text())["failed"]
 KINDS = (
     "llama",
     "gpt2",
-    "gpt_oss",
     "phimoe",
     "mamba",
-    "lfm2",
-    "gemma3",
-    "qwen3_5",
     "qwen3_5_moe",
-    "granitemoehybrid",
     "afmoe",
     "diffllama",
     "param2moe",
