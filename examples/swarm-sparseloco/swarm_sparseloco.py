@@ -4,17 +4,19 @@ A peer sends only the largest values of each chunk of its drift, with two bits e
 This error feedback acts like an outer momentum, so the outer step has none. docs/extending.md follows this example.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 
-from swarm.averaging.methods.base import Method, RoundResult, Stepped
+from swarm.averaging.methods.base import Method, NewRun, RoundResult, Stepped
+from swarm.averaging.methods.long_run import LongRun
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.codec.round_codec import Codec
 from swarm.codec.seekable import PartShape
+from swarm.config import RunConfig
 from swarm.config.averaging import AveragingMethod
 
 CHUNK = 4096
@@ -27,6 +29,12 @@ class SparseLoCo(Method):
     """SGD without momentum on the average of the peers' drifts."""
 
     rate: float = 1.0
+
+    def with_defaults(self, new: NewRun) -> RunConfig:
+        """A new model gets the inner optimizer of a long run, since a fine-tune's learning rate is too low for it."""
+        if new.is_pretrained:
+            return self.run
+        return replace(self.run, train=LongRun(self.run).with_defaults(new).train)
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
         # Two operations, since a fused one would round differently on some processors.

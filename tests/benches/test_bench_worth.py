@@ -69,7 +69,7 @@ def test_other_methods_learn_in_the_simulation(tmp_path, method):
     text.write_text("".join(f"Line {number} of a text that is easy to learn. " for number in range(2000)))
     out = tmp_path / "worth.json"
     options = ["--quick", "--width=32", "--layers=1", "--simulated=2", f"--method={method}", "--line=1/10/50ms"]
-    options += ["--set", "learning_rate=0.01", *["codec=topk"] * (method == "sparseloco")]
+    options += ["--set", "codec=topk" if method == "sparseloco" else "learning_rate=0.01"]
     with installed_plugins():
         assert bench.main(["worth", str(text), str(text), *options, f"--out={out}"]) == 0
     assert json.loads(out.read_text())["result"]["swarms"]["2 simulated"]["loss"] < math.log(1024) / 2
