@@ -110,6 +110,7 @@ def test_torchs_random_state_is_left_alone() -> None:
     assert all(torch.equal(a, b) for (_, a), (_, b) in zip(one.held(), two.held(), strict=True))
 
 
+@pytest.mark.slow
 def test_only_held_tensors_are_allocated() -> None:
     """A model of 16 GB in fp32: 64 blocks of it could not be made here; one can, and its fragment is known."""
     config = family("llama", num_hidden_layers=64, hidden_size=2048, intermediate_size=8192, vocab_size=260)

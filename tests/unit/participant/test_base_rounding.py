@@ -67,6 +67,7 @@ def base_of(choice):
     return choice.run.model.lora.base, choice.run.model.lora.correction_rank
 
 
+@pytest.mark.slow
 def test_a_model_that_was_trained_on_nf4_stays_in_4_bits_and_keeps_its_training(config):
     model = save_model(rounded=True)
     choice = start(config)

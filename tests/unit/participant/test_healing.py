@@ -38,6 +38,7 @@ async def fall_silent(stage, seconds):
     stage.process.thaw()
 
 
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("victim", "span", "joined_s", "seed"),
     [(0, (4, 6), 8, 0), (1, (0, 2), 3, 1), (2, (1, 3), 3, 2), slow(0, (2, 4), 1, 3), slow(2, (2, 4), 1, 4)],
@@ -103,6 +104,7 @@ def copy_from(holder, peer, index):
     return state.version
 
 
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("is_known", [True, False])
 @pytest.mark.parametrize("has_own_copy", [True, False])
 def test_an_older_copy_neither_delays_a_move_nor_costs_a_round(is_known, has_own_copy, monkeypatch):

@@ -87,6 +87,7 @@ def change_tokenizer(model):
     (model / "chat_template.jinja").write_text("another")
 
 
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("change", "lora"),
     [(change_weights, None), (change_weights, {"rank": 2}), (change_config, None), (change_tokenizer, None)],

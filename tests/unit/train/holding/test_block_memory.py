@@ -159,6 +159,7 @@ def test_a_small_model_on_a_large_card_gets_the_fastest_mode():
     assert plan.planner.validates and plan.max_in_flight and plan.needed.gpu_bytes < plan.memory_plan.gpu_bytes
 
 
+@pytest.mark.slow
 def test_llama_3_8b_with_adapters_fits_8_gb_of_gpu_and_8_gb_of_main_memory():
     plan = plan_on_gpu(llama(32, 4096, 14336, 32, 8, 128256), gpu_bytes=8e9, main_bytes=7 * 10**9)
     assert plan.memory_plan.fits and plan.planner.validates, plan.memory_plan.table()
