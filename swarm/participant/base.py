@@ -159,9 +159,7 @@ class BaseParticipant(ABC):
         self.run = self.entry.run
         self._saver = Saver(self.entry.store, self._data_position, Autosave(self.bus.emit))
         try:
-            if config.role != "rendezvous" or self.collects:
-                check_plugins(self.run)
-            self._check_right_to_rebuild()
+            self._check_run()
             self._on_run(self.entry.folder)
             self._meet_peers(began)
             self._contributors = ContributorBook(self.entry.store, self.network, self.run.fragments)
@@ -201,7 +199,10 @@ class BaseParticipant(ABC):
         self._advance(PeerPhase.AGREEING)
         return True
 
-    def _check_right_to_rebuild(self) -> None:
+    def _check_run(self) -> None:
+        """Refuse a run before others hear of this peer, since they would wait for it after their next start."""
+        if self.config.role != "rendezvous" or self.collects:
+            check_plugins(self.run)
         if self.config.rebuild and self.run.access is not None and not self.is_owner:
             why = "the whole run would lose the training of those layers"
             raise ConfigError("only the run's owner can use --rebuild", why=why, do="leave it out, and ask the owner")

@@ -164,12 +164,15 @@ class Participant(BaseParticipant):
         if rows.withhold_if_any(keeps=self.config.keep_text):
             raise TextWithheld(run.run_id)
 
+    def _check_run(self) -> None:
+        super()._check_run()
+        if self.run.loop is not None and (self.config.role != "rendezvous" or self.collects):
+            raise own_loop_error(self.run.run_id)
+
     def _load(self, choice: RunChoice) -> None:
         apply_consent(self.config, self.entry.store, self.entry.files)
         if self.config.role == "rendezvous" and not self.collects:
             self.role = Connecting()
-        elif self.run.loop is not None:
-            raise own_loop_error(self.run.run_id)
         elif not self.entry.store.late_text.exists() and self._resume_result() and not self.config.stay:
             self.role = ServingResult()
         else:  # a complete peer that stays loads the base model and the text, which newcomers need

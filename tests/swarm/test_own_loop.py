@@ -214,6 +214,8 @@ def test_commands_see_and_stop_a_script_and_it_resumes(folder, capsys, run_peer)
             *options[options.index("--initial-peers") :], "--home", folder / "b", "--listen", LOOPBACK
         )
         assert code == 2 and "belongs to a training script" in said
+        directory = script.optimizer._peer.participant.network.directory
+        assert not directory.alive() and not directory.silent(), "the script would wait for it when it resumes"
         assert command(capsys, "status", "--home", folder / "a")[0] == 0
         assert command(capsys, "run", "set", "--learning-rate", "1e-3", "--home", folder / "a")[0] == 0
         ask_peer(folder / "a", "finish")
