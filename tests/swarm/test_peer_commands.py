@@ -35,11 +35,11 @@ def other_hours():
     return f"{format_minute(minute_of_day() + 120)}-{format_minute(minute_of_day() + 180)}"
 
 
-@pytest.mark.parametrize("flags", ["", "--restart"])
-def test_pause_resume_limits_and_finish(tmp_path, capsys, flags):
-    with Swarm(tmp_path, forked=not flags) as swarm:
+def test_pause_resume_limits_and_finish(tmp_path, capsys):
+    """With a supervisor. tests/gpu/test_peers.py pauses and resumes a peer without one."""
+    with Swarm(tmp_path, forked=False) as swarm:
         run, hours = write_run(tmp_path, averaging=QUICK), other_hours()
-        peer = swarm.start_peer("--new-swarm", "--run", str(run), "--hours", hours, *flags.split())
+        peer = swarm.start_peer("--new-swarm", "--run", str(run), "--hours", hours, "--restart")
 
         def say(command, *words, code=0):
             assert command.main([*words, "--home", str(peer.home)]) == code

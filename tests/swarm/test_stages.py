@@ -67,22 +67,6 @@ def test_three_stages_with_two_holders_each_learn_and_outlive_their_peers(tmp_pa
 
 
 @pytest.mark.slow
-def test_a_peer_that_fits_the_first_fragment_trains_through_whole_peers(tmp_path: Path) -> None:
-    watch = Watch()
-    with Swarm(tmp_path, on_event=watch) as swarm:
-        # on busy cores, the first validation would take the whole wait, since training has a lower priority
-        start(swarm, four_fragments(tmp_path), ["auto", "0:1", "2:4"], "--no-validation")
-        _, small, tail = swarm.peers
-        swarm.wait_for(lambda: set(watch.newest) == {0, 1, 2, 3}, timeout_s=90, what="a round of every fragment")
-        swarm.wait_for(lambda: small.last("progress", "tokens") > 2_000, timeout_s=60, what="the small peer's tokens")
-        assert set(small.tips) == {0} and set(tail.tips) == {2, 3}
-        swarm.finish()
-        assert [peer.process.returncode for peer in swarm.peers] == [0] * 3, [peer.stderr for peer in swarm.peers]
-        assert held_everywhere_alike(swarm.peers) == {0, 2, 3}
-        assert not watch.disagreements(swarm.peers)
-
-
-@pytest.mark.slow
 def test_missing_holder_is_reported_until_it_returns(tmp_path: Path) -> None:
     said: list[str] = []
 

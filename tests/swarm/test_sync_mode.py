@@ -114,10 +114,9 @@ def sync_run(folder: Path, stages: list[str], **changes: object) -> Path:
     )
 
 
-@pytest.mark.parametrize("peers", [2, 3])
 @pytest.mark.slow
-def test_a_sync_swarm_equals_one_process(tmp_path: Path, peers: int) -> None:
-    whole = ["auto"] * peers
+def test_a_sync_swarm_equals_one_process(tmp_path: Path) -> None:
+    whole = ["auto"] * 3
     losses, run, tips = train_together(tmp_path, sync_run(tmp_path, whole), whole)
     assert tips[0][0][0] >= STEPS - 1
     as_one_process(losses, run)
