@@ -1,6 +1,5 @@
 import contextlib
 import os
-import runpy
 import sys
 
 import pytest
@@ -8,23 +7,23 @@ import pytest
 from simulators.forked import Forked
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
+from tests.compat import watched
 from tests.compat.program import Program
 from tests.compat.stored_homes import record_of, unpacked
-from tests.compat.watched import watch_documents
+from tests.warm_python import warm_starts
 
 
 def run_module(arguments):
-    folder, output, log, module, *words = arguments
+    folder, output, log, python, module, *words = arguments
     os.chdir(folder)
     sys.path.insert(0, folder)
     os.environ["HOME"] = f"{folder}/user"
     for stream, path in ((1, output), (2, f"{output}.errors")):
         with open(path, "a") as file:
             os.dup2(file.fileno(), stream)
-    watch_documents(log)
-    sys.argv[1:] = words
     try:
-        runpy.run_module(module, run_name="__main__", alter_sys=True)
+        with warm_starts(python):
+            watched.run(log, module, *words)
     except SystemExit as ending:
         return ending.code or 0
     return 0
@@ -33,16 +32,16 @@ def run_module(arguments):
 class StoredFolder:
     """The folder in which a release has written its homes. `said` has what it said about each peer."""
 
-    def __init__(self, name, path, scratch):
+    def __init__(self, name, path, scratch, python):
         self.path, self.record, self.scratch, self.programs = path, record_of(name), scratch, []
-        self.said = self.record["peers"]
+        self.said, self.python = self.record["peers"], python
 
     def start(self, *command):
         """`command`: the words after `python -m`."""
         output, log = (self.scratch / f"{len(self.programs)}.{kind}" for kind in ("out", "log"))
         output.touch()
         command = [str(word) for word in command]
-        process = Forked(run_module, [str(self.path), str(output), str(log), *command])
+        process = Forked(run_module, [str(self.path), str(output), str(log), self.python, *command])
         process.stdout.close()
         process.stderr.close()
         self.programs.append(Program(process, command, output, log))
@@ -69,13 +68,13 @@ class StoredFolder:
 
 @pytest.fixture
 def stored(tmp_path):
-    """Unpacks the homes of a name."""
+    """Unpacks the homes of a name. `python` runs the processes that their programs start, such as a follower's peer."""
     if sys.platform != "linux":
         pytest.skip("the stored runs name their files by paths of Linux")
     with contextlib.ExitStack() as stack:
 
-        def open_folder(name):
-            folder = StoredFolder(name, stack.enter_context(unpacked(name)), tmp_path)
+        def open_folder(name, python=sys.executable):
+            folder = StoredFolder(name, stack.enter_context(unpacked(name)), tmp_path, python)
             stack.callback(folder.end_programs)
             return folder
 

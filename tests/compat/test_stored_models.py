@@ -14,11 +14,10 @@ from tests.unit.store.test_parcel import hand_over
 pytestmark = pytest.mark.slow
 
 WHOLE_MODELS = [(name, peer) for name in NAMES for peer, said in record_of(name)["peers"].items() if "export" in said]
+WITH_HELD_OUT_TEXT = [(name, peer) for name, peer in WHOLE_MODELS if name != "0.10-api"]
+"""A run on a reward holds out only prompts, which have no loss"""
 FINISHED = [name for name in NAMES if name.endswith("finished")]
-
-
-def test_each_release_has_a_half_finished_home_and_a_finished_one():
-    assert {f"0.{number}-{kind}" for number in range(1, 10) for kind in ("half", "finished")} <= set(NAMES)
+EXPORTS = [*((name, "my-model") for name in FINISHED), ("0.10-finished", "my-adapter")]
 
 
 @pytest.mark.parametrize(("name", "peer"), WHOLE_MODELS)
@@ -35,7 +34,7 @@ def test_the_export_has_the_stored_weights_bit_for_bit(stored, name, peer, tmp_p
     assert weights_digest(tmp_path / "model") == expected
 
 
-@pytest.mark.parametrize(("name", "peer"), WHOLE_MODELS)
+@pytest.mark.parametrize(("name", "peer"), WITH_HELD_OUT_TEXT)
 def test_the_same_documents_are_held_out_and_none_was_trained_on(stored, name, peer):
     folder = stored(name)
     evaluation = folder.start("swarm", "evaluate", peer, "--json").wait()
@@ -45,10 +44,10 @@ def test_the_same_documents_are_held_out_and_none_was_trained_on(stored, name, p
     assert evaluation.json_lines()[0]["nats_per_token"] == pytest.approx(said["held_out_loss"], abs=0.05)
 
 
-@pytest.mark.parametrize("name", FINISHED)
-def test_an_export_of_a_release_is_measured_on_the_text_of_its_run(stored, name):
+@pytest.mark.parametrize(("name", "export"), EXPORTS)
+def test_an_export_of_a_release_is_measured_on_the_text_of_its_run(stored, name, export):
     folder = stored(name)
-    evaluation = folder.start("swarm", "evaluate", "my-model", "--home", "ada", "--json").wait()
+    evaluation = folder.start("swarm", "evaluate", export, "--home", "ada", "--json").wait()
     assert evaluation.documents("measured") == folder.said["ada"]["held_out"]
     assert evaluation.json_lines()[0]["nats_per_token"] == pytest.approx(folder.said["ada"]["held_out_loss"], abs=0.05)
 

@@ -15,7 +15,9 @@ from tests.unit.store.support import newest_of
 pytestmark = pytest.mark.slow
 
 FINISHED = [name for name in NAMES if name.endswith("finished")]
-ALONE = [name for name in NAMES if name not in FINISHED and list(record_of(name)["peers"]) == ["ada"]]
+KILLED = [name for name in NAMES if name.endswith("killed")]
+RESUMED_BY_OTHER_TESTS = [*FINISHED, *KILLED, "0.3-half", "0.9-unicode", "0.10-recipe", "0.10-api"]
+ALONE = [name for name in NAMES if name not in RESUMED_BY_OTHER_TESTS and list(record_of(name)["peers"]) == ["ada"]]
 LOSS_NOISE = 0.4
 """Of the mean over a few steps. An untrained model is worse by at least 0.7"""
 
@@ -59,17 +61,49 @@ def train_together(*peers):
         peer.stop()
 
 
-@pytest.mark.parametrize("name", ALONE)
-def test_the_original_command_resumes_the_run(stored, name):
-    folder = stored(name)
+def check_continues_alone(folder, ada):
     said = folder.said["ada"]
-    ada = train_alone(folder, "ada")
     check_continues(folder, "ada", ada)
-    assert ada.documents("trained") and credit_of(folder, "ada")[said["peer_id"]] > said["tokens"]
+    assert credit_of(folder, "ada")[said["peer_id"]] > said["tokens"]
     record = read_validations(folder.run_and_store()[1])
     curve = {point.swarm_tokens: point.loss for point in record.curve}
     for tokens, loss in said["curve"]:
         assert curve[tokens] == pytest.approx(loss, abs=1e-3)
+
+
+def resume_alone(folder):
+    """Repeats Ada's command, and checks that it continues her run. Returns her peer, which has left again."""
+    ada = train_alone(folder, "ada")
+    check_continues_alone(folder, ada)
+    assert ada.documents("trained")
+    return ada
+
+
+@pytest.mark.parametrize("name", ALONE)
+def test_the_original_command_resumes_the_run(stored, name):
+    resume_alone(stored(name))
+
+
+def test_a_recipe_keeps_its_sources_on_the_hub_and_its_grown_embedding(stored):
+    folder = stored("0.10-recipe")
+    checks = {event["name"]: event["text"] for event in resume_alone(folder).events("check")}
+    run, _ = folder.run_and_store()
+    assert all(f"{source.hub} (train, commit {source.commit[:7]})" in checks["text"] for source in run.sources.values())
+    assert [phase.objective for phase in run.phases] == ["ul2r", "prefix"] and run.model.new_rows == 127
+
+
+def test_a_call_of_the_python_api_finds_its_model_rows_and_reward_again(stored, warm_executable):
+    def stored_objects():
+        return {kind: list((folder.path / "ada" / kind).iterdir()) for kind in ("models", "rows", "rewards")}
+
+    folder = stored("0.10-api", warm_executable)
+    before = stored_objects()
+    ada = folder.repeat("ada").wait()
+    check_continues_alone(folder, ada)
+    assert stored_objects() == before
+    first = ada.first("round")
+    assert first["version"] == folder.said["ada"]["rounds"][str(first["fragment"])][0] + 1
+    assert any(event["reward"] for event in ada.events("progress"))
 
 
 @pytest.mark.parametrize("name", FINISHED)
@@ -92,8 +126,15 @@ def test_the_owner_continues_a_finished_run(stored):
     assert stored_progress(store, run).is_final and stored_progress(store, run).tokens >= 40_000
 
 
+def test_a_stopped_run_on_preference_pairs_goes_on_when_its_owner_extends_it(stored):
+    folder = stored("0.10-finished")
+    folder.swarm("run", "set", "--total-tokens", "400k", "--home", "ada", "--join-timeout-s", "1")
+    [learns] = [event["text"] for event in resume_alone(folder).events("check") if event["name"] == "learns"]
+    assert "DPO" in learns
+
+
 def test_an_amendment_still_applies(stored):
-    progress = train_alone(stored("0.3-half"), "ada").events("progress")[-1]
+    progress = resume_alone(stored("0.3-half")).events("progress")[-1]
     assert progress["total_tokens"] == 3_000_000 and progress["learning_rate"] == pytest.approx(0.005, rel=0.02)
 
 
@@ -109,32 +150,35 @@ def test_a_changed_run_file_begins_a_new_run_and_says_so(stored):
     assert "Changed: train.learning_rate 0.01 -> 0.02" in warning
 
 
-def test_a_killed_peer_keeps_the_rounds_since_its_last_checkpoint(stored):
-    folder = stored("0.9-killed")
+@pytest.mark.parametrize("name", KILLED)
+def test_a_killed_peer_keeps_the_rounds_since_its_last_checkpoint(stored, name):
+    folder = stored(name)
     said = folder.said["ada"]
     assert all(said["rounds"][key][0] > state["version"] for key, state in said["checkpoint"].items())
-    ada = train_alone(folder, "ada")
-    replayed = [[event["version"], event["digest"]] for event in ada.events("round")]
+    replayed = [[event["version"], event["digest"]] for event in resume_alone(folder).events("round")]
     assert all(last in replayed for last in said["rounds"].values())
 
 
-@pytest.mark.parametrize("name", ["0.4-loop", "0.9-loop"])
+@pytest.mark.parametrize("name", ["0.4-loop", "0.9-loop", "0.10-loop"])
 def test_a_training_script_continues_at_its_step(stored, name):
     folder = stored(name)
     before = folder.record["loop"]
     after = folder.start("train").wait().json_lines()[-1]
     assert (after["began_at"], after["position"]) == (20, 40)
-    assert after["losses"][-1] < after["losses"][0] < before["losses"][-1]
+    losses = after["losses"]
+    if name == "0.10-loop":  # its first batch gets the stored output, so that the targets can be compared
+        assert losses.pop(0) == pytest.approx(before["losses"][0])
+    assert losses[-1] < losses[0] < before["losses"][-1]
     assert folder.run_and_store()[0].run_id == before["run_id"]
 
 
-@pytest.mark.parametrize("name", ["0.6-stages", "0.9-stages"])
+@pytest.mark.parametrize("name", ["0.6-stages", "0.9-stages", "0.10-stages"])
 def test_stages_continue_together(stored, name):
     folder = stored(name)
     ada = folder.repeat("ada", "--text-through-stages")
     ada.first("ready")
     bo = folder.repeat("bo")
-    bo.first("round")
+    first_loss(bo)
     first_loss(ada)
     ada.stop()  # first, or each would wait for the microbatches of the other until its timeout
     bo.stop()
@@ -166,16 +210,32 @@ def test_friends_who_update_on_different_days_meet_again_and_keep_their_credit(s
         assert all(credit[peer_id] > tokens for peer_id, tokens in before.items())
 
 
+def join_as_newcomer(folder):
+    """Only the peer with the mailbox is running."""
+    folder.repeat("box").first("ready")
+    options = "--home", "cy", "--listen", "/ip4/127.0.0.1/tcp/0", "--device", "cpu", "--ui", "json", "--no-compile"
+    return folder.start("swarm", "join", *folder.record["unspent_invitation"], *options, "--join-timeout-s", "5")
+
+
 def test_an_unspent_invitation_admits_a_newcomer_through_the_mailbox(stored):
     folder = stored("0.7-half")
     said = folder.said["ada"]
-    folder.repeat("box").first("ready")
-    options = "--home", "cy", "--listen", "/ip4/127.0.0.1/tcp/0", "--device", "cpu", "--ui", "json", "--no-compile"
-    cy = folder.start("swarm", "join", *folder.record["unspent_invitation"], *options, "--join-timeout-s", "5")
+    cy = join_as_newcomer(folder)
     assert first_loss(cy) < said["last_loss"] + LOSS_NOISE
     cy.stop()
     assert cy.first("ready")["run_id"] == said["run_id"]
     assert credit_of(folder, "cy").items() > said["checkpoint"]["0"]["credit"].items()
+
+
+def test_a_newcomer_gets_the_added_text_from_the_mailbox_and_waits_for_the_text_of_a_member(stored):
+    folder = stored("0.10-half")
+    said = folder.said["ada"]
+    cy = join_as_newcomer(folder)
+    cy.wait_for(lambda: [event for event in cy.events("activity") if event["text"] == "for bo"])
+    cy.stop()
+    assert cy.first("ready")["run_id"] == said["run_id"]
+    assert "training includes the text that the owner has added" in [event["text"] for event in cy.events("check")]
+    assert credit_of(folder, "cy").items() >= said["checkpoint"]["0"]["credit"].items()
 
 
 @pytest.mark.parametrize(
@@ -192,16 +252,31 @@ def test_events_keep_their_keys(stored):
     folder = stored("0.9-unicode")
     journal = folder.run_and_store()[1].events.path.read_text().splitlines()
     before = {event["event"]: event.keys() - {"time"} for event in map(json.loads, journal)}
-    after = {event["event"]: event.keys() for event in train_alone(folder, "ada").json_lines()}
+    after = {event["event"]: event.keys() for event in resume_alone(folder).json_lines()}
     for kind in ("check", "ready", "activity", "progress", "round", "left"):
         assert before[kind] <= after[kind]
 
 
-def test_a_member_of_a_group_follows_its_owner_again(stored):
-    folder = stored("0.9-group")
+def follow_again(folder):
+    """Returns the owner's peer, after it has trained with her follower's."""
     ada = folder.repeat("ada", "--join-timeout-s", "1")
     ada.first("ready")
     bo = folder.repeat("bo")
     train_together(ada, bo)
     check_continues(folder, "bo", bo)
     assert folder.said["bo"]["peer_id"] in folder.swarm("group", "--home", "ada", "--json", "--join-timeout-s", "1")
+    return ada
+
+
+def test_a_member_of_a_group_follows_its_owner_again(stored, warm_executable):
+    follow_again(stored("0.9-group", warm_executable))
+
+
+def test_a_run_with_a_follower_keeps_its_added_text(stored, warm_executable):
+    folder = stored("0.10-half", warm_executable)
+    folder.repeat("box").first("ready")
+    ada = follow_again(folder)
+    check_continues(folder, "ada", ada)
+    trained = set(ada.documents("trained"))
+    first_table, added_table = set(range(200)), set(range(200, 300))
+    assert trained & first_table and trained & added_table and trained <= first_table | added_table

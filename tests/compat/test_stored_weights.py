@@ -56,7 +56,7 @@ def test_the_migration_keeps_every_state_and_copies_none(name, tmp_path):
     assert any(files_of(store) for store, _ in runs)
     for store, run in runs:
         before, files = content_of(store, run), files_of(store)
-        assert len(before["spares"]) == len(list(store.spares.glob("*.safetensors")))
+        assert len(before["spares"]) == len(list(store.spares.glob("[!.]*")))
         garbage.clear_unfinished(store)
         assert content_of(store, run) == before
         assert files_of(store).keys() <= files.keys()
@@ -77,8 +77,9 @@ def test_bases_tokenizers_and_texts_become_objects_by_renames(name, tmp_path):
     assert before and before <= inodes(store.objects for store in stores)
 
 
-def test_a_model_in_a_stored_mailbox_is_collected(tmp_path):
-    unpack("0.7-half", tmp_path)
+@pytest.mark.parametrize("name", ["0.7-half", "0.10-half"])
+def test_a_model_in_a_stored_mailbox_is_collected(name, tmp_path):
+    unpack(name, tmp_path)
     [run] = saved_runs(tmp_path / "ada")
     owner = Keypair(Home.open(tmp_path / "ada", exclusive=False).key_bytes())
     cipher = RunCipher(load_run_key(RunStore.of(tmp_path / "ada", run.run_id), owner, owner=owner.peer_id), run.run_id)

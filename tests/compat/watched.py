@@ -2,14 +2,25 @@
 
 Each sentence of the stored texts names its document, as in `<042>`, and a token is a byte. So the model's input shows
 what is trained on and what is measured, whichever release reads the text.
+
+The module also gets what its run needs from outside, if the working directory has it: a hub, and installed plug-ins.
 """
 
+import contextlib
 import re
 import runpy
 import sys
 from pathlib import Path
 
 import torch
+lazy import pytest
+lazy from huggingface_hub import constants
+
+lazy from tests.hub_support import small_hub
+
+HUB, PACKAGES = "hub", "site-packages"
+HUB_CACHES = "cache", "datasets"
+"""Where `small_hub` lets the libraries keep their downloads"""
 
 
 def watch_documents(log):
@@ -32,8 +43,24 @@ def documents(log, use):
     return sorted({int(line.split()[1]) for line in lines if line.startswith(use)})
 
 
-if __name__ == "__main__":
-    _, log, module, *arguments = sys.argv
+@contextlib.contextmanager
+def stored_hub(folder):
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        with small_hub(folder, monkeypatch) as hub:
+            monkeypatch.setenv("HF_ENDPOINT", hub.address)  # for the processes that the module starts
+            yield
+
+
+def run(log, module, *arguments):
+    folder = Path.cwd()
+    sys.path.append(str(folder / PACKAGES))
     watch_documents(log)
     sys.argv[1:] = arguments
-    runpy.run_module(module, run_name="__main__", alter_sys=True)
+    with stored_hub(folder) if (folder / HUB).is_dir() else contextlib.nullcontext():
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    run(*sys.argv[1:])

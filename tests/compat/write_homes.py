@@ -3,10 +3,12 @@
     python -m tests.compat.write_homes RELEASES [NAME ...]
 
 RELEASES has a folder for each release, such as `0.9`, from `git archive`. Without names, the missing homes are written.
-For a new release, add a half-finished home and a finished one, and one for each new kind of stored file.
+For a new release, add a half-finished home and a finished one, which test_releases.py asks for, and cover each new kind
+of stored file. Add them after the others, since a home's position decides its ports.
 """
 
 import contextlib
+import csv
 import getpass
 import json
 import os
@@ -19,9 +21,11 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 import traceback
 from pathlib import Path
 
+import pyarrow.parquet
 import torch
 import transformers
 import yaml
@@ -51,6 +55,7 @@ WIDE = {**LLAMA, "hidden_size": 16}
 PRIVATE = {"join": "invite"}
 LONG_RUN = {"long_run": True, "adaptive": True, "max_round_s": 3.0}
 SYNC = {"mode": "sync", "bits": 32, "tokens_per_round": 256}
+SHORT_ROUNDS = "--set", "averaging.tokens_per_round=500"
 FOR_A_MINUTE, FOR_TEN_YEARS = ("--expires", "1min"), ("--expires", "3650d")
 """An invitation has either expired before the first test, or lasts as long as one can"""
 RECENT_CHARACTERS = "\u2ffc\U0002ebf0 \U0001fae9\U00010d50\u1c89 \U0001faea\u20c1\U00010940\ua7ce"
@@ -59,7 +64,9 @@ CHAT_TEMPLATE = (
     "{% for message in messages %}{{ message.role }}: {{ message.content }}{{ eos_token }}{% endfor %}"
     "{% if add_generation_prompt %}assistant: {% endif %}"
 )
-LEFT_OUT = re.compile(r"/(peer\.log.*|my-swarm\.tar\.gz|control\.sock|\.cache/.*|cache/(numba|kernels|compiled).*)$")
+LEFT_OUT = re.compile(
+    r"/(peer\.log.*|my-swarm\.tar\.gz|control\.sock|\.cache/.*|cache/(numba|kernels|compiled).*|__pycache__/.*)$"
+)
 """Logs and compiled code name the folders of the machine"""
 IN_FILES = """
 from swarm.host.hardware.retention import FILE_RETENTION
@@ -68,7 +75,7 @@ from swarm.train.storage import autosave
 memory_modes.LEAST_RETENTIONS, memory_modes.FEWEST_FILE_ROUND_BYTES = (FILE_RETENTION,), 0
 autosave.AUTOSAVE_S, autosave.MAX_APPENDED_ROUNDS = 3600, 10**6
 """
-"""Makes a peer of 0.9 keep even a tiny state in files"""
+"""Makes a peer of 0.9 or later keep even a tiny state in files"""
 LOOP = """import json, sys, torch, swarm
 
 torch.manual_seed(7)
@@ -85,6 +92,30 @@ with swarm.Optimizer(model, inner, steps=40, home="ada", name="ada", listen="/ip
         losses.append(loss.item())
 print(json.dumps({"began_at": began_at, "position": optimizer.position, "losses": losses}))
 """
+PYTHON_API = """import dataclasses, json, sys, transformers, swarm
+
+def vowels(completions, **columns):
+    return [sum(map(completion.count, "aeiou")) / 8 for completion in completions]
+
+model = transformers.AutoModelForCausalLM.from_pretrained("model")
+# A saved tokenizer records this option, whose default depends on HF_HUB_OFFLINE.
+tokenizer = transformers.AutoTokenizer.from_pretrained("model", local_files_only=True)
+rows = [{"prompt": f"<{number:03}> Who sees the fox?"} for number in range(100)]
+training = {"reward": vowels, "lora": {"r": 2}, "epochs": 100, "lr": 0.01, "sequence_length": 64}
+settings = {"mode": "sync", "bits": 32, "adaptive": False, "tokens_per_round": 256, "max_answer_tokens": 8}
+machine = {"home": "ada", "name": "ada", "listen": "/ip4/127.0.0.1/tcp/0"}
+machine |= {"device": "cpu", "threads": 1, "no_compile": True}
+with swarm.start(model, rows, tokenizer=tokenizer, **training, set=settings, **machine, progress=False) as peer:
+    kinds = []
+    for event in peer.events():
+        kinds.append(event.kind)
+        has_enough = kinds.count("round") >= 4 and set(sys.argv[1:]) <= set(kinds)
+        if has_enough and event.kind == "progress" and event.reward is not None:
+            break
+for event in peer.events():
+    print(json.dumps({"event": event.kind, **dataclasses.asdict(event)}))
+"""
+"""Trains for a few rounds, and until the events that its arguments name have come. Then it prints all events"""
 
 
 class Writer:
@@ -95,7 +126,14 @@ class Writer:
         release = name.partition("-")[0]
         self.number = int(release.partition(".")[2])
         self.first_port = FIRST_PORT + 5 * list(WRITERS).index(name)
-        self.environment = os.environ | {"PYTHONPATH": str(releases / release), "HOME": str(folder / "user")}
+        self.program = releases / release
+        self.environment = os.environ | {"PYTHONPATH": str(self.program), "HOME": str(folder / "user")}
+
+    def check_program(self):
+        """If the release's folder were missing, the installed program would write its homes."""
+        found = self.python("-c", "import swarm; print(swarm.__file__)").strip()
+        if not Path(found).is_relative_to(self.program):
+            raise RuntimeError(f"the program is {found}, which is not in {self.program}")
 
     def documents(self, *, first=0, count=200, sentences=5, extra=""):
         draw = random.Random(first)
@@ -114,6 +152,15 @@ class Writer:
             (self.folder / "letters" / f"{number:03}.txt").write_text(text + "\n")
         return "letters"
 
+    def books(self):
+        """Files of over 32 KiB, of which pieces are held out. Each number occurs once, so it is in only one piece."""
+        (self.folder / "books").mkdir()
+        for first in 0, 330, 660:
+            texts = self.documents(first=first, count=330)
+            paragraphs = [text[:6] + re.sub(r"<\d+> ", "", text[6:]) for text in texts]
+            (self.folder / "books" / f"{first:03}.txt").write_text(" ".join(paragraphs) + "\n")
+        return "books"
+
     def rows(self, name="rows.jsonl", *, row=lambda text: {"text": text}, **options):
         lines = [json.dumps(row(text), ensure_ascii=False) + "\n" for text in self.documents(**options)]
         (self.folder / name).write_text("".join(lines))
@@ -125,14 +172,37 @@ class Writer:
 
         return self.rows(name, row=chat, sentences=2, **options)
 
-    def model(self, config=WIDE):
+    def table(self, name="table.csv", **options):
+        with (self.folder / name).open("w", newline="") as file:
+            rows = [(text[:5], text) for text in self.documents(sentences=2, **options)]
+            csv.writer(file).writerows([("question", "answer"), *rows])
+        return name
+
+    def hub_data(self, name, file, rows, *, revision="main"):
+        path = self.folder / watched.HUB / "datasets" / name / revision / file
+        path.parent.mkdir(parents=True)
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
+
+    def install_example_plugin(self):
+        """The release's own copy is stored, since users do not update their plug-ins together with swarm."""
+        example, packages = self.program / "examples" / "swarm-sparseloco", self.folder / watched.PACKAGES
+        info = packages / "swarm_sparseloco-1.0.dist-info"
+        info.mkdir(parents=True)
+        shutil.copy(example / "swarm_sparseloco.py", packages)
+        (info / "METADATA").write_text("Name: swarm-sparseloco\nVersion: 1.0\n")
+        groups = tomllib.loads((example / "pyproject.toml").read_text())["project"]["entry-points"]
+        with (info / "entry_points.txt").open("w") as file:
+            for group, entries in groups.items():
+                print(f"[{group}]", *(f"{name} = {value}" for name, value in entries.items()), sep="\n", file=file)
+
+    def model(self, config=WIDE, *, folder="model"):
         torch.manual_seed(0)
         config = transformers.AutoConfig.for_model(**config, initializer_range=0.2)
-        transformers.AutoModelForCausalLM.from_config(config).save_pretrained(self.folder / "model")
+        transformers.AutoModelForCausalLM.from_config(config).save_pretrained(self.folder / folder)
         tokenizer = byte_tokenizer()
         tokenizer.chat_template = CHAT_TEMPLATE
-        tokenizer.save_pretrained(self.folder / "model")
-        return "./model"
+        tokenizer.save_pretrained(self.folder / folder)
+        return f"./{folder}"
 
     def run_file(self, text, *, total_tokens=3_000_000, model=None, train=(), averaging=(), **more):
         """Returns the command that starts it."""
@@ -178,12 +248,16 @@ class Writer:
         port = self.first_port + list({**self.peers, name: None}).index(name)
         command = [*command, "--home", name, "--name", name, "--listen", f"/ip4/127.0.0.1/tcp/{port}"]
         command += ["--device", "cpu", "--threads", "1", "--ui", "json", *["--no-compile"] * (self.number >= 7)]
-        output, log = self.scratch / f"{name}.out", self.scratch / f"{name}.log"
         until = ["--until-tokens", str(until_tokens)] if until_tokens else []
+        return self.launch(name, command, until, patch=patch)
+
+    def launch(self, name, command, more=(), *, patch=""):
+        """Only `command` is recorded, so a test repeats it without `more`."""
+        output, log = self.scratch / f"{name}.out", self.scratch / f"{name}.log"
         program = f"{patch}\nimport runpy; runpy.run_path({watched.__file__!r}, run_name='__main__')"
         with output.open("w") as file, open(f"{output}.errors", "w") as errors:
             process = subprocess.Popen(
-                [sys.executable, "-c", program, str(log), *command, *until],
+                [sys.executable, "-c", program, str(log), *command, *more],
                 cwd=self.folder,
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
@@ -237,8 +311,12 @@ class Writer:
             said["checkpoint"][metadata["fragment"]] = kept
         return said
 
+    def tool(self, name, log):
+        """The arguments of `python` that run `export` or `evaluate`, which were modules before they were commands."""
+        return [watched.__file__, log, *(["swarm", name] if self.number >= 10 else [f"swarm.{name}"])]
+
     def export(self, name, folder, *options):
-        program = ["-m", "swarm.export"] if self.number > 1 else [f"{self.environment['PYTHONPATH']}/scripts/export.py"]
+        program = self.tool("export", os.devnull) if self.number > 1 else [self.program / "scripts" / "export.py"]
         return json.loads(self.python(*program, folder, "--home", name, "--json", *options))
 
     def measure(self, name):
@@ -249,7 +327,7 @@ class Writer:
         if json.loads((export / "run.json").read_text())["model"].get("lora"):
             self.export(name, f"{export}-adapter", "--adapter")
             said["adapter"] = weights_digest(Path(f"{export}-adapter"))
-        scores = json.loads(self.python(watched.__file__, log, "swarm.evaluate", name, "--json"))
+        scores = json.loads(self.python(*self.tool("evaluate", log), name, "--json"))
         return said | {"held_out": watched.documents(log, "measured"), "held_out_loss": scores["nats_per_token"]}
 
 
@@ -380,13 +458,16 @@ def start_command_from_scratch(writer):
     writer.train("swarm", "start", writer.model(LLAMA), writer.rows(), *options)
 
 
-@home("0.8-half")
-def trained_towers(writer):
-    text = {key: value for key, value in LLAMA.items() if key != "model_type"} | {"head_dim": 4}
+def config_with_towers(language_model):
+    text = {key: value for key, value in language_model.items() if key != "model_type"} | {"head_dim": 4}
     vision = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 1, "num_attention_heads": 1}
     vision |= {"image_size": 4, "patch_size": 2}
-    config = {"model_type": "gemma3", "text_config": text, "vision_config": vision, "mm_tokens_per_image": 4}
-    model = {"source": writer.model(config)}
+    return {"model_type": "gemma3", "text_config": text, "vision_config": vision, "mm_tokens_per_image": 4}
+
+
+@home("0.8-half")
+def trained_towers(writer):
+    model = {"source": writer.model(config_with_towers(LLAMA))}
     writer.train(*writer.run_file(writer.letters(), model=model), until_tokens=20_000)
 
 
@@ -426,9 +507,8 @@ def stages_with_adapters(writer):
     stages(writer, writer.run_file(writer.letters(), model=model, train=train))
 
 
-@home("0.9-killed")
-def killed_peer_with_its_state_in_files(writer):
-    ada = writer.start("ada", *writer.run_file(writer.letters(), averaging=LONG_RUN), patch=IN_FILES)
+def kill_after_a_checkpoint(writer, *command):
+    ada = writer.start("ada", *command, patch=IN_FILES)
     ada.wait_for(lambda: len(ada.events("round")) >= 4)
     writer.python("-c", "from swarm.host.control_socket import *; ask_peer(Path('ada'), 'checkpoint')")
     saved = len(ada.events("round"))
@@ -438,6 +518,11 @@ def killed_peer_with_its_state_in_files(writer):
     time.sleep(1)  # the fork that does its work is killed a moment later
 
 
+@home("0.9-killed")
+def killed_peer_with_its_state_in_files(writer):
+    kill_after_a_checkpoint(writer, *writer.run_file(writer.letters(), averaging=LONG_RUN))
+
+
 @home("0.9-group")
 def member_who_follows_an_owner(writer):
     command = writer.run_file(writer.letters(), total_tokens=50_000_000, access=PRIVATE, share_text=True)
@@ -445,6 +530,80 @@ def member_who_follows_an_owner(writer):
     ada.first("ready")
     word = writer.swarm("invite", "bo", "--group", "--short", *FOR_A_MINUTE).split()[-1]
     writer.train_together(ada, writer.start("bo", "swarm", "follow", word))
+
+
+@home("0.10-half", exports=("ada", "bo"))
+def shared_table_with_added_text_a_follower_and_a_mailbox(writer):
+    box = writer.start("box", "swarm", "peer", "--role", "rendezvous", "--mailbox", "100MB")
+    table = writer.table(extra=f" {RECENT_CHARACTERS}")
+    options = "--rank", "2", "--epochs", "200", "--lr", "0.02", *SHORT_ROUNDS
+    sharing = "--share-text", "--rendezvous", box.address
+    ada = writer.start("ada", "swarm", "start", writer.model(), table, *options, *sharing)
+    ada.first("ready")
+    writer.swarm("run", "add-text", writer.table("added.csv", first=200, count=100))
+    writer.swarm("run", "set", "--learning-rate", "0.01")
+    writer.record["unspent_invitation"] = writer.invitation("cy", *FOR_TEN_YEARS)
+    word = writer.swarm("invite", "bo", "--group", "--short", *FOR_A_MINUTE).split()[-1]
+    own_text = writer.chats(first=300, count=100)
+    writer.train_together(ada, writer.start("bo", "swarm", "follow", word, "--data", own_text))
+    box.stop()
+
+
+@home("0.10-finished")
+def preference_pairs_with_an_exported_adapter(writer):
+    def pair(text):
+        return {"prompt": text[:5], "chosen": text, "rejected": text.upper()}
+
+    pairs = writer.rows("pairs.jsonl", row=pair, sentences=1)
+    options = "--rank", "2", "--epochs", "20", "--lr", "0.01", *SHORT_ROUNDS
+    ada = writer.start("ada", "swarm", "start", writer.model(), pairs, "--no-share-text", *options)
+    ada.wait_for(lambda: len(ada.events("round")) >= 2)
+    writer.swarm("run", "stop")
+    ada.wait()
+    writer.export("ada", "my-adapter", "--adapter")
+
+
+@home("0.10-stages")
+def open_stages_with_plugins_and_spare_copies(writer):
+    writer.install_example_plugin()
+    model = {"config": {**LLAMA, "tie_word_embeddings": False}}
+    averaging = {"mode": "sparseloco", "codec": "topk", "codec_options": {"k": 1024, "average_k": 2048}}
+    command = writer.run_file(writer.letters(), model=model, averaging=averaging)
+    ada = writer.start("ada", *command, "--fragments", "0:1", "--text-through-stages")
+    bo = writer.start("bo", "swarm", "join", "--initial-peers", ada.address, "--fragments", "1:2")
+    bo.wait_for(lambda: len(list(writer.folder.glob("*/runs/*/spares/0*"))) == 2)
+    writer.train_together(ada, bo, contributors=1)
+
+
+@home("0.10-killed")
+def killed_peer_with_towers_long_documents_and_optimizer_states_of_8_bits(writer):
+    model = {"source": writer.model(config_with_towers(WIDE))}
+    command = writer.run_file(writer.books(), model=model, averaging=LONG_RUN | {"tokens_per_round": 500})
+    kill_after_a_checkpoint(writer, *command, "--optimizer-bits", "8")
+
+
+@home("0.10-recipe")
+def recipe_with_a_model_and_data_of_the_hub(writer):
+    def tasks(first):
+        return [{"inputs": text, "targets": text[-4:-1]} for text in writer.documents(first=first, sentences=1)]
+
+    writer.model(LLAMA, folder=f"{watched.HUB}/models/ada/tiny/main")
+    pile = [{"text": text} for text in writer.documents()]
+    writer.hub_data("EleutherAI/the_pile_deduplicated", "data/train-0.parquet", pile)
+    writer.hub_data("bigscience/P3", "animals/train/0000.parquet", tasks(200), revision="refs@convert@parquet")
+    recipe = "--recipe", "gpt-jt", "--recipe-form", "long", "--tasks", "ni=none", "cot=none", "--raft", "none"
+    options = "--lr", "0.01", "--set", "total_tokens=300k", *SHORT_ROUNDS
+    writer.train("swarm", "start", "ada/tiny", *recipe, *options, until_tokens=20_000)
+
+
+@home("0.10-api")
+def sync_run_of_the_python_api_with_a_reward_function(writer):
+    writer.model()
+    (writer.folder / "train.py").write_text(PYTHON_API)
+    writer.launch("ada", ["train"], ["validation"]).wait()
+
+
+home("0.10-loop", exports=())(own_loop)
 
 
 def check_is_neutral(files, releases):
@@ -460,10 +619,12 @@ def write_home(name, releases):
     with empty_place(name) as folder, tempfile.TemporaryDirectory() as scratch, contextlib.ExitStack() as stack:
         writer = Writer(name, folder, releases, Path(scratch))
         stack.callback(lambda: [peer.process.kill() for peer in writer.peers.values()])
+        writer.check_program()
         write(writer)
         if name.endswith("finished"):
             writer.export("ada", "my-model")
-        shutil.rmtree(folder / "user", ignore_errors=True)
+        for outside_the_homes in ("user", *watched.HUB_CACHES):
+            shutil.rmtree(folder / outside_the_homes, ignore_errors=True)
         files = sorted(path for path in folder.rglob("*") if path.is_file() and not LEFT_OUT.search(str(path)))
         check_is_neutral(files, releases)
         peers = {peer: writer.describe(peer) for peer in writer.peers}
@@ -477,6 +638,8 @@ def write_home(name, releases):
 
 def main(releases, *names):
     os.environ |= {"SWARM_MDNS": "off", "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
+    # Outside an active environment, the commands in a peer's events would name the folder of this one.
+    os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
     transformers.logging.disable_progress_bar()
     with tempfile.TemporaryDirectory() as folder, serving(Path(folder)) as python, warm_starts(python):
         for name in names or [name for name in WRITERS if name not in NAMES]:
