@@ -82,9 +82,10 @@ def test_questions_are_held_out_examples_with_their_labels(run):
         assert question.labels == ("no", "yes") and question.answer in question.labels
         assert question.prompt.count("Say ") == 1 and question.prompt == question.prompt.rstrip()
     assert found == held_out_questions(run)
-    few = held_out_questions(run, most=5)
-    assert [len(few[name]) for name in few] == [5, 5] if len(found["p3"]) >= 5 else True
-    assert set(few["ni"]).issubset(found["ni"]) or {q.name for q in few["ni"]} <= {q.name for q in found["ni"]}
+    few = held_out_questions(run, most=3)
+    for name in ("p3", "ni"):
+        assert len(few[name]) == 3 < len(found[name])
+        assert {one.name for one in few[name]} < {one.name for one in found[name]}
 
 
 def test_chats_are_measured_by_their_answers_and_not_asked(tmp_path):
