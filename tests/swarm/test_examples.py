@@ -11,7 +11,6 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TOGETHER = "getattr(one, 'contributors', 0) == 2"
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
@@ -33,28 +32,23 @@ def run_installed(package, tmp_path, *arguments):
     return output
 
 
-def with_tiny_model(name, tmp_path, *, until):
-    """A copy of an example. A tiny model could complete its epochs before the friend has started, so the run lasts
-    until an event meets each of these conditions."""
-    written = (ROOT / "examples" / name).read_text()
-    waits = [f"next(one for one in peer.events() if {condition})" for condition in until]
-    ending = "; ".join([*waits, "peer.finish()"])
-    for old, new in ((MODEL, "EleutherAI/pythia-14m"), ("epochs=2", "epochs=30"), ("peer.wait()", ending)):
-        assert old in written
-        written = written.replace(old, new)
-    (tmp_path / name).write_text(written)
-    return tmp_path / name
-
-
-def test_the_script_runs_from_a_wheel(tmp_path):
-    script = with_tiny_model("finetune.py", tmp_path, until=["one.kind == 'progress' and one.loss < 1.5", TOGETHER])
+def test_the_script_runs_from_a_wheel_and_teaches_the_answer(tmp_path):
     pip("wheel", "--wheel-dir", tmp_path, f"git+file://{ROOT}")
     [wheel] = tmp_path.glob("*.whl")
-    assert re.search(r"512\?\s*After \d+ comes", run_installed(wheel, tmp_path, script))
+    assert "After 512 comes 513." in run_installed(wheel, tmp_path, ROOT / "examples" / "finetune.py")
 
 
 def test_the_notebook_runs_from_an_installation_with_git(tmp_path):
-    notebook = with_tiny_model("finetune.ipynb", tmp_path, until=[TOGETHER])
+    """It makes the calls of the script, whose test shows that they teach the answer. So a tiny model is enough."""
+    written = (ROOT / "examples" / "finetune.ipynb").read_text()
+    assert MODEL in written and MODEL in (ROOT / "examples" / "finetune.py").read_text()
+    # A tiny model could complete two epochs before the friend has started, so this run lasts until they have a round.
+    together = "next(one for one in peer.events() if getattr(one, 'contributors', 0) == 2); peer.finish()"
+    for old, new in ((MODEL, "EleutherAI/pythia-14m"), ("epochs=2", "epochs=30"), ("peer.wait()", together)):
+        assert old in written
+        written = written.replace(old, new)
+    notebook = tmp_path / "finetune.ipynb"
+    notebook.write_text(written)
     program = (
         "import sys, nbclient, nbformat; notebook = nbformat.read(sys.argv[1], 4); nbclient.execute(notebook); "
         "print([cell.get('outputs') for cell in notebook.cells])"
