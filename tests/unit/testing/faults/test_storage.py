@@ -19,13 +19,14 @@ def test_drawn_schedules_hold():
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "replacement", "problem"),
+    ("owner", "name", "replacement", "problem", "first_seed"),
     [
-        (state_source, "checksum", lambda values: 0, "damaged weights with a valid digest"),
-        (Averager, "lacks_intact_copy", lambda self: False, "commits nothing"),
-        (Autosave, "write", lambda *given, **more: None, "older than"),
+        (state_source, "checksum", lambda values: 0, "damaged weights with a valid digest", 12),
+        (Averager, "lacks_intact_copy", lambda self: False, "commits nothing", 1),
+        (Autosave, "write", lambda *given, **more: None, "older than", 0),
     ],
 )
-def test_a_schedule_finds_a_missing_safeguard(monkeypatch, owner, name, replacement, problem):
+def test_a_schedule_finds_a_missing_safeguard(monkeypatch, owner, name, replacement, problem, first_seed):
+    """The search begins with a seed that has shown the problem, since each schedule takes seconds."""
     monkeypatch.setattr(owner, name, replacement)
-    assert any(problem in play_storage(seed, Counter()) for seed in range(30))
+    assert any(problem in play_storage(seed, Counter()) for seed in range(first_seed, first_seed + 30))
