@@ -34,6 +34,7 @@ from tests.warm_python import serving, warm_starts
 
 OURS = ("p2pd", "watchdog.py")
 GONE_S = 10.0
+LONG_TIMEOUT_S = 1200
 TIMED_PRODUCT_S = 0.125
 
 # A commit has one outcome. `--hypothesis-profile search` draws new examples instead.
@@ -102,7 +103,18 @@ def worker_of(config):
 def pytest_collection_modifyitems(config, items):
     if worker_of(config):
         # All workers need the same order. If the tests that fork are adjacent, only one worker starts a fork server.
-        items.sort(key=lambda item: (not hasattr(item.module, "Forked"), item.path))
+        # The longest tests come first, or the other workers would have to wait for them at the end.
+        items.sort(key=lambda item: (not is_long(item), not hasattr(item.module, "Forked"), item.path))
+    mark_slow_repeats(items)
+    spare_first_cases(items)
+
+
+def is_long(item):
+    timeout = item.get_closest_marker("timeout")
+    return timeout is not None and timeout.args[0] >= LONG_TIMEOUT_S
+
+
+def mark_slow_repeats(items):
     has_quick_case = set()
     for item in items:
         if item.get_closest_marker("slow_repeats") and not item.get_closest_marker("slow"):
@@ -110,6 +122,17 @@ def pytest_collection_modifyitems(config, items):
             if function in has_quick_case:
                 item.add_marker("slow")
             has_quick_case.add(function)
+
+
+def spare_first_cases(items):
+    """With `nightly(after=N)`, the first N cases of a test stay in CI."""
+    cases = collections.Counter()
+    for item in items:
+        if (mark := item.get_closest_marker("nightly")) and "after" in mark.kwargs:
+            function = item.nodeid.partition("[")[0]
+            cases[function] += 1
+            if cases[function] <= mark.kwargs["after"]:
+                item.own_markers.remove(mark)
 
 
 def pytest_collectstart():

@@ -1,4 +1,4 @@
-"""Marks single cases of a test as slow."""
+"""Marks single cases of a test as slow or nightly."""
 
 import pytest
 
@@ -6,6 +6,11 @@ import pytest
 def slow(*values):
     """One set of parameters that the quick tests leave out."""
     return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def nightly(*values):
+    """One set of parameters that only `scripts/test --all` runs."""
+    return pytest.param(*values, marks=pytest.mark.nightly)
 
 
 def some(values, *, always):

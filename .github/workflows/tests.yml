@@ -7,29 +7,32 @@ on:
   pull_request:
   workflow_dispatch:
   schedule:
-    - cron: "17 4 * * 1"
+    - cron: "17 1 * * *" # all tests
+    - cron: "17 4 * * 1" # the newest versions of the libraries
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.ref }}-${{ github.event.schedule }}
   cancel-in-progress: true
 
 jobs:
   linux:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
       - name: Move to the newest allowed versions
-        if: github.event_name == 'schedule'
+        if: github.event.schedule == '17 4 * * 1'
         run: pip install uv && scripts/lock --upgrade
-      - run: scripts/test -m "not lab"
+      - run: scripts/setup dev
       - run: scripts/lock --check
+      - name: Test as root, which the lab needs
+        run: sudo --preserve-env env "PATH=$PATH" ${{ github.event.schedule && 'scripts/test --all' || '.ci/run' }}
 
   install:
     strategy:
