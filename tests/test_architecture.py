@@ -102,6 +102,7 @@ def test_every_part_of_the_package_has_its_layer():
     assert {part_of(path) for path in PACKAGE} - {""} == ROW.keys(), "change LAYERS, and docs/architecture.md with it"
 
 
+@pytest.mark.slow
 def test_imports_point_to_lower_layers_only():
     def allowed(part, target):
         return part == "" or ROW[part] >= ROW[target]
@@ -188,6 +189,7 @@ def test_the_package_imports_nothing_from_beside_it():
     assert wrong == []
 
 
+@pytest.mark.slow
 def test_heavy_libraries_stay_where_they_belong():
     wrong = [
         f"{name_of(path)} imports {module}"
@@ -220,6 +222,7 @@ def test_averaging_imports_no_transformers_even_indirectly():
     assert ROOT / "swarm/model/specs.py" in chains and wrong == set()
 
 
+@pytest.mark.slow
 def test_the_default_methods_load_without_torch():
     program = "import sys; from swarm.averaging.methods import fine_tune, long_run; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT).returncode == 0
@@ -238,7 +241,7 @@ print(optimizer.position, sorted({"transformers", "peft", "datasets"} & set(sys.
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_plain_loop_completes_a_run_without_importing_transformers(tmp_path):
     done = subprocess.run([sys.executable, "-c", PLAIN_LOOP, tmp_path], capture_output=True, text=True, cwd=ROOT)
     assert done.stdout == "8 []\n", done.stderr

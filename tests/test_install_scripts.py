@@ -155,7 +155,8 @@ def test_the_build_of_torch_suits_the_gpu(machine, nvidia, cards, build):
     assert machine.run("install", "--print-torch") == f"{build}\n"
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "card, published, installed, warning",
     [
@@ -180,7 +181,8 @@ def test_unsupported_systems_are_refused(machine, system, words):
     assert words in machine.run("install", code=1) and not machine.installed
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [("install", "--light"), ("setup", "light")])
 def test_apple_silicon_gets_the_default_build_and_bitsandbytes(machine, command):
     machine.program("uname", "echo Darwin")
@@ -190,7 +192,8 @@ def test_apple_silicon_gets_the_default_build_and_bitsandbytes(machine, command)
     assert machine.installed["torch"] == "2.16.0" and "bitsandbytes" in machine.installed
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["folder", "wheel", "git"])
 def test_install_uses_the_pins_of_its_source_and_joins(machine, kind):
     if kind == "git":
@@ -214,7 +217,7 @@ case "$*" in *compile*"$BUILD") echo "torch==2.16.0+$BUILD" ;; *compile*) exit 1
 """
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "source, url",
     [
@@ -243,6 +246,7 @@ def test_wrong_arguments_install_nothing(machine, arguments):
     assert arguments[-1] in machine.run("install", *arguments, code=1) and not machine.installed
 
 
+@pytest.mark.slow
 def test_a_missing_or_old_uv_is_replaced_by_a_download(machine):
     (machine.home / "bin" / "uv").rename(machine.home / "uv")
     machine.program("uv", "echo uv 0.9.30")
@@ -252,12 +256,14 @@ def test_a_missing_or_old_uv_is_replaced_by_a_download(machine):
     assert "datasets" in machine.installed
 
 
+@pytest.mark.slow
 def test_a_failed_installation_does_not_join(machine):
     shutil.rmtree(machine.home / "index" / "hivemind")
     output = machine.run("install", "join", "word", code=1)
     assert "installing failed" in output and "hivemind" in output and "swarm join" not in output
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("script", ["install", "setup"])
 def test_without_a_supported_python_the_advice_works(machine, script):
@@ -282,7 +288,8 @@ def test_an_environment_with_an_earlier_python_is_replaced_and_keeps_its_extras(
     assert "datasets" in machine.installed and (venv / "notes.txt").exists()
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ["install", "setup"])
 @pytest.mark.parametrize("can_be_built", [False, True])
 def test_miniupnpc_is_added_where_it_can_be_built(machine, script, can_be_built):
@@ -292,6 +299,7 @@ def test_miniupnpc_is_added_where_it_can_be_built(machine, script, can_be_built)
     assert "swarm_train" in machine.installed and ("miniupnpc" in machine.installed) == can_be_built
 
 
+@pytest.mark.slow
 def test_the_configuration_of_pip_is_used(machine):
     make_wheel(machine.home / "wheels", "torch", "2.16.0+cpu")
     machine.publish("extra", "pip", "3.0")
@@ -306,7 +314,8 @@ def test_the_configuration_of_pip_is_used(machine):
     assert machine.installed == expected
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("before, after", [("2.16.1+own", "2.16.1+own"), ("2.13.0+own", "2.16.0+rocm10.1")])
 def test_setup_chooses_the_build_again_only_if_the_installed_version_is_not_allowed(machine, before, after):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", machine.home / "venv"], check=True)
@@ -318,7 +327,8 @@ def test_setup_chooses_the_build_again_only_if_the_installed_version_is_not_allo
     assert machine.installed["torch"] == after and "bitsandbytes" in machine.installed
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("command, prefix", [("start", []), ("join", ["all"])])
 def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, command, prefix):
     first, second = (machine.run(command, *prefix, "--name", "ada") for _ in range(2))
@@ -326,7 +336,7 @@ def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, comm
     assert ("datasets" in machine.installed) == bool(prefix)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_setup_tries_the_gpu_build_again_until_its_index_has_it(machine):
     machine.add_cards([RADEON])
     assert "--torch default" in machine.run("install", "--torch", "rocm", code=1)
@@ -337,7 +347,7 @@ def test_setup_tries_the_gpu_build_again_until_its_index_has_it(machine):
     assert machine.installed["torch"] == "2.16.0+rocm10.1" and machine.run("setup", "light") == ""
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("place", [[], ["--venv", "venv"]])
 def test_installing_again_replaces_another_build_of_torch(machine, place):
     machine.publish("builds", "torch", "2.16.0+cpu")
@@ -346,7 +356,8 @@ def test_installing_again_replaces_another_build_of_torch(machine, place):
         assert machine.installed["torch"] == version
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ["install", "setup"])
 def test_llguidance_is_the_newest_wheel_up_to_its_pin(machine, script):
     make_wheel(machine.home / "index/hivemind", "hivemind", "1.0", metadata="Requires-Dist: llguidance\n")

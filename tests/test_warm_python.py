@@ -11,6 +11,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warm_python")]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("arguments", [["-m", "swarm"], ["-c", "import swarm.__main__"], ["swarm/__main__.py"]])
 def test_it_runs_the_package_of_the_folder(tmp_path, arguments):
     (tmp_path / "swarm").mkdir()
@@ -22,6 +23,7 @@ def test_it_runs_the_package_of_the_folder(tmp_path, arguments):
     assert said == "here ['two words'] red\n"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("program, code", [("1 / 0", 1), ("raise SystemExit(77)", 77)])
 def test_a_failure_is_passed_on(program, code):
     assert subprocess.run([sys.executable, "-c", program]).returncode == code

@@ -8,7 +8,7 @@ from swarm.data.text.chat_template import PLAIN
 from tests.unit.post_training.support import save_model, write_rows
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_case_has_a_baseline(tmp_path):
     model = save_model(tmp_path / "model", positions=256)
     (model / "chat_template.jinja").write_text(PLAIN)

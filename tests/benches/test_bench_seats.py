@@ -7,7 +7,7 @@ from benches.scale import seats
 from swarm.errors import ConfigError
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_small_version_has_one_history_and_loses_nothing() -> None:
     result = seats.measure(bench.make_parser().parse_args(["seats", "--quick"]))
     [row] = result["rows"]

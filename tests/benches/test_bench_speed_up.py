@@ -33,6 +33,7 @@ def test_an_answer_is_right_if_greedy_generation_gives_it():
     assert score_tokens(model, [(prompt, greedy)]).loss == pytest.approx(expected.item(), abs=1e-5)
 
 
+@pytest.mark.nightly
 def test_friends_end_sooner_and_all_their_work_counts(tmp_path, monkeypatch):
     monkeypatch.setattr(fine_tune, "SHORT_RUN_STEPS", 150)  # the run has 156
     adapted(tmp_path / "model")

@@ -20,6 +20,7 @@ def test_tokens_are_interpolated_but_never_extrapolated():
     assert tokens_alone(curve, 4.1) is None
 
 
+@pytest.mark.nightly
 def test_one_process_and_a_simulated_swarm_learn_from_random_weights(tmp_path):
     text = tmp_path / "text.txt"
     text.write_text("".join(f"Line {number} of a text that is easy to learn. " for number in range(2000)))
@@ -63,6 +64,7 @@ def test_each_second_of_a_peer_has_one_cause(monkeypatch):
     assert counted.seconds() == {"other": 6, "passes": 5, "waits": 4, "rounds": 3, "daemon": 0}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("method", ["fine-tune", "sync", "bold", "sparseloco"])
 def test_other_methods_learn_in_the_simulation(tmp_path, method):
     text = tmp_path / "text.txt"

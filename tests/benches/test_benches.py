@@ -108,6 +108,7 @@ def test_a_process_in_the_lab_has_a_group_of_its_own_in_our_session() -> None:
 # ---- programs ----
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("program", ["bench.py", "faults.py", "stories.py"])
 @pytest.mark.usefixtures("warm_python")
 def test_a_script_finds_the_simulators_without_a_pythonpath(program: str, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the counters are in /proc")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "options",
     [

@@ -4,7 +4,7 @@ import pytest
 from benches.scale import paced_rounds
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_real_peers_commit_while_their_steps_sleep(tmp_path, monkeypatch):
     monkeypatch.setattr(paced_rounds, "SHAPE", paced_rounds.SHAPE | {"n_embd": 64, "n_head": 1, "n_layer": 2})
     monkeypatch.setattr(paced_rounds, "FRAGMENTS", 2)

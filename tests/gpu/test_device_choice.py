@@ -80,6 +80,7 @@ def test_a_rising_clock_does_not_favor_the_last_type(meter, monkeypatch):
     assert fast_half_dtype(GPU) is None
 
 
+@pytest.mark.nightly
 def test_negated_gradients_of_queries_and_keys_are_found(monkeypatch):
     monkeypatch.setattr("swarm.train.holding.plan.memory_modes.fuse_grouped_attention", lambda: None)
     scale_attention_gradients(monkeypatch, (-1, -1, 1), lambda query: query.is_cuda)
@@ -118,7 +119,7 @@ def test_a_full_card_is_not_a_broken_one(meter, monkeypatch, tmp_path, part):
     assert not faults_of(GPU) and "Close other programs" in said[0].text
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_repeated_check_runs_beside_a_model_that_leaves_little_memory(meter, monkeypatch, tmp_path):
     monkeypatch.setattr(device_check, "CHECK_CASES", device_check.CHECK_CASES[:1])
     with meter.limited(250_000_000):
@@ -147,6 +148,7 @@ def test_a_kernel_that_reads_past_its_operands_in_long_sums_is_found(monkeypatch
     assert "gradient differs" in check_device(GPU, weights="fp32").problem
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("capability, half", [(7, torch.float16), (6, None)])
 def test_a_gpu_is_checked_at_the_first_start_only(tmp_path, meter, capability, half):
@@ -170,7 +172,7 @@ def test_a_gpu_that_is_wrong_in_16_bits_trains_in_fp32(tmp_path, monkeypatch):
     assert fast_half_dtype(GPU) is None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_gpu_that_is_always_wrong_gives_way_to_the_cpu_unless_it_was_asked_for(tmp_path, monkeypatch):
     break_operator(monkeypatch, "silu_backward", [torch.bfloat16, torch.float32])
     said = []
@@ -193,7 +195,7 @@ def test_the_doctor_checks_and_times_the_gpu(tmp_path, monkeypatch, capsys):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("queries, words", [(1, "logits in generation"), (600, "gradient differs")])
 def test_attention_that_is_wrong_only_in_generation_or_in_long_texts_is_found(monkeypatch, queries, words):
     compute = kernels._compute
@@ -208,14 +210,14 @@ def test_attention_that_is_wrong_only_in_generation_or_in_long_texts_is_found(mo
     assert words in check_device(GPU).problem
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_streamed_layer_that_arrives_late_is_found(monkeypatch):
     load = streaming._Streamer._load
     monkeypatch.setattr(streaming._Streamer, "_load", lambda self, block: load(self, 0 if block == 2 else block))
     assert "gradient differs" in check_device(GPU).problem
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("module, operator", [(devices, "mm"), (device_check, "silu_backward")])
 def test_an_amd_card_that_crashes_gives_way_to_the_cpu(tmp_path, monkeypatch, module, operator):
     rehearse, said = devices.rehearse_on_rocm, []

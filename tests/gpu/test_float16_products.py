@@ -58,6 +58,7 @@ def record_products(model):
     return dtypes
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("mode", [LORA, SPLIT, TURNS])
 def test_float16_products_come_before_all_of_fp32(mode):
     peer = Peer(mode, offset)
@@ -69,6 +70,7 @@ def test_float16_products_come_before_all_of_fp32(mode):
     assert len(peer.events) == 1
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("share, remedy", [(1.0, "attention (layer 2) in fp32"), (0.0, "products in float16")])
 def test_float16_products_replace_many_modules_in_fp32(monkeypatch, share, remedy):
     @torch.no_grad()
@@ -80,12 +82,14 @@ def test_float16_products_replace_many_modules_in_fp32(monkeypatch, share, remed
     assert remedy in Peer(AUTOCAST, moderate_scores).events[0].text
 
 
+@pytest.mark.nightly
 def test_a_model_that_overflows_in_the_check_computes_in_fp32():
     peer = Peer(LORA, both)
     assert peer.events[0].text.startswith("computing all layers in fp32")
     assert_right(peer, exact_outcome(LORA, both))
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("mode", [LORA, SPLIT, TURNS])
 def test_a_step_that_overflows_is_repeated_in_fp32(mode):
     peer, warnings = Peer(mode, offset), []
@@ -99,6 +103,7 @@ def test_a_step_that_overflows_is_repeated_in_fp32(mode):
     assert set(products) == {torch.float32} and len(warnings) == 1 and "overflows in float16" in warnings[0]
 
 
+@pytest.mark.nightly
 def test_a_later_verdict_does_not_undo_the_fallback_to_fp32():
     peer = Peer(LORA, offset)
     overflow(peer.model)
@@ -108,6 +113,7 @@ def test_a_later_verdict_does_not_undo_the_fallback_to_fp32():
     assert not precision.is_enabled
 
 
+@pytest.mark.nightly
 def test_a_repeated_check_leaves_wrong_float16_even_if_bfloat16_has_become_right():
     peer = Peer(LORA, offset)
     peer.model.base_model.layers[0].mlp.dense_4h_to_h.bias.data -= 8
@@ -116,6 +122,7 @@ def test_a_repeated_check_leaves_wrong_float16_even_if_bfloat16_has_become_right
     assert peer.events[1].text.startswith("computing all layers in fp32")
 
 
+@pytest.mark.nightly
 def test_a_repeated_check_leaves_float16_if_it_no_longer_suffices():
     peer = Peer(LORA, offset)
     large_hidden_states(peer.model)
@@ -124,6 +131,7 @@ def test_a_repeated_check_leaves_float16_if_it_no_longer_suffices():
     assert_right(peer, exact_outcome(LORA, lambda model: (offset(model), large_hidden_states(model))))
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("request_kind", ["loss", "logits"])
 def test_a_stage_repeats_a_score_that_overflows(request_kind):
     def score(peer):
@@ -150,6 +158,7 @@ def test_a_model_that_is_measured_repeats_what_overflows_and_generates_in_fp32()
     assert products == [torch.float16, torch.float32, torch.float16, torch.float32]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("has_room, passes", [(True, 1), (False, 2)])
 def test_layers_are_recomputed_only_without_room(has_room, passes):
     peer = Peer(LORA, offset, has_room_for_float16=has_room)

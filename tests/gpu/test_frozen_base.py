@@ -114,6 +114,7 @@ def test_a_checkpoint_answers_from_its_compact_base(places):
     torch.testing.assert_close(logits["cuda"], logits["cpu"], rtol=0, atol=0.01)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("place", ["home", "full", "export"])
 def test_a_model_that_does_not_fit_runs_on_the_cpu_or_says_why_not(meter, places, place, monkeypatch, capsys):
     # The self-check needs more memory than this model, and would report the card as full.
@@ -169,6 +170,7 @@ def answer(place, device, say=print):
         return logits, opened.model.loss(Batch(torch.tensor([[84, 104, 101]])))[0]
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("place", "half"), [("home", torch.bfloat16), ("export", torch.float16), ("home", None)])
 def test_layers_that_do_not_fit_are_streamed_with_the_same_result(meter, deep, place, half):
     set_fast_half_dtype(GPU, half)
@@ -183,6 +185,7 @@ def test_layers_that_do_not_fit_are_streamed_with_the_same_result(meter, deep, p
         assert torch.equal(whole, whole.to(half).float()), "computed in the measured precision"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("place", ["home", "export"])
 @pytest.mark.parametrize("failing, remedy", [("fp32", "using the CPU"), ("auto", "using fp32")])
 def test_inference_follows_the_device_check(deep, monkeypatch, place, failing, remedy):

@@ -28,6 +28,7 @@ def run_with(base, layers=2):
     return replace(run, model=replace(run.model, lora=base and LoraConfig(rank=4, base=base)))
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("base", ["bf16", "nf4", None])
 def test_a_block_launches_the_kernels_that_the_forecast_counts(meter, base):
     counted = []
@@ -48,7 +49,7 @@ def chats(rows, length):
     return Batch(BATCH.tokens.view(rows, length), (row,) * rows)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "family",
     [

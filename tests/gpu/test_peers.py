@@ -9,6 +9,7 @@ from tests.swarm.support import Swarm
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("capability, lora", [(8, True), (7, False)])
 def test_a_peer_trains_validates_and_resumes(folder, meter, capability, lora):
     meter.capability = capability
@@ -19,6 +20,7 @@ def test_two_stages_train(folder, meter):
     train_in_stages(folder, "cuda", "cuda")
 
 
+@pytest.mark.nightly
 def test_a_peer_pauses_and_resumes_and_its_model_answers_and_is_exported(folder, meter):
     with Swarm(folder, forked=False) as swarm:
         peer = swarm.start_peer("--new-swarm", "--run", run_file(folder, lora=True), "--device", "cuda")

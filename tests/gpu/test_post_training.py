@@ -27,6 +27,7 @@ def test_dpo_has_the_loss_and_gradients_of_the_cpu():
     torch.testing.assert_close(*results, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("autocast, needs_float16", [(False, False), (True, False), (True, True)])
 def test_grpo_samples_and_steps(tmp_path, autocast, needs_float16):
     (tmp_path / "mine.py").write_text("def score(completion_ids): return [ids[0] for ids in completion_ids]")

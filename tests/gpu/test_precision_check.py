@@ -129,6 +129,7 @@ def test_a_model_that_is_right_in_bfloat16_keeps_its_mode():
     assert peer.check.is_model_right and all(one.grad is None for one in peer.model.parameters())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "mode, change, parts",
@@ -145,7 +146,7 @@ def test_only_the_parts_that_differ_compute_in_fp32(mode, change, parts):
     assert_right(peer, exact_outcome(mode, change))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("mode", [TURNS, SPLIT, LORA])
 def test_hidden_states_that_need_fp32_get_it(mode):
     peer = Peer(mode, large_hidden_states)
@@ -153,6 +154,7 @@ def test_hidden_states_that_need_fp32_get_it(mode):
     assert_right(peer, exact_outcome(mode, large_hidden_states))
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "operator, factor",
@@ -182,7 +184,7 @@ def fail_comparisons(monkeypatch, error):
     monkeypatch.setattr(precision_check, "SpanComparison", fail)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "mode, error",
     [(SPLIT, torch.OutOfMemoryError()), (TURNS, RuntimeError("no kernel")), (LORA, TypeError("no such type"))],
@@ -210,7 +212,7 @@ def test_a_model_that_no_remedy_makes_right_is_refused(monkeypatch):
         Peer(AUTOCAST)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("mode", [AUTOCAST, TURNS])
 def test_scores_that_grow_during_training_are_found_by_a_repeated_check(mode):
     peer = Peer(mode)
@@ -265,7 +267,7 @@ def test_fp32_is_never_tf32(begin):
     assert not torch.backends.cuda.matmul.allow_tf32 and not torch.backends.cudnn.allow_tf32
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("mode", [AUTOCAST, SPLIT, TURNS, LORA])
 def test_the_plan_has_room_for_the_check(meter, mode):
     """A wide model with short rows, whose step needs less than a layer in fp32."""
@@ -326,7 +328,7 @@ def test_a_verdict_is_stored_for_the_next_start_and_the_doctor(tmp_path, monkeyp
     assert f"layers 1-2, on Stand-in GPU: {first.events[0].text}" in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_peer_on_a_bfloat16_base_scores_as_in_fp32(tmp_path, monkeypatch):
     monkeypatch.setattr(device_check, "CHECK_CASES", ())
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**NEOX))
@@ -346,7 +348,7 @@ def test_a_peer_on_a_bfloat16_base_scores_as_in_fp32(tmp_path, monkeypatch):
     assert line.startswith("computing lm_head in fp32")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_stage_of_a_pipeline_avoids_a_fault_in_its_layers(tmp_path, monkeypatch):
     monkeypatch.setattr(precision_check, "FP32_SHARE", 1.0)  # the MLP is most of a stage
     verdicts = []
@@ -357,7 +359,7 @@ def test_each_stage_of_a_pipeline_avoids_a_fault_in_its_layers(tmp_path, monkeyp
     assert [one.fp32_parts for one in verdicts] == [{"model.layers.0.mlp": 0}, {"model.layers.1.mlp": 1}]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_peer_repeats_the_check_and_stops_if_no_remedy_is_left(tmp_path, monkeypatch):
     monkeypatch.setattr(device_check, "CHECK_CASES", ())
     monkeypatch.setattr(precision_check, "REPEAT_S", 0.0)
@@ -379,7 +381,7 @@ def test_a_sound_device_uses_all_features():
     assert not faults_of(GPU)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_copy_that_arrives_late_is_found_and_avoided(monkeypatch, tmp_path):
     compute = kernels._compute
 

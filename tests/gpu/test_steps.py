@@ -39,6 +39,7 @@ def test_each_generation_of_cards_gets_its_fastest_precision(meter, capability, 
     assert error(gradient, exact_gradient(run)) < bound
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "capability, options, segments",
     [
@@ -67,6 +68,7 @@ def test_grouped_attention_is_fused_on_each_generation_of_cards(meter, capabilit
     assert used.launches[kernels.ATTENTION] == LLAMA["num_hidden_layers"]
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("family", sorted(COMMON_FAMILIES))
 def test_each_family_gives_the_gradient_of_the_cpu(meter, family):
@@ -168,7 +170,7 @@ def test_evicted_microbatches_take_no_memory_on_the_gpu(meter):
     assert peak_bytes(3) == peak_bytes(12)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_running_out_of_memory_leads_to_the_next_mode_with_the_same_gradient(meter):
     said, batch = [], Batch(BATCH.tokens.repeat(1, 4))
     held, inner, mode = prepared(tiny_run(lora=True, config={**LLAMA, "num_hidden_layers": 8}), "cuda", said.append)

@@ -33,6 +33,7 @@ def prepared(streamed_layers, *, config=LLAMA, base="nf4", tokens=()):
     return held, TrainingStep(held.stage, held.fragments, run, autocast=mode.autocast)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "config, base, blocks", [(LLAMA, "bf16", 3), pytest.param(MIXTRAL, "nf4", 4, marks=pytest.mark.slow)]
 )
@@ -51,6 +52,7 @@ def test_training_and_inference_give_the_same_bits(config, base, blocks):
     torch.testing.assert_close(*found, rtol=0, atol=0)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("is_tied", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_the_head_is_streamed_last_unless_it_is_the_embedding(monkeypatch, is_tied):
     monkeypatch.setattr(tables, "COMPACT_TABLE_VALUES", 0)
@@ -132,7 +134,7 @@ def test_the_slots_are_freed_with_the_tensors(meter):
     assert alive() is None and meter.allocated_bytes == before
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_peer_trains_validates_is_scored_and_resumes(tmp_path, monkeypatch):
     def only_streaming(selector):
         yield next(one for one in selector._all() if one.memory_mode.recompute).with_mode(streamed_layers=2), 0

@@ -22,6 +22,7 @@ GPU = torch.device("cuda")
 WIDE = LLAMA | {"hidden_size": 128, "intermediate_size": 256}
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "way, case, capability, mode, tolerance",
     [
@@ -69,7 +70,7 @@ def test_copies_run_beside_the_step_and_write_only_under_the_lock(monkeypatch):
     assert threading.current_thread() not in threads and max(sizes) == 2**14
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_gradient_of_a_large_table_is_summed_without_a_copy_in_fp32(meter, monkeypatch):
     run = run_of(WIDE | {"vocab_size": 8192})
     table_values = 8192 * 128
@@ -104,7 +105,7 @@ def test_the_peak_on_the_gpu_does_not_grow_with_the_layers(meter):
     assert abs(peaks[1] - peaks[0]) < 1.1 * sum(one.nbytes for one in holder.step.fragments[1].state())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_inputs_move_to_main_memory_if_the_gpu_gets_fuller(meter):
     run = replace(run_of(LLAMA | {"num_hidden_layers": 8}), fragments=8)
     batch = Batch(torch.randint(64, (4, 256), generator=torch.Generator().manual_seed(0)))
@@ -132,7 +133,7 @@ def test_stages_stream_their_base(meter):
         assert {tensor.device.type for name, tensor in frozen if is_frozen_matrix_name(name)} == {"cpu"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_overflow_in_the_middle_of_a_step_counts_each_fragment_once(meter, monkeypatch):
     meter.capability = 7
     monkeypatch.setattr(loss_scale, "MAX_SCALE", 2.0**24)

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.lab
 HTML = "<img src=x onerror=document.write(1)>"
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("count", [1, 8, 200])
 def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
     names = {f"12D3KooW{number}": HTML for number in range(count)}
@@ -45,6 +46,7 @@ def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
         assert tab.locator("img").count() == 0 and tab.evaluate("document.documentElement.scrollWidth") == 360
 
 
+@pytest.mark.nightly
 def test_page_can_be_used_by_keyboard_alone(browser):
     commands = []
 
@@ -70,6 +72,7 @@ def test_page_can_be_used_by_keyboard_alone(browser):
     assert commands == ["pause", "resume", "finish"]
 
 
+@pytest.mark.nightly
 def test_the_held_out_curve_and_the_share_that_counted_are_shown(browser):
     with contextlib.closing(make_page()) as page, browser.new_page() as tab:
         for tokens, loss in ((0, 3.0), (20_000, 1.5), (40_000, 2.0)):
@@ -83,6 +86,7 @@ def test_the_held_out_curve_and_the_share_that_counted_are_shown(browser):
         expect(tab.locator("#counted")).to_have_text("40 %")
 
 
+@pytest.mark.nightly
 def test_pages_without_their_links_show_numbers(browser, tmp_path):
     with contextlib.closing(make_page(statuses={"me": peer("amber")})) as page, browser.new_page() as tab:
         page.dashboard(Progress(1, 25, 3.0, 0.0, 1, total_tokens=100))
@@ -108,6 +112,7 @@ def bottom(tab, place):
     return box["y"] + box["height"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("count", [2, 40])
 def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path, monkeypatch, count):
     monkeypatch.setattr("swarm.host.libraries.installation._origin", lambda: "")  # the invitation has an attachment
@@ -182,6 +187,7 @@ def test_another_site_neither_reads_nor_steers_even_with_the_link(browser):
     assert not commands
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("width", [1280, 390])
 def test_a_served_model_shows_its_answers_and_is_compared(browser, tmp_path, width):
     with served_result(tmp_path, api_key="k") as url, browser.new_page(viewport={"width": width, "height": 800}) as tab:
@@ -205,6 +211,7 @@ def test_public_page_fits_a_phone_and_shows_names_as_text(browser, tmp_path):
         assert tab.evaluate("document.documentElement.scrollWidth") == 360
 
 
+@pytest.mark.nightly
 def test_a_sentence_ends_on_the_side_that_its_script_demands(browser, tmp_path):
     ends_on_the_left = """(box, text) => {
         box.textContent = text

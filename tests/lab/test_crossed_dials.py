@@ -14,6 +14,7 @@ pytestmark = support.needs_a_lab
 PROGRAM = [sys.executable, str(Path(__file__).with_name("crossing_peer.py"))]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("times", [1, 2])
 def test_peers_that_dial_each_other_at_the_same_moment_meet(folder, times):
     with support.Lab(support.NAME, support.load("thin-10")) as lab:

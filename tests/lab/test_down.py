@@ -77,6 +77,7 @@ def test_down_restores_the_machine():
             machine.ALLOWED.write_text(found)
 
 
+@pytest.mark.nightly
 def test_down_without_a_forwarder_and_twice():
     lab = Lab(NAME, TOPOLOGY)
     lab.up()
@@ -103,6 +104,7 @@ def test_up_that_fails_takes_back_what_it_did():
     assert not left_behind()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("after_s", [0.0, 0.1, 0.4])
 def test_up_that_was_killed_half_way_is_taken_down(after_s):
     up = subprocess.Popen([sys.executable, str(WANLAB), "--lab", NAME, "up", "nat"], stdout=subprocess.DEVNULL)
@@ -142,6 +144,7 @@ def test_foreign_namespace_is_not_touched():
         namespaces.run("ip", "netns", "del", f"{NAME}.b")
 
 
+@pytest.mark.nightly
 def test_from_several_shells():
     assert "is not up" in wanlab("exec", "a", "--", "true").stderr
     up = wanlab("up", "home-100")
@@ -168,12 +171,14 @@ def test_from_several_shells():
     assert second.returncode == 1 and f"lab '{NAME}' is not up" in second.stderr
 
 
+@pytest.mark.nightly
 def test_sixty_four_hosts_fit():
     with Lab(NAME, parse({"hosts": {f"h{n}": None for n in range(64)}})) as lab:
         assert pings(lab, "h0", lab.ip("h63"))
         assert len(lab.stats()) == 65
 
 
+@pytest.mark.nightly
 def test_the_eight_countries_come_up():
     with Lab(NAME, load("gpt-jt")) as lab:
         assert pings(lab, "sydney", "frankfurt")[-1] == pytest.approx(0.265, rel=0.05)

@@ -70,6 +70,7 @@ def usage(processes):
     return sum(sum(one.cpu_times()[:2]) for one in processes), sum(one.memory_info().rss for one in processes)
 
 
+@pytest.mark.nightly
 def test_two_friends_follow_their_owner_from_run_to_run(folder, capsys):
     with Lab(lab_support.NAME, parse(TOPOLOGY)) as lab, Friends(lab, folder) as friends:
 

@@ -21,6 +21,7 @@ def homes(folder):
         yield made
 
 
+@pytest.mark.nightly
 def test_a_home_with_docker_and_a_vpn(homes):
     homes.connect(IPV4)
     homes.hide_home()
@@ -35,6 +36,7 @@ def test_a_home_with_docker_and_a_vpn(homes):
     homes.together()
 
 
+@pytest.mark.nightly
 def test_a_home_with_ipv6_only(homes):
     homes.connect(IPV6)
     homes.join("friend", homes.begin("home"))
@@ -62,6 +64,7 @@ def test_a_laptop_behind_carrier_nat_has_no_network_at_first_and_sleeps_later(ho
     homes.together()
 
 
+@pytest.mark.nightly
 def test_the_provider_changes_the_address(homes):
     homes.connect(IPV4)
     homes.hide_home()
@@ -72,6 +75,7 @@ def test_the_provider_changes_the_address(homes):
     homes.together()
 
 
+@pytest.mark.nightly
 def test_a_new_address_of_the_machine_gives_a_new_line(homes):
     homes.connect(IPV6)
     first = homes.begin("home")

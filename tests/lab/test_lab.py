@@ -36,6 +36,7 @@ def lab():
         yield lab
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("sender", "receiver", "bits_per_s"), [("a", "b", 40e6), ("b", "a", 20e6), ("a", "c", 10e6), ("b", "c", 5e6)]
 )
@@ -49,6 +50,7 @@ def test_tcp_rate_matches_the_narrowest_link(lab, sender, receiver, bits_per_s):
     assert all(counters.get("overrun", 0) == 0 for counters in lab.stats().values())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("one", "other", "rtt_ms"), [("a", "b", 20), ("a", "c", 80), ("n", "b", 20)])
 def test_round_trip_time_matches_the_topology(lab, one, other, rtt_ms):
     same(f"{one}-{other} RTT ms", rtt_ms, lambda: 1e3 * statistics.median(pings(lab, one, lab.public_ip(other), 20)))
@@ -64,6 +66,7 @@ def datagrams_lost(lab: Lab) -> float:
     return 1 - arrived / DATAGRAMS
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("loss", [LOSSY, 0.3])
 def test_packet_loss_matches_the_setting(lab, loss):
     lab.set_path("a", "b", loss=loss)
@@ -74,6 +77,7 @@ def test_packet_loss_matches_the_setting(lab, loss):
     assert len(pings(lab, "a", lab.ip("b"), 5)) == 5
 
 
+@pytest.mark.nightly
 def test_jitter_is_spread_over_what_was_asked(lab):
     lab.set_path("a", "b", latency_s=0.01, jitter_s=0.02)
     try:
@@ -92,6 +96,7 @@ def test_a_cut_host_is_silent_until_it_is_healed(lab):
     assert len(pings(lab, "a", lab.ip("b"))) == 3
 
 
+@pytest.mark.nightly
 def test_a_cut_pair_still_reaches_everybody_else(lab):
     lab.cut("a", "b")
     assert not pings(lab, "a", lab.ip("b")) and not pings(lab, "b", lab.ip("a"))
@@ -100,6 +105,7 @@ def test_a_cut_pair_still_reaches_everybody_else(lab):
     assert len(pings(lab, "a", lab.ip("b"))) == 3
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("verb", "heard"), [("crash", "closed"), ("kill", "silence")])
 def test_a_crash_is_heard_and_a_power_failure_is_not(lab, verb, heard):
     call = program(lab, "a", support.CALL, lab.ip("b"), 5001)
@@ -142,6 +148,7 @@ def incoming_rate(lab: Lab, host: str, seconds: float = 2.0) -> float:
     return 8 / (time.monotonic() - began) * (lab.stats()[host]["down_bytes"] - before)
 
 
+@pytest.mark.nightly
 def test_a_link_changes_while_it_runs(lab):
     command = lab.command("b", ["iperf3", "-c", lab.ip("a"), "-R", "-t", "30"])
     with support.iperf_server(lab, "a"), running(command, ready=False):
@@ -168,6 +175,7 @@ def test_bytes_are_counted(lab):
     assert {"cpu_s", "late_mean_us", "late_max_us"} <= after["forwarder"].keys()
 
 
+@pytest.mark.nightly
 def test_two_labs_do_not_see_each_other(lab):
     with Lab(f"{support.NAME}x", topology()) as other:
         assert other.ip("b") == lab.ip("b")

@@ -85,6 +85,7 @@ def context(browser):
     assert not errors
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("last", "text"),
     [(Activity("stopped"), "stopped at 37 %"), (Activity("failed", "no disk"), "failed at 37 %: no disk")],
@@ -104,6 +105,7 @@ def test_a_peer_that_ends_early_says_where_and_how_to_resume(context, last, text
     assert tab.evaluate("navigator.clipboard.readText()") == COMMANDS["resume"] and "ada" not in public.content()
 
 
+@pytest.mark.nightly
 def test_more_tabs_than_connections_all_get_the_result_and_keep_it_when_the_link_changes(context):
     page = page_after(*TRAINING, port=own_ports())
     tabs = [open_tab(context, page.url) for _ in range(MAX_WAITING + 3)]
@@ -117,6 +119,7 @@ def test_more_tabs_than_connections_all_get_the_result_and_keep_it_when_the_link
     expect(tab.locator("#steps code").first).to_be_visible()
 
 
+@pytest.mark.nightly
 def test_a_second_run_looks_as_in_a_new_tab(context):
     with contextlib.closing(page_after(*TRAINING)) as page:
         tab = open_tab(context, page.url)
@@ -133,12 +136,14 @@ def test_a_second_run_looks_as_in_a_new_tab(context):
         assert tab.title() == "starting - swarm"
 
 
+@pytest.mark.nightly
 def test_a_worse_model_is_not_recommended(context):
     with contextlib.closing(page_after(Complete(["It is complete."], {"anyway": "swarm export --newest"}))) as page:
         heading = open_tab(context, page.url).locator("#ending h2")
         expect(heading).to_have_text("The original model is better")
 
 
+@pytest.mark.nightly
 def test_a_double_tap_makes_one_invitation(context):
     names, may_answer = [], threading.Event()
 
@@ -157,6 +162,7 @@ def test_a_double_tap_makes_one_invitation(context):
     assert names == [""]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("width", [320, 360])
 def test_nothing_is_cut_off_on_a_phone(context, tmp_path, width):
     cut_off = """() => [...document.querySelectorAll("html, main > section, #answers :not(svg *)")]
@@ -191,6 +197,7 @@ def start(swarm, number, *arguments):
     return started, ask_peer(started.home, "status")["lines"][-1].split()[1]
 
 
+@pytest.mark.nightly
 def test_two_real_peers_stop_pause_restart_and_crash(context, tmp_path):
     command = ["--new-swarm", "--run", str(write_run(tmp_path, averaging=QUICK)), "--name", "ada", "--no-validation"]
     with Swarm(tmp_path) as swarm:
@@ -241,6 +248,7 @@ def test_two_real_peers_stop_pause_restart_and_crash(context, tmp_path):
         assert "online" not in hers.inner_text("#contributors") and "complete" not in hers.evaluate("states")
 
 
+@pytest.mark.nightly
 def test_a_frozen_tab_gets_the_result_of_a_real_run_and_drops_it_for_the_next(context, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 

@@ -72,6 +72,7 @@ def people(folder, capsys):
         yield households
 
 
+@pytest.mark.nightly
 def test_a_run_outlasts_a_move_of_its_owner_and_a_restart_of_the_relay(people):
     with running_relay(people.lab, "relay") as url:
         owner = people.start_run("owner", "tiny", "--relay", url)
@@ -118,6 +119,7 @@ def test_the_relay_needs_consent_and_admits_only_members(people, folder):
     assert "this machine cannot reach the relay" in fails_to_join(address, "--relay", url)
 
 
+@pytest.mark.nightly
 def test_the_printed_line_of_an_open_run_admits_through_the_relay_only_with_its_key(people, folder):
     with running_relay(people.lab, "relay") as url:
         owner = people.start("owner", "--new-swarm", "--run", str(write_run(folder, share_text=True)), "--relay", url)
@@ -130,6 +132,7 @@ def test_the_printed_line_of_an_open_run_admits_through_the_relay_only_with_its_
         assert code == NotAdmitted.exit_code and not list(folder.glob("stranger/runs/*/*")), errors
 
 
+@pytest.mark.nightly
 def test_training_scripts_meet_through_the_relay(people, folder):
     def script(host, **options):
         options = json.dumps({"home": str(folder / host), **options})
@@ -152,6 +155,7 @@ def test_training_scripts_meet_through_the_relay(people, folder):
         owner.communicate()
 
 
+@pytest.mark.nightly
 def test_peers_at_different_relays_connect_and_then_leave_them_for_a_direct_path(folder):
     topology = homes("a", "b", "far", up="100mbit", down="100mbit", nat=None)
     with Lab(lab_support.NAME, topology) as lab, running_relay(lab, "relay") as near, running_relay(lab, "far") as far:

@@ -59,6 +59,7 @@ def homes_behind(nat, *homes):
     )
 
 
+@pytest.mark.nightly
 def test_a_run_behind_routers_that_change_ports_completes(folder):
     with homes_behind("symmetric", "starter", "whole", "half") as lab, HomesWithRendezvous(lab, folder) as swarm:
         starter = swarm.start_run()
@@ -83,6 +84,7 @@ def test_a_run_behind_routers_that_change_ports_completes(folder):
         assert not (swarm.peers[0].home / "runs").exists()
 
 
+@pytest.mark.nightly
 def test_routers_that_keep_ports_get_a_direct_link(folder):
     with homes_behind("cone", "starter", "friend") as lab, HomesWithRendezvous(lab, folder) as swarm:
         swarm.start_peer(*swarm.line_of(swarm.start_run()), *ALL_FILES)

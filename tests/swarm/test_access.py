@@ -68,6 +68,7 @@ def swarm(nets, *names, **more):
     return first, *rest
 
 
+@pytest.mark.slow
 def test_people_of_the_run_meet_and_others_are_told_why_not(nets):
     owner, friend = swarm(nets, "owner", "friend")
     owner.run(join.publish_run(owner.dht, INVITED_RUN, [], owner.peer_id))
@@ -80,6 +81,7 @@ def test_people_of_the_run_meet_and_others_are_told_why_not(nets):
     assert time.monotonic() - began < PATIENCE_S, "it does not try until its deadline"
 
 
+@pytest.mark.slow
 def test_dialling_peer_checks_the_other_sides_ticket(nets):
     stranger, friend = nets.start("stranger"), enter(nets, "friend")
     with pytest.raises(PeerRefused, match="only for people who were invited"):
@@ -110,6 +112,7 @@ def test_the_dht_answers_and_stores_for_people_of_the_run_only(nets):
     )
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "run", [INVITED_RUN, dataclasses.replace(RUN, access=AccessConfig(owner=OWNER.peer_id))], ids=["invite", "open"]
 )

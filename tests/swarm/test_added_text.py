@@ -37,7 +37,7 @@ def write_new_text(folder):
     return str(folder / "more.txt")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_added_text_reaches_a_friend_one_that_was_away_and_a_newcomer(tmp_path, readers_of_new_text):
     def reads_it(peer):
         peer_id = peer.participant.keypair.peer_id

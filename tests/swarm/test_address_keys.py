@@ -34,11 +34,13 @@ def start(nets, folder, name, *known, run=RUN, contributors=(), through_peer=Non
     return network
 
 
+@pytest.mark.slow
 def test_peer_that_is_dialled_must_have_the_key_too(nets, folder):
     with pytest.raises(NotAdmitted, match="has no key"):
         start(nets, folder, "ada", KEY, through_peer=nets.start("neighbor"))
 
 
+@pytest.mark.slow
 def test_call_to_the_dht_cannot_be_repeated_by_another_peer(nets, folder, monkeypatch):
     ada = start(nets, folder, "ada", KEY)
     bo, eve = start(nets, folder, "bo", KEY, through_peer=ada), nets.start("eve")
@@ -54,6 +56,7 @@ def test_call_to_the_dht_cannot_be_repeated_by_another_peer(nets, folder, monkey
         ping(eve)
 
 
+@pytest.mark.slow
 def test_keys_that_contributors_made_alone_all_become_valid(nets, folder):
     ada, bo = start(nets, folder, "ada", contributors=["bo"]), start(nets, folder, "bo", contributors=["ada"])
     printed = [one.membership.keys.printed for one in (ada, bo)]
@@ -64,6 +67,7 @@ def test_keys_that_contributors_made_alone_all_become_valid(nets, folder):
     assert "reached" in call(newcomer, bo, "probe", {"port": int(newcomer.maddrs[0].split("/")[4])})[0]
 
 
+@pytest.mark.slow
 def test_contributors_in_different_runs_keep_their_keys_apart(nets, folder):
     ada = start(nets, folder, "ada", KEY, contributors=["bo"])
     bo = start(nets, folder, "bo", run=OTHER_RUN, contributors=["ada"], through_peer=ada)
@@ -129,7 +133,7 @@ def test_key_admits_is_remembered_and_opens_no_later_run(join, tmp_path):
     assert key not in owner.participant.network.membership.keys.known
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_contributors_of_a_run_without_a_key_meet_while_its_owner_is_away(join, tmp_path):
     owner = join("owner", new_swarm=True, run=str(write_run(tmp_path)))
     run, friends = owner.participant.run, [join(name, initial_peers=printed(owner)) for name in ("ada", "bo")]
@@ -155,7 +159,7 @@ def test_contributors_of_a_run_without_a_key_meet_while_its_owner_is_away(join, 
     until(lambda: len(newcomer.participant.network.directory.alive()) == 2, "both contributors")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_peer_that_has_lost_its_key_before_it_contributed_is_told_to_ask_for_the_line(join, tmp_path):
     owner = join("owner", new_swarm=True, run=str(write_run(tmp_path)))
     friend = join("friend", initial_peers=printed(owner))
@@ -168,7 +172,7 @@ def test_peer_that_has_lost_its_key_before_it_contributed_is_told_to_ask_for_the
     assert join("friend", initial_peers=printed(owner)).participant.network.directory.alive()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_peers_that_have_stored_only_each_others_addresses_meet_again_but_not_in_the_next_run(join, tmp_path):
     owner = join("owner", new_swarm=True, run=str(write_run(tmp_path)))
     run_id, friend = owner.participant.run.run_id, join("friend", initial_peers=printed(owner))
@@ -184,7 +188,7 @@ def test_peers_that_have_stored_only_each_others_addresses_meet_again_but_not_in
     assert not owner.participant.network.membership.keys.acquaintances
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_no_key_is_inherited_and_remembered(join, tmp_path):
     owner = join("owner", new_swarm=True, run=str(write_run(tmp_path)), no_key=True)
     friend = join("friend", initial_peers=plain(owner))
@@ -198,7 +202,7 @@ def test_no_key_is_inherited_and_remembered(join, tmp_path):
         join("private", new_swarm=True, run=str(write_run(tmp_path, access={"join": "invite"})), no_key=True)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_key_works_through_a_rendezvous_peer_that_never_has_it(join, nets, folder, tmp_path):
     meeting = nets.make("rendezvous")
     meeting.run(meeting.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[]))

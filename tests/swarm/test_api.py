@@ -53,7 +53,7 @@ def test_a_run_is_trained_to_its_end_and_used(tmp_path, capsys):
         peer.pause()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
 def test_a_friend_joins_a_private_run_and_a_pause_survives_the_handle(tmp_path):
     options = {"epochs": 1000, "private": True, "share_text": True, "progress": False}
@@ -70,7 +70,7 @@ def test_a_friend_joins_a_private_run_and_a_pause_survives_the_handle(tmp_path):
         assert any(isinstance(event, Round) for event in again.events(WAIT_S))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
 def test_an_error_of_the_peer_is_raised_with_its_class(tmp_path):
     with pytest.raises(NobodyAnswers) as caught:
@@ -78,7 +78,7 @@ def test_an_error_of_the_peer_is_raised_with_its_class(tmp_path):
     assert caught.value.do
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_peer_finishes_when_its_program_is_killed(tmp_path):
     program = (
         f"import swarm, time; peer = swarm.start(home={str(tmp_path)!r}, **{LOCAL}); "
@@ -94,7 +94,7 @@ def test_the_peer_finishes_when_its_program_is_killed(tmp_path):
     assert list(tmp_path.glob("runs/*/checkpoints/*")), "it left cleanly"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
 def test_a_new_model_is_made_from_rows(tmp_path):
     rows = [{"text": f"Line {number} of a text that is easy to learn. " * 5} for number in range(300)]

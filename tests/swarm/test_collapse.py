@@ -8,7 +8,7 @@ from tests.swarm.support import Swarm
 from tests.swarm.test_taking_turns import WAIT_S, write_private_run
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_owner_of_a_later_stage_rolls_back_a_collapsed_run(tmp_path, capsys):
     file = write_private_run(tmp_path, {}, total_tokens=200_000)
     with Swarm(tmp_path) as swarm:

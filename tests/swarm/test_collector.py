@@ -39,6 +39,7 @@ def wait_for_spares(owner, friend):
     wait_until(are_current, timeout_s=WAIT_S, what="spare copies")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("parts", [["0:2"], ["0:1", "1:2"]], ids=["whole", "stages"])
 def test_an_owner_without_memory_for_a_fragment_gets_the_result_and_its_score(tmp_path, capsys, parts):
     file = write_private_run(tmp_path, adapted(tmp_path / "model"), total_tokens=3000)
@@ -60,6 +61,7 @@ def test_an_owner_without_memory_for_a_fragment_gets_the_result_and_its_score(tm
     assert exported_digests(owner.home, capsys) == exported_digests(peers[1].home, capsys) == card.digests
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("lora", [{"rank": 2}, None])
 def test_friends_take_turns_through_an_owner_who_does_not_train(tmp_path, capsys, monkeypatch, lora):
     changes = adapted(tmp_path / "model")
@@ -87,6 +89,7 @@ def test_friends_take_turns_through_an_owner_who_does_not_train(tmp_path, capsys
         assert joined(make, tmp_path / "bob", **invitation_of(owner)).tips() == tips
 
 
+@pytest.mark.nightly
 def test_the_result_of_a_stopped_run_includes_the_spare_copies_of_a_stage_that_left(tmp_path, capsys):
     with peers_in_process() as make:
         owner = joined(make, tmp_path / "owner", new_swarm=True, run=write_private_run(tmp_path), fragments="0:1")
@@ -109,6 +112,7 @@ def test_the_result_of_a_stopped_run_includes_the_spare_copies_of_a_stage_that_l
         )
 
 
+@pytest.mark.nightly
 def test_the_result_of_a_stopped_stage_does_not_include_initial_weights(tmp_path):
     with peers_in_process() as make:
         owner = joined(make, tmp_path / "owner", new_swarm=True, run=write_private_run(tmp_path))

@@ -53,6 +53,7 @@ def test_a_stage_with_unshared_text_neither_begins_nor_moves_to_the_first_layers
         assert later.participant.role.mover.target == (1, 2) and later.participant.role.mover.claim is None
 
 
+@pytest.mark.nightly
 def test_own_peers_form_a_pipeline_beside_a_friend_who_gets_no_row(tmp_path, monkeypatch):
     with peers_in_process() as make:
         friend = joined(make, tmp_path / "friend", new_swarm=True, run=str(write_run(tmp_path)))
@@ -68,6 +69,7 @@ def test_own_peers_form_a_pipeline_beside_a_friend_who_gets_no_row(tmp_path, mon
         assert microbatch_bytes(own[1]) and not microbatch_bytes(friend)
 
 
+@pytest.mark.nightly
 def test_a_terminal_is_asked_and_a_script_gets_exit_code_2(tmp_path, run_peer):
     options = ["--new-swarm", "--run", write_run(tmp_path), "--max-fragments", "1", "--home", tmp_path / "home"]
     options = [*map(str, options), "--listen", "/ip4/127.0.0.1/tcp/0", "--mdns", "off", "--page", "off"]
@@ -137,6 +139,7 @@ def test_neither_the_running_owner_nor_a_member_nor_the_mailbox_sends_a_deleted_
     assert has_chunks(tmp_path / "bob")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("command", ["start", "new run", "invite"])
 def test_the_mailbox_is_told_of_a_row_that_was_deleted_while_the_owner_was_away(
     friends, tmp_path, run_peer, capsys, command

@@ -62,7 +62,7 @@ def test_demo_shows_stages_a_kill_and_a_takeover(tmp_path, monkeypatch, capfd):
     assert_gone(list(children))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_demo_that_ends_before_the_takeover_exports_all_stages(tmp_path, monkeypatch, capfd):
     limit = ["--until-tokens", "1"]
     monkeypatch.setattr(demo, "LocalSwarm", Swarm)

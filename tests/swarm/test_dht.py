@@ -22,6 +22,7 @@ from tests.swarm.network_support import (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_records_are_found_by_others_under_their_signers(nets):
     one = nets.start("one")
     two = nets.start("two", initial_peers=one.maddrs)
@@ -135,6 +136,7 @@ def test_an_old_record_replayed_changes_nothing(nets):
     assert {entry.expiration_time for entry in kept.key_to_heap.values()} == {soon + 30}
 
 
+@pytest.mark.slow
 def test_a_flood_of_records_is_bounded_and_pushes_nobody_out(nets, monkeypatch):
     one = nets.start("one")
     storage = one.dht._node.protocol.storage
@@ -185,7 +187,7 @@ def test_the_dht_never_raises_and_never_waits_for_ever(nets, monkeypatch):
     one.run(one.dht.add_to_routing_table("garbage"))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_records_of_a_large_swarm_are_spread_over_keys(nets, monkeypatch):
     """Two to a record, so that five peers are many."""
     monkeypatch.setattr(record_tree, "MAX_NEIGHBOURS", 2)

@@ -58,7 +58,7 @@ def test_separate_dhts_merge_when_their_peers_meet(nets):
         assert network.run(network.dht.entries(name)) == {other.peer_id: "here"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_dht_whose_calls_have_all_timed_out_gives_no_count_and_recovers(nets, monkeypatch):
     monkeypatch.setattr(directories, "DHT_TTL_S", 2.0)
     a, b = nets.start("a"), nets.start("b")
@@ -183,6 +183,7 @@ def test_a_peer_that_comes_back_is_counted_again(nets):
     assert a.run(_maddrs(a, b.peer_id)) == again.maddrs
 
 
+@pytest.mark.slow
 def test_peers_of_another_run_are_not_counted(nets):
     a, b = nets.start("a"), nets.start("b")
     start_directory(a)

@@ -41,6 +41,7 @@ def train_in_rounds(loops, until):
         wait_until(lambda old=before: min(node.swarm_tokens() for node in nodes) > old, timeout_s=60, what="a round")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", SEEDS)
 def test_alone_a_loop_ends_with_its_unwrapped_loss(seed, folder):
     plain, loop = Loop(draw(seed)).train(), Loop(draw(seed))
@@ -51,6 +52,7 @@ def test_alone_a_loop_ends_with_its_unwrapped_loss(seed, folder):
     assert loop.loss().item() == pytest.approx(plain.loss().item(), rel=1e-4)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", SHARED_SEEDS)
 def test_two_peers_end_with_equal_models(seed, folder):
     owner, friend = Loop(draw(seed)), Loop(draw(seed))
@@ -71,6 +73,7 @@ def test_two_peers_end_with_equal_models(seed, folder):
     assert owner.loss() < untrained / 2
 
 
+@pytest.mark.nightly
 def test_with_a_friend_the_first_step_of_an_unshared_layer_is_refused(folder):
     owner, friend = Loop(Recipe(freezing="at first")), Loop(Recipe(freezing="at first"))
     with owner.wrap(folder / "a") as first, friend.wrap(folder / "b", join=first.invite()):
@@ -80,6 +83,7 @@ def test_with_a_friend_the_first_step_of_an_unshared_layer_is_refused(folder):
     assert friend.step == 10
 
 
+@pytest.mark.nightly
 def test_a_friend_cannot_join_once_the_owner_has_trained_an_unshared_layer(folder):
     owner, friend = Loop(Recipe(freezing="at first")), Loop(Recipe(freezing="at first"))
     with owner.wrap(folder / "a") as first:

@@ -120,6 +120,7 @@ def start_stages(swarm, folder, mains, **changes):
     return swarm.peers
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("last", [*[cheap_peer] * ENDINGS, peer_with_a_stuck_task])
 def test_four_stages_end_with_the_same_model(tmp_path, last):
     with Swarm(tmp_path) as swarm:
@@ -128,6 +129,7 @@ def test_four_stages_end_with_the_same_model(tmp_path, last):
     assert len({tuple(digests(peer)) for peer in peers}) == 1 and exported(peers[0]).tokens >= TOTAL_TOKENS
 
 
+@pytest.mark.nightly
 def test_stages_whose_steps_overlap_end_with_equal_credit(tmp_path):
     steps, step_tokens = FEWEST_OVERLAPPED_STEPS, 32
     changes = adapted(tmp_path / "model") | {
@@ -144,6 +146,7 @@ def test_stages_whose_steps_overlap_end_with_equal_credit(tmp_path):
     assert min(credit) > steps - 1 and max(credit) - min(credit) < 2.5, "at most two steps were in flight at the end"
 
 
+@pytest.mark.nightly
 def test_the_owner_gets_the_fragment_of_a_stage_that_never_proposes_a_result(tmp_path):
     def is_signed():
         return any(json.loads(file.read_text()).get("signature") for file in owner.home.glob("runs/*/result.json"))
@@ -154,6 +157,7 @@ def test_the_owner_gets_the_fragment_of_a_stage_that_never_proposes_a_result(tmp
         assert digests(owner)[1] == stuck.tips[1][1] and exported(owner).tokens >= TOTAL_TOKENS
 
 
+@pytest.mark.nightly
 def test_a_peer_that_misses_the_shutdown_deadline_saves_its_model_and_exits(tmp_path):
     run = write_run(tmp_path, train={"total_tokens": TOTAL_TOKENS}, averaging=QUICK)
     arguments = ["--new-swarm", "--run", str(run), "--home", str(tmp_path / "home"), "--device", "cpu", "--ui", "json"]
@@ -168,6 +172,7 @@ def test_a_peer_that_misses_the_shutdown_deadline_saves_its_model_and_exits(tmp_
     assert from_home(tmp_path / "home", say=print).tokens >= TOTAL_TOKENS
 
 
+@pytest.mark.nightly
 def test_a_slow_shutdown_is_not_taken_for_a_stuck_one(tmp_path):
     with Swarm(tmp_path) as swarm:
         swarm._launch = functools.partial(forked.Forked, peer_with_a_slow_shutdown)

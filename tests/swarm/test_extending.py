@@ -50,7 +50,7 @@ def test_each_objective_names_a_loss_of_its_kind(spec):
     assert issubclass(loss, training_loss.PairLoss) == spec.compares_pairs
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_ipo_takes_two_files_and_is_trained_validated_and_scored(package, tmp_path):
     files = package / "model/objectives/training_loss.py", package / "config/objectives.py"
     for file, code in zip(files, recipe("An objective"), strict=True):
@@ -102,7 +102,7 @@ assert [load_run(file).train.clip_norm for file in files] == [3, 4, 3] and files
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_option_takes_one_declaration(package, tmp_path):
     (declaration,) = recipe("An option")
     file, after_fields = package / "config/peer.py", "    def without_model"

@@ -39,6 +39,7 @@ def start(make, folder, name, lora=None):
     return first
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("name", "lora"), [("glm4_moe", None), ("qwen3_5", {"rank": 2, "base": "fp32"})])
 def test_the_export_of_a_friend_has_every_tensor_of_the_folder(make, folder, name, lora):
     first = start(make, folder, name, lora)

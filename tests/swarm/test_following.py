@@ -14,7 +14,7 @@ from tests.swarm.support import QUICK, Swarm, write_run
 from tests.swarm.test_result import exported, start, wait_for, wait_for_exit
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_monitor_follows_a_run_through_its_decay_and_a_friend_gets_the_provenance(tmp_path, capsys):
     page = tmp_path / "public" / "index.html"
     with Swarm(tmp_path) as swarm:

@@ -58,6 +58,7 @@ def trio(nets):
     return public, hidden(nets, "one", public), hidden(nets, "two", public)
 
 
+@pytest.mark.slow
 def test_two_hidden_peers_talk_through_a_rendezvous_peer_until_one_leaves(nets):
     public, one, two = trio(nets)
     body = bytes(range(256)) * 4096
@@ -73,7 +74,7 @@ def test_two_hidden_peers_talk_through_a_rendezvous_peer_until_one_leaves(nets):
         call(one, two, "echo")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_forwarding_keeps_to_the_upload_limit(nets):
     public, one, two = trio(nets)
     public.endpoint.limit_upload(500_000)
@@ -100,7 +101,7 @@ def test_a_receiver_that_does_not_read_stops_the_sender_and_loses_the_link(nets,
     assert not len(public.forwarder) and public.endpoint.forwarded_bytes < 50 * MB
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_links_are_bounded_in_number_and_places_come_back(nets, monkeypatch):
     public, one, two = trio(nets)
     three = hidden(nets, "three", public)
@@ -160,6 +161,7 @@ def enter(network, *, reach, maddrs):
     network.run(start())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_willing", [True, False])
 def test_a_public_peer_of_the_run_forwards_between_two_that_nobody_can_dial(nets, is_willing):
@@ -208,7 +210,7 @@ def test_a_direct_link_replaces_a_forwarded_one(nets, monkeypatch):
     assert call(two, one, "echo", {"a": 1})[0] == {"a": 1} and closed == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_peers_come_back_when_the_rendezvous_peer_does(nets, monkeypatch):
     monkeypatch.setattr(rendezvous, "REDIAL_S", 0.5)
     public, one, two = trio(nets)
@@ -220,7 +222,7 @@ def test_peers_come_back_when_the_rendezvous_peer_does(nets, monkeypatch):
     assert call(two, one, "echo", {"a": 1})[0] == {"a": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_address_given_to_the_wrong_option_is_explained(nets, monkeypatch):
     monkeypatch.setattr(join, "FIRST_TRY_S", 2.0)
     public, in_run = start_rendezvous(nets), nets.start("in run")

@@ -15,7 +15,7 @@ from tests.swarm.support import peers_in_process, wait_until
 from tests.unit.inference.export.chat_models import chat_model, chat_rows
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("lora", [True, False])
 def test_a_friend_never_asks_the_hub(folder, monkeypatch, lora):
     config = PeerConfig(

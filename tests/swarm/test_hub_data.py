@@ -10,6 +10,7 @@ from tests.hub_support import small_hub
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("fragments", ["auto", "0:1"])
 def test_training_and_validation_wait_for_the_hub(tmp_path, monkeypatch, fragments):

@@ -23,6 +23,7 @@ def three(nets, **more):
     return third, one, two
 
 
+@pytest.mark.slow
 def test_two_that_are_linked_to_a_third_are_introduced_and_linked(nets):
     third, one, two = three(nets)
     maddr = one.run(one.hole_puncher.request_introduction(two.peer_id))
@@ -144,7 +145,7 @@ def test_the_number_of_knocks_is_bounded(nets, monkeypatch):
             server.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_unlinked_or_unwilling_peer_makes_no_introduction(nets):
     third, one, two = three(nets, introduce=False)
     with pytest.raises(PeerRefused, match="no such method"):

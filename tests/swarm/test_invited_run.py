@@ -76,6 +76,7 @@ def names(peer):
     return [status.name for status in peer.participant.network.directory.alive().values()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls", [3, pytest.param(500, marks=pytest.mark.slow)])
 def test_no_handler_runs_for_a_stranger(owner, folder, calls, monkeypatch):
     """Every method that the peer has, on links that the stranger opens and on one that the peer itself opens."""

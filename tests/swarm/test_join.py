@@ -84,6 +84,7 @@ def test_initial_peers_in_two_runs_need_a_choice(nets):
     assert [find(joiner, run.run_id) for run in (RUN, OTHER_RUN)] == [RUN, OTHER_RUN]
 
 
+@pytest.mark.slow
 def test_invalid_config_from_an_initial_peer_falls_back_to_the_dht(nets):
     first = published(nets)
     joiner = nets.start("joiner", initial_peers=first.maddrs)
@@ -99,6 +100,7 @@ def test_invalid_config_from_an_initial_peer_falls_back_to_the_dht(nets):
         answers.pop(0)
 
 
+@pytest.mark.slow
 def test_a_joiner_finds_the_run_and_checks_it(nets):
     first = published(nets)
     joiner = nets.start("joiner", initial_peers=[DEAD, *first.maddrs])
@@ -152,6 +154,7 @@ def test_a_swarm_that_comes_back_goes_on_alone_when_nobody_answers(nets, tmp_pat
     assert one.run(one.dht.entries(KEY)) == {one.peer_id: "alone"}
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("off_s", "word"), [(10, "ahead of"), (-10, "behind")])
 def test_a_clock_that_is_10_s_off_is_named(nets, off_s, word):
@@ -195,6 +198,7 @@ def test_no_run_is_an_error_and_never_a_start(nets):
         find(joiner, RUN.run_id, deadline_s=0.1)
 
 
+@pytest.mark.slow
 def test_a_run_of_a_later_release_asks_for_an_update_whatever_keys_it_has(nets):
     owner = nets.start("owner")
     later = canonical_json(RUN).replace(b'"seed":0', b'"a_new_key":1,"format":99').decode()
@@ -219,6 +223,7 @@ def test_a_tampered_run_config_is_refused_and_an_honest_copy_still_found(nets):
     assert find(joiner) == RUN
 
 
+@pytest.mark.slow
 def test_two_runs_need_a_choice_and_made_up_ones_do_not_count(nets):
     first = published(nets)
     for name, text in (("a", "made-up-0123456789ab"), ("b", "\x1b[2J"), ("c", "x" * 5000)):
@@ -268,7 +273,7 @@ def test_peer_skips_storing_the_run_if_enough_others_do(nets):
     assert me.peer_id in me.run(me.dht.entries(f"{RUN.run_id}/config")) and last not in lower
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_three_peers_that_start_at_the_same_moment_are_one_swarm(nets):
     first = published(nets)
     start_directory(first, name="first")
@@ -292,7 +297,7 @@ def test_three_peers_that_start_at_the_same_moment_are_one_swarm(nets):
         until(lambda network=network: set(alive(network)) == everybody - {network.peer_id}, "one swarm")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_first_peer_may_go_and_a_newcomer_joins_through_another(nets):
     first, second, third = nets.swarm("first", "second", "third")
     until(lambda: all(len(alive(network)) == 2 for network in (first, second, third)))
@@ -351,6 +356,7 @@ def test_a_port_with_nothing_or_something_else_behind_it_is_not(nets):
     assert reach(two, [], 5000) == ""
 
 
+@pytest.mark.slow
 def test_the_prober_dials_the_host_it_sees_and_no_other(nets, monkeypatch):
     dialled = []
     gate = asyncio.Event()
@@ -379,6 +385,7 @@ def test_the_prober_dials_the_host_it_sees_and_no_other(nets, monkeypatch):
     assert len(dialled) == 1
 
 
+@pytest.mark.slow
 def test_probe_answer_cannot_inject_terminal_codes(nets):
     one = nets.start("one")
 

@@ -40,7 +40,7 @@ def trains_along(peer: InProcessPeer) -> bool:
     return any(event.kind == "round" and event.contributors > JOINERS for event in peer.events)  # type: ignore[attr-defined]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_three_peers_join_a_swarm_at_the_same_moment(tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=QUICK)
     with peers_in_process() as make:
@@ -66,7 +66,7 @@ def test_three_peers_join_a_swarm_at_the_same_moment(tmp_path: Path) -> None:
                 peer.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_first_peer_may_start_at_that_moment_too(tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=QUICK)
     with Home.open(tmp_path / "first") as home:
@@ -91,7 +91,7 @@ def test_the_first_peer_may_start_at_that_moment_too(tmp_path: Path) -> None:
         assert len({peer.participant.run.run_id for peer in everybody}) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_new_swarm_in_an_old_home_starts_alone(tmp_path: Path) -> None:
     """Or its joiners would find two runs on its network."""
     run = write_run(tmp_path, averaging=QUICK)

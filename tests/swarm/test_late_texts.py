@@ -33,7 +33,7 @@ def join_after_the_end(swarm, folder, capsys, *, epochs):
     return owner, ada
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_complete_run_continues_for_an_invited_friend(tmp_path, capsys):
     with Swarm(tmp_path) as swarm:
         owner, ada = join_after_the_end(swarm, tmp_path, capsys, epochs=0.2)
@@ -68,7 +68,7 @@ def write_run_with_longer_examples(tmp_path, friends_words):
     return file, files["ada"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_stage_for_which_every_prompt_is_too_long_is_told_why(tmp_path):
     file, rows = write_run_with_longer_examples(tmp_path, [40] * 50)
     with peers_in_process() as make:
@@ -77,7 +77,7 @@ def test_a_stage_for_which_every_prompt_is_too_long_is_told_why(tmp_path):
             joined(make, tmp_path / "friend", **invitation_of(owner) | {"data": rows}, fragments="0:1")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("fragments", ["0:2", "0:1"])
 def test_longer_examples_are_trained_whole_or_the_owner_is_told(tmp_path, monkeypatch, fragments):
     monkeypatch.setattr(text_messages, "WARN_S", 0.0)

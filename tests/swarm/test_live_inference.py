@@ -105,6 +105,7 @@ def exported(exact: list[InProcessPeer], tmp_path_factory: pytest.TempPathFactor
     return out
 
 
+@pytest.mark.nightly
 def test_live_swarm_and_export_have_the_same_loss(
     exact: list[InProcessPeer], exported: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -120,6 +121,7 @@ def test_live_swarm_and_export_have_the_same_loss(
     assert "which of yours it may read" in capsys.readouterr().err
 
 
+@pytest.mark.nightly
 def test_live_swarm_and_export_generate_the_same_text(
     exact: list[InProcessPeer], exported: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -136,6 +138,7 @@ def test_seed_determines_the_generated_text(exact: list[InProcessPeer], capsys: 
     assert drawn[0] == drawn[1] != drawn[2]
 
 
+@pytest.mark.nightly
 def test_generation_may_exceed_the_training_length(
     exact: list[InProcessPeer], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -167,6 +170,7 @@ def test_chat_and_evaluate_report_a_fragment_without_holder(
         assert out == "" and "Traceback" not in err
 
 
+@pytest.mark.nightly
 def test_eight_bit_inference_during_training_is_close(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with peers_in_process() as make:
         peers = swarm(make, tmp_path, ["0:2", "2:4"], bits=8)

@@ -26,7 +26,7 @@ AVERAGING = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_peers_agree_and_the_exported_model_has_learned(tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=AVERAGING, train={"total_tokens": 40_000, "warmup_tokens": 1_000})
     with peers_in_process() as make:

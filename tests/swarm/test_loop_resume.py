@@ -24,6 +24,7 @@ def num_runs(folder):
     return len(list(folder.glob("runs/*/run.json")))
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("restores_first", [True, False])
 @pytest.mark.parametrize("stored_step", [0, 20, 30, 45])
 def test_the_further_of_the_scripts_checkpoint_and_the_run_continues(stored_step, restores_first, folder):
@@ -44,6 +45,7 @@ def test_the_further_of_the_scripts_checkpoint_and_the_run_continues(stored_step
     assert_same_weights(loop.model, plain.model)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("freezing", ["moving average", "at first"])
 def test_changed_rates_and_frozen_parameters_survive_a_stop(freezing, folder, capsys):
     recipe = Recipe(schedule="by hand", freezing=freezing)
@@ -55,6 +57,7 @@ def test_changed_rates_and_frozen_parameters_survive_a_stop(freezing, folder, ca
     assert_same_weights(restored.model, Loop(recipe).train().model)
 
 
+@pytest.mark.nightly
 def test_another_experiment_does_not_get_the_first_ones_model(folder, capsys):
     run_until(30, folder, Loop())
     assert_same_weights(run_until(STEPS, folder, Loop(seed=1)).model, Loop(seed=1).train().model)
@@ -109,6 +112,7 @@ def test_a_trainer_continues_from_a_checkpoint_without_swarm(folder):
     assert callback._peer.position == STEPS
 
 
+@pytest.mark.nightly
 def test_lightning_resumes_with_a_scheduler_and_may_step_past_the_end(folder):
     import pytorch_lightning as lightning
 
@@ -169,6 +173,7 @@ FEW_WRONG = torch.where(torch.arange(512) % 8 == 0, (CLASSES[0] + 1) % 4, CLASSE
 NOISE = CLASSES[1]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("before", "after", "why"),
     [
@@ -186,6 +191,7 @@ def test_a_script_with_other_data_is_refused_and_its_run_is_kept(folder, before,
     assert classify(folder, 20, run_id=stopped._peer.participant.run.run_id, **after).position == 170
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("script", [{}, {"order": "unseeded"}, {"order": "own generator"}, {"head": True}])
 def test_a_script_with_the_same_data_resumes_in_any_order(folder, script):
     classify(folder, 150, **script)
@@ -198,6 +204,7 @@ def test_a_stored_run_without_evidence_resumes(folder):
     assert classify(folder, 15).position == 165
 
 
+@pytest.mark.nightly
 def test_a_complete_run_does_not_pass_for_the_result_of_other_data(folder, monkeypatch):
     classify(folder, 200, classes=FEW_WRONG)
     monkeypatch.setattr("swarm.api.loop.loop_peer._COMPLETED", set())  # as in a new process
@@ -205,6 +212,7 @@ def test_a_complete_run_does_not_pass_for_the_result_of_other_data(folder, monke
         classify(folder, 1)
 
 
+@pytest.mark.nightly
 def test_a_loader_that_was_stopped_in_its_first_epoch_gets_another_order(folder):
     classify(folder, 10)
     assert not classify(folder, 0)._peer.participant.evidence.needs_first_draw

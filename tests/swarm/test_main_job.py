@@ -31,7 +31,8 @@ class Friends(LocalSwarm):
         return Forked(partial(gated_start, self.home / "go"), arguments)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "method, options",

@@ -12,7 +12,7 @@ from tests.swarm.support import peers_in_process, wait_until, write_run
 RATE = 120_000
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_upload_limited_peer_joins_rounds_within_its_limit(tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging={"tokens_per_round": 4_000, "bits": 32})
     with peers_in_process() as make:

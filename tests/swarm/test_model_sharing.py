@@ -37,6 +37,7 @@ def start(make, folder, *, base="nf4", **options):
     return first
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("base", ["nf4", "fp32"])
 @pytest.mark.slow
 def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base):
@@ -56,7 +57,7 @@ def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base
     assert (folder / "out" / "tokenizer.json").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_peer_with_a_part_gets_only_that(make, folder):
     friend = make(folder / "friend", initial_peers=start(make, folder).maddrs, fragments="1:2")
     friend.join()
@@ -64,7 +65,7 @@ def test_a_peer_with_a_part_gets_only_that(make, folder):
     assert [file.name for file in (folder / "friend").rglob("base-*")] == [wanted]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_sender_that_falls_silent_before_its_first_chunk_is_awaited(make, folder, monkeypatch):
     """It is then missing from the senders twice, and another friend has nothing yet."""
     first = start(make, folder)
@@ -92,6 +93,7 @@ def test_a_sender_that_falls_silent_before_its_first_chunk_is_awaited(make, fold
     assert load_tokenizer(friend.participant.run, base=friend.participant.entry.base_folder)
 
 
+@pytest.mark.slow
 def test_a_tokenizer_that_no_peer_has_sent_is_named(make, folder):
     run = start(make, folder).participant.run
     shutil.rmtree(folder / "model")
@@ -99,7 +101,7 @@ def test_a_tokenizer_that_no_peer_has_sent_is_named(make, folder):
         load_tokenizer(run, base=str(folder / "friend"))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_another_base_is_not_kept(make, folder):
     first = start(make, folder)
     for _, tensor in frozen_tensors(first.participant.role.held.model):
@@ -111,6 +113,7 @@ def test_another_base_is_not_kept(make, folder):
     assert not list((folder / "friend").rglob("base-*"))
 
 
+@pytest.mark.slow
 def test_a_tokenizer_that_has_changed_is_refused(make, folder):
     run = start(make, folder).participant.run
     (folder / "model" / "chat_template.jinja").write_text("{{ messages }}")
@@ -118,7 +121,7 @@ def test_a_tokenizer_that_has_changed_is_refused(make, folder):
         load_tokenizer(run)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_starter_sends_the_fragments_that_it_does_not_hold(make, folder):
     first = start(make, folder, fragments="0:1")
     shutil.rmtree(folder / "model")
@@ -127,7 +130,7 @@ def test_a_starter_sends_the_fragments_that_it_does_not_hold(make, folder):
     assert list(friend.participant.role.held.base_digests.values()) == first.participant.run.base_digests
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_old_home", [False, True])
 def test_a_run_outlives_the_folder_of_its_model(make, folder, is_old_home):
     first, home = start(make, folder), ["--home", str(folder / "first")]
@@ -149,7 +152,7 @@ def test_a_run_outlives_the_folder_of_its_model(make, folder, is_old_home):
     make(folder / "first").join()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_starter_without_room_for_a_copy_is_warned(make, folder, monkeypatch):
     monkeypatch.setattr(kept_model, "free_bytes", lambda folder: 0)
     first = start(make, folder)
@@ -157,7 +160,7 @@ def test_a_starter_without_room_for_a_copy_is_warned(make, folder, monkeypatch):
     make(folder / "friend", initial_peers=first.maddrs).join()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_runs_share_the_undamaged_fragments_of_a_base_until_the_last_is_deleted(make, folder):
     changes, runs = adapted(folder / "model"), []
     for name in ("one", "two"):
@@ -181,7 +184,7 @@ def test_runs_share_the_undamaged_fragments_of_a_base_until_the_last_is_deleted(
     assert folder_bytes(second_base, exclusive=True) == size
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_starter_reads_the_other_fragments_again_only_if_their_folder_has_changed(make, folder):
     def restart():
         peer = make(folder / "first", new_swarm=True, run=str(folder / "run.yaml"), fragments="0:1")

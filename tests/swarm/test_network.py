@@ -94,6 +94,7 @@ def test_a_start_that_is_called_off_leaves_nothing(nets, folder):
     assert not network.daemon_alive()
 
 
+@pytest.mark.slow
 def test_stop_is_safe_twice_from_any_thread_and_without_a_start(nets, folder):
     nets.make("never started").stop()
     network = nets.start("one")
@@ -131,6 +132,7 @@ def test_a_daemon_that_dies_is_noticed_and_stop_still_works(nets, folder, caplog
     assert list(folder.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_watchdog_that_is_killed_takes_its_daemon_with_it(nets, caplog, only_p2pd):
     if not sys.platform.startswith("linux"):
         pytest.skip("PR_SET_PDEATHSIG is Linux's")
@@ -175,6 +177,7 @@ def test_a_killed_process_leaves_no_daemon_no_watchdog_and_no_file(folder, only_
 # --- endpoint
 
 
+@pytest.mark.slow
 def test_calls_go_both_ways_over_one_link(nets):
     one, two = nets.start("one"), nets.start("two")
 
@@ -220,7 +223,7 @@ def test_both_may_dial_at_the_same_time(nets):
         close_links(one, two)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("known", [False, True])
 def test_callers_wait_while_dials_cross_but_not_for_ever(nets, monkeypatch, known):
     """Real dials cross only by chance here; tests/lab/test_crossed_dials.py has lines on which they always do."""
@@ -348,7 +351,7 @@ def test_the_death_of_a_peer_ends_its_calls_at_once_and_is_told(nets):
     assert one.endpoint.bytes_sent > 0  # of closed links too
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_second_process_with_the_same_identity_is_refused_until_the_first_is_gone(nets):
     rendezvous, first = nets.start("rendezvous"), nets.start("twin")
     first.run(first.endpoint.link_to(rendezvous.peer_id, maddrs=rendezvous.maddrs))
@@ -375,6 +378,7 @@ def open_stream(network, other):
     return network.run(go())
 
 
+@pytest.mark.slow
 def test_calls_before_hello_are_refused(nets):
     one, two = nets.start("one"), nets.start("two")
     link = open_stream(one, two)

@@ -12,6 +12,7 @@ from tests.swarm.support import RunPeer, peers_in_process, write_run
 from tests.unit.inference.support import TEXT, adapted
 
 
+@pytest.mark.nightly
 def test_a_model_and_a_folder_are_enough(run_peer: RunPeer, tmp_path: Path) -> None:
     adapted(tmp_path / "model")
     (tmp_path / "letters").mkdir()
@@ -38,7 +39,7 @@ def test_a_model_and_a_folder_are_enough(run_peer: RunPeer, tmp_path: Path) -> N
     assert (folder / "data.txt").read_text() == "started here", "the next start reads the same text"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_friend_without_the_text_hears_it_before_the_state_is_downloaded(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     with peers_in_process() as make:
@@ -53,7 +54,7 @@ def test_a_friend_without_the_text_hears_it_before_the_state_is_downloaded(tmp_p
         friend.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_run_from_options_has_an_owner_and_needs_no_ticket(tmp_path: Path) -> None:
     adapted(tmp_path / "model")
     (tmp_path / "letters.txt").write_text("".join(f"Dear {number}, {TEXT * 5}\n\n" for number in range(100)))

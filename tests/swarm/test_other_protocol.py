@@ -42,6 +42,7 @@ def rendezvous(nets, folder):
     return network
 
 
+@pytest.mark.slow
 def test_older_peer_dials(nets, folder, ada, warnings):
     bo = nets.start("bo")
     speak_protocol_1(bo.endpoint)
@@ -52,6 +53,7 @@ def test_older_peer_dials(nets, folder, ada, warnings):
     assert warning.startswith("Bo (") and "must update swarm" in warning and not ada.endpoint.linked_peers()
 
 
+@pytest.mark.slow
 def test_older_peer_is_dialled(nets, folder, ada, warnings):
     bo = nets.start("bo")
     speak_protocol_1(bo.endpoint)
@@ -60,6 +62,7 @@ def test_older_peer_is_dialled(nets, folder, ada, warnings):
     assert len(warnings) == 1
 
 
+@pytest.mark.slow
 def test_older_peer_is_behind_a_rendezvous_peer(nets, folder, ada):
     meeting, bo = rendezvous(nets, folder), nets.start("bo")
     speak_protocol_1(bo.rendezvous.endpoint)
@@ -69,6 +72,7 @@ def test_older_peer_is_behind_a_rendezvous_peer(nets, folder, ada):
         start(ada, folder, through(meeting.maddrs[0], bo.peer_id))
 
 
+@pytest.mark.slow
 def test_rendezvous_peer_is_older(nets, folder, ada):
     meeting = rendezvous(nets, folder)
     speak_protocol_1(meeting.endpoint)

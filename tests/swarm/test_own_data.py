@@ -31,6 +31,7 @@ def content_of(folder, decode=lambda content: content):
     return b"\n".join(parts)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("share_text", [False, True])
 def test_each_friend_is_scored_on_their_own_rows_which_stay_at_home(tmp_path, capsys, share_text):

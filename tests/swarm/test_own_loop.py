@@ -102,6 +102,7 @@ def test_peers_with_different_classes_end_sooner_with_one_model(folder):
     assert max(owner.steps, friend.steps) < 400 and owner.accuracy() > 0.85
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("options", [{"method": "sparseloco", "codec": "topk"}, {"outer_momentum": 0.5}], ids=str)
 def test_a_friends_script_takes_the_method_of_the_run_that_it_joins(folder, options):
     with installed_plugins():
@@ -113,6 +114,7 @@ def test_a_friends_script_takes_the_method_of_the_run_that_it_joins(folder, opti
     assert max(owner.steps, friend.steps) < 200 and owner.accuracy() > 0.85
 
 
+@pytest.mark.nightly
 def test_only_weights_that_the_owner_has_are_called_final(folder, capsys):
     owner = Script(folder / "a", steps=30)
     line = owner.optimizer.invite()
@@ -199,6 +201,7 @@ def test_a_script_alone_trains_as_without_swarm_and_keeps_its_result(folder, cap
     assert code == 0 and "is complete" in said and "swarm export" not in said
 
 
+@pytest.mark.nightly
 def test_commands_see_and_stop_a_script_and_it_resumes(folder, capsys, run_peer):
     script = Script(folder / "a", steps=10_000, name="ada")
     with script.optimizer:
@@ -235,6 +238,7 @@ def test_a_diverged_loop_continues_from_the_swarms_weights(folder, capsys):
     assert values(script.model).isfinite().all() and "training has diverged" in capsys.readouterr().err
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 @pytest.mark.parametrize("finder", ["loop", "round"])
 def test_divergence_is_reported_and_repaired_whichever_check_finds_it_first(folder, capsys, monkeypatch, finder, value):
@@ -281,6 +285,7 @@ assert not optimizer.is_finished
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
 def test_a_script_that_ends_without_finish_hands_over_its_steps(folder):
     variables = {**os.environ, "SWARM_HOME": str(folder), "SWARM_LISTEN": LOOPBACK}
@@ -290,6 +295,7 @@ def test_a_script_that_ends_without_finish_hands_over_its_steps(folder):
     assert "Traceback" not in done.stderr and not (folder / "control.sock").exists()
 
 
+@pytest.mark.nightly
 def test_a_script_that_its_workers_run_again_is_told_to_add_a_guard(folder):
     (script := folder / "train.py").write_text(ENDS_EARLY)
     root = Path(__file__).parents[2]

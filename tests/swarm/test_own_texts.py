@@ -50,7 +50,7 @@ def read(*peers):
     return [sum(peer.participant.status().pace.read.get(text.key, 0) for peer in peers) for text in texts]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [({"share_text": True}, "0:2"), ({}, "0:1"), ({"format": 5}, "0:2")],
@@ -84,7 +84,7 @@ def test_the_run_grows_keeps_pace_and_waits_until_the_owner_goes_on(tmp_path, ca
         assert owner.participant.averager.total_tokens() == pytest.approx(40_000_000, rel=0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_no_round_is_committed_without_a_friend_who_has_crashed(tmp_path):
     file, data = write_texts(tmp_path)
     with peers_in_process() as make:
@@ -105,7 +105,7 @@ def test_no_round_is_committed_without_a_friend_who_has_crashed(tmp_path):
         wait(lambda: averager.swarm_tokens() > tokens + 4 * ROUND, "rounds after the return")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_friend_who_is_online_but_takes_no_steps_is_named_and_the_wait_has_a_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(text_balance, "STALL_S", 1.0)
     monkeypatch.setattr(text_messages, "WARN_S", 0.0)
@@ -137,7 +137,7 @@ def start_both(make, folder, **options):
     return owner, ada
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_text_is_listed_although_the_owners_disk_is_full(tmp_path, monkeypatch, caplog):
     def fail(error, *arguments):
         raise error
@@ -150,7 +150,7 @@ def test_a_text_is_listed_although_the_owners_disk_is_full(tmp_path, monkeypatch
     assert "cannot balance" not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_pause_is_no_timeout_and_can_change_while_the_peer_is_offline(tmp_path):
     with peers_in_process() as make:
         owner, ada = start_both(make, tmp_path)
@@ -170,7 +170,7 @@ def test_a_pause_is_no_timeout_and_can_change_while_the_peer_is_offline(tmp_path
         assert state_of_friend(owner) == "gone"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_owner_can_finish_without_a_friend_whose_new_computer_then_takes_over(tmp_path, capsys):
     with peers_in_process() as make:
         owner, ada = start_both(make, tmp_path, finish_without_absent=True, text_timeout_s=2.0)
@@ -196,7 +196,7 @@ def test_the_owner_can_finish_without_a_friend_whose_new_computer_then_takes_ove
         assert 0 < text.new_tokens < 30 and averager.total_tokens() > 70_000_000
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
 def test_a_program_exports_the_model_after_the_error_of_an_absent_friend(tmp_path):
     file, data = write_texts(tmp_path)
@@ -221,7 +221,7 @@ def test_an_open_run_says_that_it_does_not_balance_texts(tmp_path):
         assert NO_BALANCE in [event.text for event in owner.events if event.kind == "check"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_script_stops_waiting_with_an_error_that_names_the_member(tmp_path, capsys):
     file, data = write_texts(tmp_path)
     with Swarm(tmp_path) as swarm:

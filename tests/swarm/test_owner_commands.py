@@ -39,6 +39,7 @@ def owners_tips(group):
     return [(state.version, state.digest) for state in from_home(group.owner.home.path, say=print).states]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("command", ["stop", "remove"])
 def test_the_model_in_the_mailbox_is_collected_first(group, command):
     ada, tips = night_of_ada(group)
@@ -80,6 +81,7 @@ def test_a_run_leaves_a_full_mailbox_while_the_owner_runs_another_one(group, tmp
     assert not [*tmp_path.glob("mailbox/*/pieces/*"), *tmp_path.glob("bob/runs/*/objects/text-*/*")]
 
 
+@pytest.mark.nightly
 def test_a_new_run_starts_while_the_rendezvous_peer_of_its_group_is_off(group, tmp_path):
     owned, maddrs = OwnedGroup(group.owner.home.path), group.rendezvous.maddrs
     owned.folder.mkdir()

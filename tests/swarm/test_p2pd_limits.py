@@ -109,6 +109,7 @@ def test_the_files_suffice_for_all_connections_and_links():
     assert MAX_CONNECTIONS + max(run_peer, rendezvous_peer) + outgoing_links < OPEN_FILES
 
 
+@pytest.mark.nightly
 def test_the_oldest_connection_without_a_link_makes_room(nets, public, connect_stranger, monkeypatch):
     friend, link = linked_friend(nets, public)
     streams = []
@@ -121,6 +122,7 @@ def test_the_oldest_connection_without_a_link_makes_room(nets, public, connect_s
     assert_link_works(friend, link)
 
 
+@pytest.mark.slow
 def test_high_memory_leaves_only_connections_with_links(nets, public, connect_stranger, monkeypatch):
     friend, link = linked_friend(nets, public)
     stream = connect_stranger("stranger")
@@ -135,12 +137,14 @@ def test_a_daemon_beyond_the_memory_limit_is_ended(public, monkeypatch, caplog):
     assert "uses more than 1 MiB of memory" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_daemon_gets_its_settings(public):
     p2pd = p2pd_of(public)
     assert p2pd.environ()["GOMEMLIMIT"] == str(p2pd_limits.GC_TARGET_BYTES)
     assert f"-connHi={OPEN_FILES}" in p2pd.cmdline(), "libp2p's own limit of 512 would close connections with links"
 
 
+@pytest.mark.slow
 @on_linux
 def test_a_daemon_without_free_files_keeps_its_links_and_recovers(nets, monkeypatch, request):
     files = 64
@@ -162,6 +166,7 @@ def test_a_daemon_without_free_files_keeps_its_links_and_recovers(nets, monkeypa
     call(nets.start("newcomer"), public, "echo")
 
 
+@pytest.mark.slow
 def test_the_daemon_is_no_relay(nets, public):
     other = nets.start("other")
     with pytest.raises(PeerGone, match="not supported"):

@@ -54,6 +54,7 @@ def halves(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[InProcessP
         yield peers
 
 
+@pytest.mark.nightly
 def test_each_fragment_is_exported_from_whoever_holds_it(
     halves: list[InProcessPeer], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

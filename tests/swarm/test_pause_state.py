@@ -10,7 +10,7 @@ from swarm.participant import leave
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_training_that_no_round_took_is_committed_once_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

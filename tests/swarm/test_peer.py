@@ -126,7 +126,7 @@ def start_twin(home: Path, *arguments: str) -> subprocess.Popen[str]:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
     ears = Ears()
     with Swarm(folder, on_event=ears, forked=False) as swarm:
@@ -236,7 +236,7 @@ def test_a_peer_trains_to_its_goal_and_leaves(run_peer: RunPeer, tmp_path: Path)
     assert tokens >= 3_000 and events[-1]["reason"] == f"the swarm has trained {tokens} tokens"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_until_tokens_all_leave_with_the_same_weights(folder: Path) -> None:
     with Home.open(folder / "peer-0") as home:
         peer_id = Keypair(home.key_bytes()).peer_id
@@ -258,7 +258,7 @@ def test_until_tokens_all_leave_with_the_same_weights(folder: Path) -> None:
         assert min(entry["tokens"] for entry in checkpoint_of(swarm.peers[0])) >= 60_000
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--help"], ["--print-config"]])
 def test_informational_options_are_quick_and_create_no_home(arguments: list[str], tmp_path: Path) -> None:
     command = [sys.executable, "-m", "swarm.peer", "--home", str(tmp_path / "home"), *arguments]

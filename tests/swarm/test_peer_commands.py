@@ -35,6 +35,7 @@ def other_hours():
     return f"{format_minute(minute_of_day() + 120)}-{format_minute(minute_of_day() + 180)}"
 
 
+@pytest.mark.nightly
 def test_pause_resume_limits_and_finish(tmp_path, capsys):
     """With a supervisor. tests/gpu/test_peers.py pauses and resumes a peer without one."""
     with Swarm(tmp_path, forked=False) as swarm:
@@ -78,6 +79,7 @@ def test_paused_peer_ends_on_ctrl_c(tmp_path):
         assert peer.process.wait(STEP_S) == 0
 
 
+@pytest.mark.nightly
 def test_a_closed_terminal_is_a_clean_end_and_the_name_stays(tmp_path):
     with Swarm(tmp_path) as swarm:
         peer = swarm.start_peer("--new-swarm", "--run", str(write_run(tmp_path)), "--name", "alice")
@@ -91,6 +93,7 @@ def test_a_closed_terminal_is_a_clean_end_and_the_name_stays(tmp_path):
         assert again.last("contributors", "names") == ["alice"]
 
 
+@pytest.mark.nightly
 def test_complete_run_suggests_next_steps_and_trains_no_more(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     start = ["--new-swarm", "--run", str(write_run(tmp_path, train={"total_tokens": 4_000}))]
@@ -106,6 +109,7 @@ def test_complete_run_suggests_next_steps_and_trains_no_more(tmp_path, monkeypat
     assert export.main(words[words.index("export") + 1 :]) == 0 and Path("tiny-model/config.json").is_file()
 
 
+@pytest.mark.nightly
 def test_a_peer_with_a_part_says_for_whom_it_waits_and_can_stay_for_an_export(tmp_path):
     run = write_run(tmp_path, train={"total_tokens": 2_000}, averaging=QUICK)
     with Swarm(tmp_path) as swarm:
@@ -158,6 +162,7 @@ def on_two_devices(arguments):
     return every_gpu.run_on_each(parse_peer_config(arguments, {}), ["cpu", "cpu"])
 
 
+@pytest.mark.nightly
 def test_one_command_starts_pauses_and_ends_a_peer_on_each_device(tmp_path):
     def second_says(text):
         with contextlib.suppress(SwarmError):

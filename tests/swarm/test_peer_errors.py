@@ -177,7 +177,7 @@ def test_a_run_that_is_not_there(run_peer: RunPeer, running: InProcessPeer, tmp_
     assert not (tmp_path / "runs").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_network_without_a_run(run_peer: RunPeer, nets: Nets, tmp_path: Path) -> None:
     rendezvous = nets.start("rendezvous")
     arguments = ["--initial-peers", *rendezvous.maddrs, "--home", tmp_path, "--listen", LOOPBACK]
@@ -242,7 +242,7 @@ def test_a_copied_home_is_refused_while_the_original_runs(
             assert running.participant.network.peer_id in alive, "the original goes on"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_changed_run_config_under_the_same_name_misleads_nobody(
     running: InProcessPeer, nets: Nets, tmp_path: Path
 ) -> None:

@@ -33,6 +33,7 @@ class PluginSwarm(Swarm):
         return Forked(self.main, [*arguments, "--mdns", "off", "--no-validation"])
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("spans", [["0:2"] * 3, ["0:1", "1:2", "1:2"]], ids=["whole", "stages"])
 def test_peers_agree_with_the_example_package_and_one_without_it_is_told(tmp_path, spans):
     train = {"optimizer": "lion", "warmup_tokens": 0}
@@ -61,6 +62,7 @@ def test_peers_agree_with_the_example_package_and_one_without_it_is_told(tmp_pat
         assert "round" not in stranger.newest
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("averaging", [{"outer_momentum": 0.5}, {"adaptive": True}], ids=["diloco", "fine-tune"])
 def test_a_lone_run_repeats_in_another_home_with_or_without_validation(tmp_path, run_peer, averaging):
     model = {"config": GPTJ | {"resid_pdrop": 0.1}}
@@ -77,6 +79,7 @@ def test_a_lone_run_repeats_in_another_home_with_or_without_validation(tmp_path,
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("name", "rate", "options"), [("sgd", 0.5, {"momentum": 0.9}), ("lion", 0.01, {})])
 def test_a_lone_peer_with_adapters_has_the_losses_of_peft_also_after_a_resume(
     tmp_path, monkeypatch, name, rate, options

@@ -42,6 +42,7 @@ def reward(tmp_path):
     return f"{tmp_path}/mine.py:vowels"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("has_reward", [False, True])
 def test_one_peer_improves_on_held_out_rows(run_peer, tmp_path, reward, has_reward, capsys):
     options = {"reward": reward, "learning_rate": 0.01, "epochs": 1} if has_reward else {"epochs": 1}

@@ -44,6 +44,7 @@ def join_options(owner):
     return {"initial_peers": owner.maddrs, "ticket": words[-1] if "--ticket" in words else None, "data": None}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("access", ["invite", "open"])
 def test_the_first_commands_resume_through_any_known_peer(tmp_path, access, capsys):
     with peers_in_process() as make:
@@ -87,6 +88,7 @@ class Terminal(io.StringIO):
         return True
 
 
+@pytest.mark.nightly
 def test_a_friend_keeps_the_invitation_and_waits_for_an_owner_who_comes_and_goes(tmp_path, monkeypatch):
     monkeypatch.setattr(join, "FIRST_TRY_S", 1.0)
     with peers_in_process() as make, Home.open(tmp_path / "ada") as home:

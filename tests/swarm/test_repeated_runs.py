@@ -75,6 +75,7 @@ def write_rows(file, answer):
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
+@pytest.mark.nightly
 def test_from_a_first_start_to_a_second_experiment(tmp_path, warm_executable):
     site, folder = install_wheel(tmp_path), tmp_path / "user"
     adapted(folder / "tiny")

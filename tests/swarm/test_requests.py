@@ -118,6 +118,7 @@ def test_peer_of_a_run_answers_nothing_without_the_key_or_a_ticket(nets, tmp_pat
         assert {found[method] for method in GROUP} == {"this peer does not serve that group"}
 
 
+@pytest.mark.slow
 def test_rendezvous_peer_only_connects_without_a_ticket(nets, folder, tmp_path):
     meeting, mailbox = nets.make("rendezvous"), MailboxStore(tmp_path / "mailbox", 10**7)
     meeting.run(meeting.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[], mailbox=mailbox))

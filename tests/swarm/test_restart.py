@@ -19,7 +19,7 @@ def child_of(peer: LocalPeer) -> int:
     return int(found[0])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_killed_peer_is_back_as_itself(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         first = swarm.start_peer("--new-swarm", "--run", str(write_run(tmp_path, averaging=QUICK)), "--restart")

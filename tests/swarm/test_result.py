@@ -63,6 +63,7 @@ def leave_friend_alone(swarm, tmp_path, *friend_options):
     return owner, friend
 
 
+@pytest.mark.nightly
 def test_an_owner_who_stops_the_run_is_told_of_the_newer_model_and_gets_it(tmp_path):
     with Swarm(tmp_path) as swarm:
         owner, friend = leave_friend_alone(swarm, tmp_path)
@@ -81,6 +82,7 @@ def test_an_owner_who_stops_the_run_is_told_of_the_newer_model_and_gets_it(tmp_p
     assert digests(owner) == digests(friend) and exported(owner).missing_tokens == 0
 
 
+@pytest.mark.nightly
 def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_friend(tmp_path):
     with Swarm(tmp_path) as swarm:
         owner, friend = leave_friend_alone(swarm, tmp_path)
@@ -106,6 +108,7 @@ def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_fr
     assert digests(owner) == digests(friend) == further
 
 
+@pytest.mark.nightly
 def test_a_waiting_friend_unloads_the_model_and_trains_again_if_the_run_is_extended(tmp_path):
     checks = []
 
@@ -132,6 +135,7 @@ def test_an_amendment_that_arrives_just_before_the_end_is_stored(tmp_path):
     assert load_amendment(RunStore(node.entry.folder)) == amendment
 
 
+@pytest.mark.nightly
 def test_each_stage_ends_with_the_whole_model(tmp_path):
     run = write_run(tmp_path, train={"total_tokens": 3_000}, averaging=QUICK)
     with Swarm(tmp_path) as swarm:
@@ -140,6 +144,7 @@ def test_each_stage_ends_with_the_whole_model(tmp_path):
     assert digests(peers[0]) == digests(peers[1]) and exported(peers[0]).tokens >= 3_000
 
 
+@pytest.mark.nightly
 def test_stages_that_stay_answer_with_the_result_also_after_a_restart(tmp_path, capsys):
     run = write_run(tmp_path, train={"total_tokens": 3_000}, averaging=QUICK, pipeline={"activation_bits": 32})
     first, second = (("--fragments", span, "--stay", "--no-validation") for span in ("0:1", "1:2"))
@@ -155,6 +160,7 @@ def test_stages_that_stay_answer_with_the_result_also_after_a_restart(tmp_path, 
         assert live_and_stored_loss(owner, capsys)[0] == pytest.approx(stored, abs=1e-4)
 
 
+@pytest.mark.nightly
 def test_a_late_friend_and_a_question_get_the_owners_best_checkpoint(tmp_path, capsys):
     rng = random.Random(0)  # random letters can only be memorized
     (tmp_path / "text.txt").write_text("".join(f"{''.join(rng.choices('abcdefgh', k=30))}\n" for _ in range(40)))

@@ -110,8 +110,8 @@ def test_a_peer_comes_back_alone_and_to_the_others(tmp_path: Path) -> None:
         wait_for_rounds([first])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("together", [False, True], ids=["one-after-the-other", "at-the-same-moment"])
-@pytest.mark.slow
 def test_a_whole_swarm_that_was_switched_off_comes_back(tmp_path: Path, together: bool) -> None:
     with peers_in_process() as make:
         peers = start_swarm(make, tmp_path, 3)
@@ -140,7 +140,7 @@ def test_a_whole_swarm_that_was_switched_off_comes_back(tmp_path: Path, together
         assert all(now > then for now, then in zip(versions(again[0]), newest, strict=True)), "from the newest head on"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("damage", ["truncated", "flipped"])
 def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path, damage: str) -> None:
     with peers_in_process() as make:
@@ -216,7 +216,7 @@ def test_a_full_disk_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
         assert os.system(f"umount {home}") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_donor_is_killed_in_the_middle_of_a_download(
     tmp_path: Path, folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,7 +260,7 @@ def kill_when_chunks_arrive(victim: LocalPeer, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(Patience, "on_progress", on_progress)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("ui", "stored", "shown"),
     [("plain", [0], [0]), ("live", [0, 200], [0, 200]), ("plain", [0, 100, 200], [0, 200]), ("json", [0, 200], [])],

@@ -38,6 +38,7 @@ def ended(swarm, peer):
     return code
 
 
+@pytest.mark.nightly
 def test_friend_who_was_killed_first_trains_only_with_the_owner_or_if_told_to(tmp_path, capsys):
     with Swarm(tmp_path) as swarm:
         owner = ready(swarm, "--new-swarm", "--run", str(write_run(tmp_path, averaging=QUICK)), "--name", "olga")
@@ -62,6 +63,7 @@ def test_friend_who_was_killed_first_trains_only_with_the_owner_or_if_told_to(tm
             swarm.finish()
 
 
+@pytest.mark.nightly
 def test_script_that_left_first_raises_unless_it_may_train_alone(folder):
     with Loop().wrap(folder / "owner", steps=10_000, name="olga") as owner:
         line = owner.invite()
@@ -92,6 +94,7 @@ def impatient_peer(trigger, arguments):
     return cheap_peer(arguments)
 
 
+@pytest.mark.nightly
 def test_stage_whose_pass_hangs_is_named_and_replaced_and_exits(tmp_path):
     with Swarm(tmp_path) as swarm:
         swarm._launch = functools.partial(Forked, functools.partial(impatient_peer, tmp_path / "hang"))
@@ -113,6 +116,7 @@ def test_stage_whose_pass_hangs_is_named_and_replaced_and_exits(tmp_path):
         assert ended(swarm, ada) == 1 and "hangs" in ada.last("error", "what")
 
 
+@pytest.mark.nightly
 def test_peer_whose_daemon_hangs_warns_and_exits(tmp_path):
     with Swarm(tmp_path) as swarm:
         swarm._launch = functools.partial(Forked, functools.partial(impatient_peer, tmp_path / "never"))

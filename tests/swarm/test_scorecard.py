@@ -12,6 +12,7 @@ WAIT_S = 200
 pytestmark = pytest.mark.usefixtures("warm_python")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("lora", "parts"),
     [
@@ -79,7 +80,7 @@ def test_all_peers_and_the_model_card_show_one_result(tmp_path, lora, parts):
         assert figures in (tmp_path / "out" / "README.md").read_text().replace(" | ", " ")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_worse_model_is_not_exported_from_its_live_swarm_either(tmp_path, capsys):
     (tmp_path / "letters.txt").write_text("abc " * 2000)
     (tmp_path / "digits.txt").write_text("0123456789" * 200)

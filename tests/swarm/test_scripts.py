@@ -89,6 +89,7 @@ def watch(capsys, *arguments):
     return code, json.loads(out) if out else None, err
 
 
+@pytest.mark.slow
 def test_monitor_shows_both_peers_and_their_common_tip(pair, capsys):
     code, view, _ = watch(capsys, "--initial-peers", *pair.maddrs, "--min-peers", "2")
     assert code == 0 and list(view) == KEYS + OVERVIEW_KEYS
@@ -123,6 +124,7 @@ def test_monitor_finds_all_through_any_peer_and_is_not_counted(pair, capsys):
         assert set(directory.alive()) == {pair.peers[1].participant.network.peer_id}
 
 
+@pytest.mark.slow
 def test_monitor_without_addresses_shows_the_run_of_a_home_folder(pair, capsys):
     code, view, _ = watch(capsys, "--home", str(pair.homes[1]), "--min-peers", "2")
     assert code == 0 and view["run_id"] == pair.run_id and view["peers"] == 2
@@ -135,6 +137,7 @@ def test_monitor_ends_with_1_where_there_are_too_few(pair, capsys, monkeypatch):
     assert code == 1 and view["peers"] == 2 and "2 peers, fewer than 3" in err
 
 
+@pytest.mark.slow
 def test_monitor_refreshes_until_ctrl_c(pair, capsys, monkeypatch):
     looks = []
 
@@ -325,6 +328,7 @@ def weights(folder):
     return AutoModelForCausalLM.from_pretrained(folder).state_dict()
 
 
+@pytest.mark.slow
 def test_export_gives_the_same_weights_from_both_homes_and_from_the_live_swarm(pair, capsys, tmp_path):
     live = exported(capsys, tmp_path / "live", "--initial-peers", *pair.maddrs)
     homes = [exported(capsys, tmp_path / home.name, "--home", home) for home in pair.homes]
@@ -337,6 +341,7 @@ def test_export_gives_the_same_weights_from_both_homes_and_from_the_live_swarm(p
         assert first.keys() == other.keys() and all(torch.equal(first[name], other[name]) for name in first)
 
 
+@pytest.mark.slow
 def test_export_evaluates_the_model_as_anybody_would_load_it(pair, capsys, tmp_path):
     assert export.main([str(tmp_path / "out"), "--home", str(pair.homes[0]), "--evaluate", "--prompt", "The dog"]) == 0
     out = capsys.readouterr().out
@@ -394,7 +399,7 @@ def test_script_runs_the_packages_command(name):
     assert done.returncode == 0 and "usage:" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
 def test_the_demo_trains_exports_and_says_what_comes_next(capfd, tmp_path, monkeypatch):
     run = write_run(tmp_path, averaging={"tokens_per_round": 16_000})

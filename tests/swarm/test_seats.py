@@ -12,7 +12,7 @@ def activity_of(peer):
     return [event for event in peer.events if isinstance(event, Activity)][-1]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_peers_without_a_seat_say_so_do_not_train_and_take_over_a_free_seat(tmp_path):
     def with_duty(duty):
         return [peer for peer in peers if peer.participant.status().duty == duty]

@@ -91,7 +91,7 @@ def reading_seen_by(peer):
     return any(reading.read for status in statuses if status.text for reading in status.text.readings.values())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_real_peers_divide_a_pass_and_a_newcomer_goes_on_where_they_are(make, tmp_path, monkeypatch):
     drawn, draw = [], SplitReader.next_row
 
@@ -114,7 +114,7 @@ def test_real_peers_divide_a_pass_and_a_newcomer_goes_on_where_they_are(make, tm
     assert len({row for _, row in drawn[:count]}) > 0.95 * count
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_chats_are_shared_and_measured_alike_from_every_home(make, tmp_path, capsys):
     rows = [{"prompt": f"{n}+1?", "completion": f"{n + 1}", "email": "private"} for n in range(400)]
     sources = {"chats": {"files": [str(write_jsonl(tmp_path / "sums.jsonl", rows))], "held_out_percent": 10}}
@@ -154,7 +154,7 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
     wait_until(lambda: chunks_of(friend).is_complete, timeout_s=WAIT_S, what="all text from the honest peer")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
     first = start(make, tmp_path, train=LARGE_STEPS)
     friend = join(make, tmp_path / "friend", first)
@@ -172,7 +172,7 @@ def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
     assert asked == [lost, damaged]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_peer_with_little_disk_reads_all_of_the_text_in_turn(make, tmp_path, monkeypatch):
     monkeypatch.setattr(chunk_writer, "PIECE_CHARS", 2_000)
     monkeypatch.setattr(chunk_writer, "TEXT_CHUNK_BYTES", 10_000)
@@ -208,7 +208,7 @@ def test_only_invited_peers_get_the_text(make, tmp_path, nets, capsys):
     train(friend)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_resumed_run_warns_of_changed_files(make, tmp_path, monkeypatch):
     monkeypatch.setattr(text_watch, "RESCAN_S", 0.0)
     notes = tmp_path / "notes"
@@ -227,7 +227,7 @@ def test_resumed_run_warns_of_changed_files(make, tmp_path, monkeypatch):
     assert said(again, Check, "shared")[0].endswith(": a.txt")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_friend_adds_text_that_no_other_peer_gets(make, tmp_path):
     first = start(make, tmp_path)
     (tmp_path / "mine").mkdir()
@@ -240,7 +240,7 @@ def test_a_friend_adds_text_that_no_other_peer_gets(make, tmp_path):
     assert not said(join(make, tmp_path / "friend", first), Check, "own text"), "the line without --data takes it back"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_path):
     first = start(make, tmp_path)
     first.participant.start_training()
@@ -258,7 +258,7 @@ def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_pa
     earlier.close()  # first, because it would wait for the others
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_without_sharing_a_friends_text_is_checked_before_any_download_and_a_tiny_one_is_warned_of(make, tmp_path):
     first = make(tmp_path / "first", new_swarm=True, run=str(write_run(tmp_path)))
     first.join()

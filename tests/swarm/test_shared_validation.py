@@ -13,7 +13,7 @@ from swarm.train.storage.validation_record import read_validations
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("case", ["shared", "other text", "owner does not validate"])
 def test_a_friend_measures_only_what_the_owner_does_not(tmp_path, monkeypatch, case):
     measurers, sets, measure, read = [], [], Evaluator.validate, ValidationSet.__init__

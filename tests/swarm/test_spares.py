@@ -55,7 +55,7 @@ def spares(peer: LocalPeer) -> dict[int, Tip]:
     return {one.fragment: one.tip for store in RunStore.all_in(peer.home) for one in spare_states(store)}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_home_goes_on(tmp_path: Path) -> None:
     watch = Words()
     with Swarm(tmp_path, on_event=watch) as swarm:
@@ -91,7 +91,7 @@ def impatient_peer(arguments: list[str]) -> int:
     return cheap_peer(arguments)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_fragment_without_spare_copies_is_rebuilt_only_at_the_owners_request(tmp_path: Path) -> None:
     watch = Words()
     with Swarm(tmp_path, on_event=watch) as swarm:

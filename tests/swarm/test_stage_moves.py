@@ -21,7 +21,7 @@ def newest_of(peers: list[LocalPeer]) -> list[int]:
     return [max(peer.tips.get(index, (0, ""))[0] for peer in peers) for index in range(4)]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_fragment_whose_holders_all_die_is_back_by_placement_alone(tmp_path: Path) -> None:
     """Four peers with room for two of four fragments each: newcomers serve one fragment after the other, and whoever
     dies, the others move."""

@@ -37,7 +37,7 @@ def held_everywhere_alike(peers: list[LocalPeer]) -> set[int]:
     return shared
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_three_stages_with_two_holders_each_learn_and_outlive_their_peers(tmp_path: Path) -> None:
     """A middle holder, a last one and the first peer of all are killed, one by one; others take their place."""
     watch = Watch()
@@ -66,7 +66,7 @@ def test_three_stages_with_two_holders_each_learn_and_outlive_their_peers(tmp_pa
         assert not watch.disagreements(last)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_missing_holder_is_reported_until_it_returns(tmp_path: Path) -> None:
     said: list[str] = []
 

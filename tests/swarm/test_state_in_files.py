@@ -98,7 +98,7 @@ def start_alone(swarm, folder):
     return owner
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_lone_peer_that_is_killed_keeps_its_rounds_and_its_place_in_the_text(tmp_path):
     with SwarmInFiles(tmp_path) as swarm:
         killed = start_alone(swarm, tmp_path)
@@ -116,7 +116,7 @@ def test_a_lone_peer_that_is_killed_keeps_its_rounds_and_its_place_in_the_text(t
     assert position and newest["stream"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_lone_peer_returns_to_an_intact_checkpoint(tmp_path):
     with SwarmInFiles(tmp_path) as swarm:
         owner = start_alone(swarm, tmp_path)
@@ -135,7 +135,7 @@ def test_a_lone_peer_returns_to_an_intact_checkpoint(tmp_path):
     assert from_home(owner.home, say=print).states[0].read_weights(0, None).abs().max() < 100
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_friend_repairs_a_damaged_checkpoint(tmp_path):
     said = []
     with SwarmInFiles(tmp_path) as swarm:

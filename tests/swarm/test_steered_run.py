@@ -8,7 +8,7 @@ from swarm.train.storage.amendment_file import kept_versions
 from tests.swarm.support import QUICK, peers_in_process, wait_until, write_run
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_owner_rolls_back_and_later_stops_the_run_while_its_peer_is_off(tmp_path, capsys):
     with peers_in_process() as make:
         file = write_run(tmp_path, format=None, averaging=QUICK)

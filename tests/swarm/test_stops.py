@@ -54,6 +54,7 @@ def peer_that_would_wait_an_hour_for_microbatches(arguments):
     return cheap_peer(arguments)
 
 
+@pytest.mark.nightly
 def test_a_kill_at_any_point_of_the_last_round_leaves_each_token_counted_once(tmp_path, monkeypatch):
     """A copy of the run's folder stands for a kill. The friend holds the model, and trains nothing."""
     kills = []
@@ -96,6 +97,7 @@ def test_a_kill_at_any_point_of_the_last_round_leaves_each_token_counted_once(tm
             second.close()
 
 
+@pytest.mark.nightly
 def test_a_peer_that_has_left_does_not_keep_saving_the_rounds_of_others(tmp_path):
     with peers_in_process() as make:
         friend = make(tmp_path / "friend", new_swarm=True, run=str(write_run(tmp_path, averaging=QUICK)))
@@ -112,6 +114,7 @@ def test_a_peer_that_has_left_does_not_keep_saving_the_rounds_of_others(tmp_path
         assert numbered_folders(peer.entry.store.checkpoints) == saved
 
 
+@pytest.mark.nightly
 def test_a_peer_whose_daemon_has_ended_keeps_its_work_for_a_round_with_its_friend(tmp_path):
     with peers_in_process() as make:
         friend = make(tmp_path / "friend", new_swarm=True, run=str(write_run(tmp_path, averaging=RARE_ROUNDS)))
@@ -128,6 +131,7 @@ def test_a_peer_whose_daemon_has_ended_keeps_its_work_for_a_round_with_its_frien
         assert peer.is_saved and list(peer.averager.pending()) == [peer.trainer.tokens] * 2
 
 
+@pytest.mark.nightly
 def test_stages_whose_whole_job_is_signaled_save_at_once_and_exit_with_0(tmp_path):
     with Swarm(tmp_path) as swarm:
         swarm._launch = functools.partial(forked.Forked, peer_that_would_wait_an_hour_for_microbatches)
@@ -145,6 +149,7 @@ def test_stages_whose_whole_job_is_signaled_save_at_once_and_exit_with_0(tmp_pat
         assert "safe to switch off" in (peer.home / "peer.log").read_text()
 
 
+@pytest.mark.nightly
 def test_a_training_script_saves_its_steps_when_its_job_is_signaled(tmp_path):
     command = [sys.executable, "-c", SCRIPT, str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as script:

@@ -25,6 +25,7 @@ def faults(setting, tmp_path_factory):
     return faults_of
 
 
+@pytest.mark.slow
 def test_thirty_seeds_cover_all_kinds_of_stories():
     drawn = [draw_story(seed) for seed in range(30)]
     assert {absence.kind for story in drawn for absence in story.absences} == set(ABSENCES)
@@ -33,13 +34,14 @@ def test_thirty_seeds_cover_all_kinds_of_stories():
         assert any(getattr(story, name) for story in drawn)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_the_owner_exports_a_good_model(faults):
     for name in ("long-split", "turns"):  # the owner is away in each story about commands
         assert faults(NAMED_STORIES[name]) == [], name
 
 
+@pytest.mark.slow
 def test_forty_seeds_combine_each_command_with_a_group_and_with_a_mailbox():
     drawn = [draw_command_story(seed) for seed in range(40)]
     for name in ("has_group", "has_mailbox"):
@@ -47,7 +49,7 @@ def test_forty_seeds_combine_each_command_with_a_group_and_with_a_mailbox():
     assert {story.small_peers for story in drawn} == {0, 1, 2}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", NAMED_COMMAND_STORIES)
 def test_the_owner_exports_the_furthest_model_after_a_command(name, setting, tmp_path):

@@ -27,6 +27,7 @@ from tests.swarm.support import GPTJ, peers_in_process, wait_until, write_run
 JOINS_S = 60.0
 
 
+@pytest.mark.slow
 def test_an_observer_may_ask_for_a_loss_and_not_for_training(tmp_path: Path) -> None:
     run = write_run(tmp_path)
     with peers_in_process() as make:
@@ -102,6 +103,7 @@ class IdleKeys:
             self._network.call_soon(link.close)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("count", [10, 200])
 @pytest.mark.slow
 def test_a_friend_joins_among_idle_keys(tmp_path: Path, count: int) -> None:

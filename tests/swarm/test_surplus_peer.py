@@ -58,6 +58,7 @@ def owner_and_surplus_friend(start, fragments="auto"):
     return owner, friend
 
 
+@pytest.mark.nightly
 def test_the_friend_continues_from_the_weights_of_an_owner_who_leaves(start):
     owner, friend = owner_and_surplus_friend(start)
     trained = friend.participant.trainer.tokens
@@ -69,6 +70,7 @@ def test_the_friend_continues_from_the_weights_of_an_owner_who_leaves(start):
     assert friend.participant.averager._fragments[0].applier.history.includes(last.version, last.digest)
 
 
+@pytest.mark.nightly
 def test_a_first_stage_says_why_it_stands_by_and_returns_for_a_last_stage(start):
     _, first = owner_and_surplus_friend(start, "0:2")
     assert surplus.TOO_FEW_LAYERS in standby_activity(first.participant.averager).text
@@ -78,6 +80,7 @@ def test_a_first_stage_says_why_it_stands_by_and_returns_for_a_last_stage(start)
     wait_until(lambda: first.participant.trainer.tokens > trained, timeout_s=WAIT_S, what="the stage's steps")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("fragments", ["auto", "0:1", "2:3"])
 def test_the_friend_downloads_the_result(start, monkeypatch, fragments):
     assert_same_result(owner_and_surplus_friend(start, fragments), monkeypatch)

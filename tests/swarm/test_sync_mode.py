@@ -135,8 +135,8 @@ def in_segments(stream: ConcatenatedStream, num_sequences: int) -> Batch:
     return Batch(tokens, tuple(ways[int(first) % 5] for first in tokens[:, 0]))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("stages", [["0:1", "0:2", "1:4", "2:4"], ["0:2", "auto"]], ids=" ".join)
-@pytest.mark.slow
 def test_a_model_in_stages_equals_one_process(
     tmp_path: Path, stages: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,6 +32,7 @@ def write_private_run(folder, changes=(), **train):
     return str(write_run(folder, **settings | dict(changes)))
 
 
+@pytest.mark.nightly
 def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_peer(tmp_path, capsys):
     def exported_loss(home):
         assert export.main([str(home / "model"), "--home", str(home)]) == 0
@@ -155,6 +156,7 @@ def test_a_killed_peers_work_and_the_owners_changes_reach_a_friend_who_has_met_n
     assert owner.participant.entry.mailbox.snapshot.signer == owner.participant.network.peer_id
 
 
+@pytest.mark.nightly
 def test_a_peer_that_has_missed_a_turn_rejoins_and_is_told_what_it_loses(friends, monkeypatch):
     group = friends()
     owner, line = group.owner, group.invitation()
@@ -184,6 +186,7 @@ def test_a_peer_that_has_missed_a_turn_rejoins_and_is_told_what_it_loses(friends
     assert list(owner.participant.entry.folder.glob("left-histories/*/*.json"))
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
@@ -197,6 +200,7 @@ def test_a_mailbox_that_refuses_a_run_says_why(friends, options, reason):
     assert group.store.used_bytes == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("options", [{}, {"fragments": "0:1"}, {"role": "rendezvous"}], ids=["whole", "stage", "none"])
 def test_a_model_from_a_folder_waits_in_the_mailbox_until_the_run_is_complete(friends, tmp_path, options):
     changes = adapted(tmp_path / "model") | {"tokenizer": str(tmp_path / "model"), "train": {"total_tokens": 3000}}

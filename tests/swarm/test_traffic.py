@@ -38,8 +38,8 @@ def tcp_bytes(peers: list[InProcessPeer]) -> int:
     return written - sum(peer.participant.network.endpoint.bytes_received for peer in peers)
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's count of written bytes is read from /proc")
-@pytest.mark.slow
 def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(part_checks, "CHECKED", 0.0)  # a random spot check weighs too much in so few rounds
     run = write_run(

@@ -45,7 +45,7 @@ def warnings_of(peer):
     return " ".join(event.text for event in peer.events if isinstance(event, Warning))
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("spans", [WHOLE, STAGES], ids=["whole", "stages"])
 def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_path, monkeypatch, spans):
     rates = defaultdict(list)
@@ -63,6 +63,7 @@ def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_
     assert len(compiling) == len(spans)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("spans", [WHOLE, STAGES], ids=["whole", "stages"])
 def test_real_peers_learn_in_the_leanest_mode(tmp_path, monkeypatch, spans):
@@ -74,7 +75,7 @@ def test_real_peers_learn_in_the_leanest_mode(tmp_path, monkeypatch, spans):
         assert all("Adafactor, layers offloaded" in peer.participant.plan.description for peer in peers)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("value", [math.nan, 1e30])
 def test_a_later_stage_recovers_from_its_own_accident(tmp_path, value):
     with peers_in_process() as make:

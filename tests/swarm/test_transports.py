@@ -82,6 +82,7 @@ def without_id(network):
     return str(without_peer_id(network.maddrs[0], network.peer_id))
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("first", "second"), PAIRS)
 def test_links_and_the_dht_work_across_transports(start, first, second):
     one = start(first)
@@ -111,6 +112,7 @@ def test_links_and_the_dht_work_across_transports(start, first, second):
     until(lambda: not two.endpoint.is_linked(one.peer_id), "the end of the link")
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("seeker", "middle"), PAIRS)
 @pytest.mark.parametrize("sought", [P2PD, PY_LIBP2P])
 def test_a_peer_is_found_by_its_id(start, seeker, middle, sought):
@@ -139,6 +141,7 @@ def test_a_look_up_passes_through_several_peers(start, monkeypatch):
         chain[0].run(chain[0].endpoint.link_to(key_of("nobody")))
 
 
+@pytest.mark.nightly
 @pytest.mark.alone
 def test_the_monitor_counts_all_of_20_mixed_nodes(start, monkeypatch, folder):
     networks = []
@@ -198,6 +201,7 @@ def test_a_peer_on_the_internet_cannot_name_addresses_of_this_machine(start):
     assert searching.run(searching.endpoint.link_to(wanted.peer_id)).greeted
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("sender", "receiver"), PAIRS)
 def test_a_slow_reader_holds_the_writer_back_and_loses_nothing(start, sender, receiver):
     one, two = start(sender), start(receiver)
@@ -257,6 +261,7 @@ def test_streams_beyond_the_limit_are_closed(start, monkeypatch):
     until(lambda: len(connections(two)[0].streams) <= 8, "the end of the refused streams")
 
 
+@pytest.mark.nightly
 def test_finished_calls_leave_no_streams(start):
     one = start()
     two = start(initial_peers=one.maddrs)

@@ -7,7 +7,7 @@ from swarm.pipeline.transport import stage_peers
 from tests.swarm.support import GPTJ, peers_in_process, wait_until, write_run
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_whole_peers_hand_no_request_over_to_each_other(tmp_path, monkeypatch):
     monkeypatch.setattr("swarm.train.loop.serving.structure_of", lambda model: Structure())
     run = write_run(tmp_path, fragments=2, model={"config": {**GPTJ, "n_layer": 2}})

@@ -34,6 +34,7 @@ class OddSwarm(Swarm):
         return Forked(on_an_odd_machine, arguments)
 
 
+@pytest.mark.nightly
 def test_odd_machines_train_through_a_dynamic_name_and_a_jump_of_the_clock(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
@@ -53,6 +54,7 @@ def test_odd_machines_train_through_a_dynamic_name_and_a_jump_of_the_clock(tmp_p
         together()
 
 
+@pytest.mark.nightly
 def test_old_join_command_to_a_changed_identity_is_explained(tmp_path):
     start = ["--new-swarm", "--run", str(write_run(tmp_path))]
     with Swarm(tmp_path) as swarm:

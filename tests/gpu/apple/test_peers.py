@@ -33,6 +33,7 @@ def test_auto_takes_it_and_frees_cached_memory_below_the_hard_limit(monkeypatch)
     assert float(os.environ["PYTORCH_MPS_LOW_WATERMARK_RATIO"]) < 1
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("lora", [False, True])
 @pytest.mark.parametrize("capability, dtype, bound", [(8, "bfloat16", 0.03), (7, "float16", 0.003)])
 def test_training_uses_16_bits_if_that_is_faster(meter, capability, dtype, bound, lora):
@@ -75,7 +76,7 @@ def test_a_stage_draws_the_same_dropout_masks_again():
     assert not torch.equal(torch.nn.functional.dropout(values), first)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_peer_trains_validates_and_resumes(folder, meter):
     """The stages below train all weights."""
     with meter.measure() as used:
@@ -83,6 +84,7 @@ def test_a_peer_trains_validates_and_resumes(folder, meter):
     assert not used.wrong_threads
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("devices", [("mps", "cpu"), ("cpu", "mps")])
 def test_a_stage_trains(folder, meter, devices):
@@ -91,7 +93,7 @@ def test_a_stage_trains(folder, meter, devices):
     assert not used.wrong_threads
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_fragment_is_loaded_while_the_peer_trains(folder, meter):
     """A newcomer with a part of the model starts with one fragment."""
     with peers_in_process() as make, short_device_check(), meter.measure() as used:

@@ -23,7 +23,7 @@ def test_an_integrated_gpu_gets_half_of_the_free_main_memory(monkeypatch):
     assert free_device_bytes(XPU, None) == 3_000_000_000
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_peer_trains_in_16_bits_validates_and_resumes(folder):
     train_alone(folder, "xpu", lora=True)
     assert fast_half_dtype(XPU) == torch.bfloat16

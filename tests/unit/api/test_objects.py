@@ -59,6 +59,7 @@ def test_no_setting_of_peft_is_dropped_in_silence(config_of):
         config_of(lora=peft.LoraConfig(modules_to_save=["lm_head"]))
 
 
+@pytest.mark.slow
 def test_a_loaded_model_is_trained_as_it_is_in_memory(config_of, tmp_path):
     adapted(tmp_path / "tiny")
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "tiny")

@@ -47,7 +47,8 @@ def warning_of(peer):
     return last.text if last else ""
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "queue_s", "has_own_texts"), [(2, 2.5, False), (2, 8.0, False), (3, 2.5, True)])
 def test_rounds_wait_for_a_late_member_that_they_need(swarm_of, count, queue_s, has_own_texts):
     async def scenario():
@@ -62,7 +63,7 @@ def test_rounds_wait_for_a_late_member_that_they_need(swarm_of, count, queue_s, 
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_one_busy_uplink_does_not_hold_up_seven_peers(swarm_of):
     async def scenario():
         first, *_, late = await swarm_of(8)
@@ -81,7 +82,7 @@ def test_one_busy_uplink_does_not_hold_up_seven_peers(swarm_of):
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_member_whose_line_stays_slow_contributes_again(swarm_of, monkeypatch):
     async def scenario():
         first, _, late = await swarm_of(3)
@@ -93,6 +94,7 @@ def test_a_member_whose_line_stays_slow_contributes_again(swarm_of, monkeypatch)
     play(scenario())
 
 
+@pytest.mark.slow
 def test_training_pauses_while_rounds_fail_and_the_member_is_named(swarm_of):
     async def refuse(*_):
         raise PeerRefused("no")
@@ -135,7 +137,8 @@ def test_the_first_stage_pauses_only_if_all_holders_of_a_later_one_are_stalled()
     assert not stalled_stages({"a": stalled}, held=[0, 1])
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_invariants_hold_with_a_busy_line_among_other_faults(seed):
     outcome = outcome_of(with_busy_line(draw(seed)))

@@ -52,7 +52,7 @@ async def remove(peer: Peer, index: int, *, deadline_s: float = 60.0) -> int:
     return await peer.averager.remove(index, deadline_s=deadline_s)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_a_peer_moves_from_one_fragment_to_another_and_nothing_is_lost(
     make_run: MakeRun, keys: list[Keypair], seed: int
@@ -88,7 +88,7 @@ def check_rounds_since_moved(world: World, mover: Peer) -> None:
     mover.events = kept
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_rounds_of_the_other_fragments_go_on_meanwhile(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0, 1), (0, 1), (1, 2), (2,)), seed=2)
@@ -115,7 +115,7 @@ def test_the_rounds_of_the_other_fragments_go_on_meanwhile(make_run: MakeRun, ke
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, seed=3)
@@ -143,7 +143,7 @@ def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: li
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_unavailable_fragment_is_not_added(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Nobody holds it; or everybody who does is cut off in the middle of it."""
 
@@ -169,7 +169,7 @@ def test_unavailable_fragment_is_not_added(make_run: MakeRun, keys: list[Keypair
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_kept_copy_brings_a_fragment_back_that_nobody_holds(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1, 2)), seed=5)
@@ -187,7 +187,7 @@ def test_a_kept_copy_brings_a_fragment_back_that_nobody_holds(make_run: MakeRun,
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_kept_copy_that_is_old_is_brought_level(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, seed=6)
@@ -204,7 +204,7 @@ def test_a_kept_copy_that_is_old_is_brought_level(make_run: MakeRun, keys: list[
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_last_drift_of_a_fragment_goes_into_a_round_before_it_is_due(
     make_run: MakeRun, keys: list[Keypair]
 ) -> None:
@@ -226,6 +226,7 @@ def test_the_last_drift_of_a_fragment_goes_into_a_round_before_it_is_due(
     play(scenario())
 
 
+@pytest.mark.slow
 def test_drift_that_misses_its_last_round_is_discarded_and_counted(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0, 1), (0,)), seed=8)
@@ -243,6 +244,7 @@ def test_drift_that_misses_its_last_round_is_discarded_and_counted(make_run: Mak
     play(scenario())
 
 
+@pytest.mark.slow
 def test_last_fragment_can_be_dropped(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0,)), seed=9)
@@ -261,7 +263,7 @@ def test_last_fragment_can_be_dropped(make_run: MakeRun, keys: list[Keypair]) ->
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_others_hear_at_once_who_holds_what(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, seed=10)
@@ -308,7 +310,7 @@ def test_a_fragment_skips_nothing_of_its_life_and_never_comes_back(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_peer_that_has_moved_still_believes_its_earlier_colleagues(make_run, keys):
     async def scenario():
         world = make_world(make_run, keys, ((0, 1), (0, 2), (2,)), seed=0)

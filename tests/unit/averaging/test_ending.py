@@ -38,7 +38,8 @@ def test_an_opener_ends_when_it_is_cancelled_during_its_round(run_scenario):
     run_scenario(scenario)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("join", ["open", "invite"])
 @pytest.mark.parametrize(("factors", "is_accused"), [((0.3, 0.3, 1e-3, 1e-3), False), ((1e4, 1, 1, 1), True)])
 def test_size_is_abnormal_only_if_the_learning_rate_cannot_explain_it(join, factors, is_accused):

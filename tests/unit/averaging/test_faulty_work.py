@@ -41,6 +41,7 @@ def test_a_full_device_is_checked_again_later(tmp_path, monkeypatch):
     assert "try again later" in events[0].text and "has passed" in events[1].text
 
 
+@pytest.mark.slow
 def test_noise_is_named_and_unconfirmed_but_keeps_its_credit(tmp_path, monkeypatch):
     checks = []
     monkeypatch.setattr(device_watch, "repeat_check", lambda *arguments: checks.append(arguments) or "it is too hot")
@@ -65,7 +66,7 @@ def test_noise_is_named_and_unconfirmed_but_keeps_its_credit(tmp_path, monkeypat
     play_live(scenario, join="invite")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_nobody_is_judged_while_a_peer_reads_a_text_of_its_own():
     async def scenario(swarm):
         owner, ada = await with_noise(swarm)

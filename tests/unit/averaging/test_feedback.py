@@ -24,7 +24,7 @@ def most_left(bits: int, scale: float = 1e-4) -> float:
     return scale * {1: 1.5 * 5, 2: 1.5 * 5, 3: 5 / 2.5, 4: 5 / 7, 8: 5 / 127 + 0.3}[bits]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
 def test_sender_feedback_transmits_the_whole_update_eventually(bits: int) -> None:
     """The sum of what was decoded stays within one residual of the sum of what was true, however many rounds."""
@@ -59,7 +59,7 @@ def test_small_values_are_lost_without_feedback() -> None:
     assert torch.allclose(told[1:] / 100, values[1:], rtol=0.05)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
 def test_reducer_feedback_transmits_the_whole_average_eventually(bits: int) -> None:
     feedback = torch.zeros(NUM_BLOCKS * BLOCK_VALUES)
@@ -76,6 +76,7 @@ def test_reducer_feedback_transmits_the_whole_average_eventually(bits: int) -> N
     assert float((true - told).norm() / true.norm()) < {1: 14e-3, 2: 9e-3}.get(bits, 3e-3)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, 4])
 def test_feedback_on_both_sides_loses_nothing(bits: int) -> None:

@@ -47,7 +47,7 @@ async def rounds_without(away: Peer, others: list[Peer], *, count: int) -> None:
     assert len({peer.tip for peer in others}) == 1 and away.tip[0] == 0
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("count", [1, 2, 7])
 def test_peer_replays_missed_commits_and_keeps_its_drift(run_scenario: RunScenario, count: int) -> None:
     async def scenario(peers: list[Peer]) -> None:

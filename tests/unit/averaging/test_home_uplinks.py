@@ -38,7 +38,7 @@ async def rounds(swarm, count):
     return owner.interval_s(began), (sum(owner.uplink.sent.values()) - sent) / (swarm.now - began)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("lacks_memory", [False, True])
 def test_fragments_take_turns_and_leave_half_of_the_uplink(eager, lacks_memory):
     async def story(swarm):
@@ -54,7 +54,7 @@ def test_fragments_take_turns_and_leave_half_of_the_uplink(eager, lacks_memory):
     play(story, replace(eager, retention=MINIMAL_RETENTION) if lacks_memory else eager)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_fragments_take_turns_in_a_run_that_is_too_short_for_rests(eager):
     async def story(swarm):
         owner, _, _ = (swarm.add(5) for _ in range(3))
@@ -68,7 +68,7 @@ def test_fragments_take_turns_in_a_run_that_is_too_short_for_rests(eager):
     play(story, replace(eager, run=replace(eager.run, train=train)))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_week_stays_within_its_forecast_and_60_gb_a_day(week):
     async def story(swarm):
         for _ in range(4):
@@ -83,7 +83,7 @@ def test_a_week_stays_within_its_forecast_and_60_gb_a_day(week):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_friend_with_a_slow_uplink_contributes_without_slowing_the_others(eager):
     async def story(swarm):
         owner, _, _, slow = (swarm.add(20) for _ in range(4))
@@ -102,7 +102,7 @@ def test_a_friend_with_a_slow_uplink_contributes_without_slowing_the_others(eage
     play(story, eager, join="open", seed=1)  # with which the friend misses no turn after the change
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_answers_that_wait_in_a_queue_ban_nobody(eager, monkeypatch):
     monkeypatch.setattr(part_checks, "CHECKED", 1.0)
 
@@ -115,7 +115,7 @@ def test_answers_that_wait_in_a_queue_ban_nobody(eager, monkeypatch):
     play(story, eager, join="open", seed=1)  # with which the friend misses no turn after the change
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_flipped_bit_stops_nobody_else(eager):
     async def story(swarm):
         owner, other, faulty = (swarm.add(10) for _ in range(3))
@@ -129,7 +129,7 @@ def test_a_flipped_bit_stops_nobody_else(eager):
     play(story, eager)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_eight_friends_join_late_and_sleep():
     outcome = play_day("124M", 0, hours=0.25)
     assert len(outcome.arrivals) == 12

@@ -111,6 +111,7 @@ async def one_round(peers: list[Peer]) -> Commit | None:
     return commit
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "values"), [(18, 4160), (40, DEMO_VALUES)])
 def test_a_small_fragment_with_few_reducers_gets_a_commit(make_run: MakeRun, count: int, values: int) -> None:
@@ -142,7 +143,7 @@ def test_an_opener_invites_the_peers_whose_votes_count(make_run: MakeRun, monkey
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_round_of_64_among_100_holders_gives_all_of_them_a_roster(make_run: MakeRun) -> None:
     async def scenario() -> None:
         peers = make_swarm(make_run({"total_tokens": 10**12}, tokens_per_round=10**9), count=100, values=256)

@@ -29,16 +29,20 @@ def lone_rounds(step_s, *, token_s=1e-6, steps=100, **options):
     return rounds
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"adaptive": True}])
 def test_rounds_and_the_end_do_not_depend_on_the_speed(options):
     fast, slow = (lone_rounds(step_s, total_tokens=8000, **options) for step_s in (0.01, 3.0))
     assert fast == slow and len(fast) >= 6
 
 
+@pytest.mark.slow
 def test_the_time_since_a_round_is_estimated_from_tokens():
     fast, slow = (lone_rounds(step_s, token_s=0.06, steps=30) for step_s in (0.01, 20.0))
     assert fast == slow and len(fast) == 6
 
 
+@pytest.mark.slow
 def test_the_clock_still_bounds_what_a_very_slow_peer_can_lose():
     assert len(lone_rounds(100.0, steps=7)) == 2

@@ -3,6 +3,8 @@
 import asyncio
 from typing import Any
 
+import pytest
+
 from simulators.simulated_swarm import Peer
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
@@ -40,6 +42,7 @@ def test_failed_proposals_do_not_displace_a_committed_contribution(run_scenario:
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_a_contribution_that_nobody_remembers_is_not_offered_again(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         late, first = await miss_the_commit(peers), peers[0]

@@ -102,7 +102,7 @@ def swarm_of(layout: FragmentLayout) -> Callable[[int], list[Peer]]:
     return make
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("count", "bits"), [(1, 8), (2, 32), (5, 4)])
 def test_digests_are_equal_and_no_token_is_lost_or_counted_twice(
     make_run: Callable[..., RunConfig], swarm_of: Callable[[int], list[Peer]], bits: int, count: int
@@ -143,6 +143,7 @@ def test_fp32_and_a_plain_average_is_the_weighted_mean_of_the_working_weights(
             assert peer.ledger.pending_tokens == 0
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8])
 def test_quantization_in_both_directions_loses_no_update(

@@ -66,6 +66,7 @@ def test_a_wrong_result_of_a_contributor_is_refused_by_all_and_rounds_go_on(monk
     play_live(scenario)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("honest_count", "keys", "tokens"), [(3, 1, 16 * ROUND_TOKENS), (1, 1, 5000), (3, 3, 100)])
 def test_tokens_that_come_with_zeros_count_for_nothing(honest_count, keys, tokens):
@@ -97,6 +98,7 @@ def test_one_token_contributors_neither_outvote_nor_displace_others():
     play_live(scenario)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("join", ["open", "invite"])
 def test_a_lone_peer_is_joined_by_a_fast_one_and_slow_ones(join):
@@ -113,6 +115,7 @@ def test_a_lone_peer_is_joined_by_a_fast_one_and_slow_ones(join):
     play_live(scenario, join=join)
 
 
+@pytest.mark.slow
 def test_a_run_reaches_its_end_although_the_weights_stand_still():
     async def scenario(swarm):
         for _ in range(3):

@@ -3,6 +3,8 @@
 import asyncio
 from concurrent import futures
 
+import pytest
+
 from simulators.faults.loop import StepLoop
 from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.commits import context
@@ -21,6 +23,7 @@ ARITHMETIC = [
 ]
 
 
+@pytest.mark.slow
 def test_whitening_coding_and_the_outer_step_run_on_workers_and_hold_no_lock_of_training(make_run, layout, monkeypatch):
     run = make_run({"total_tokens": 10**6}, tokens_per_round=200, whiten=True)
     seen, faults, workers, peers = set(), [], [], []

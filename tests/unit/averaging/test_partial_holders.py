@@ -53,7 +53,7 @@ def own_only(peer: Peer, fragment: int, others: list[Peer]) -> int:
     return peer.averager.pending()[fragment] + sum(unseen)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "stages",
     [
@@ -89,7 +89,7 @@ def test_without_faults_each_fragment_averages_among_all_its_holders(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_lost_and_late_messages_lose_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     async def scenario() -> None:
@@ -107,7 +107,8 @@ def test_lost_and_late_messages_lose_nothing(make_run: MakeRun, keys: list[Keypa
     play(scenario())
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
     make_run: MakeRun, keys: list[Keypair], seed: int
@@ -138,7 +139,7 @@ def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     """Some fragments are then held on both sides, and some on one."""
@@ -158,8 +159,8 @@ def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys
     play(scenario())
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("holds", [(1, 2), (0,), (0, 1, 2)])
-@pytest.mark.slow
 def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
     make_run: MakeRun, keys: list[Keypair], holds: tuple[int, ...]
 ) -> None:
@@ -185,7 +186,7 @@ def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
     make_run: MakeRun, keys: list[Keypair]
 ) -> None:
@@ -208,6 +209,7 @@ def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
     play(scenario())
 
 
+@pytest.mark.slow
 def test_fragment_without_holder_is_reported_and_others_continue(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1,)), seed=5)
@@ -228,7 +230,7 @@ def test_fragment_without_holder_is_reported_and_others_continue(make_run: MakeR
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_when_the_last_holder_dies_the_others_remember_how_far_it_was(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Or the learning rate of everybody would go back to that of the run's start."""
 

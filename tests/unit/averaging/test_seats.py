@@ -45,6 +45,7 @@ def rows_of(swarm, peer_ids):
     return [row for row, peer in swarm.peers.items() if peer.id in peer_ids]
 
 
+@pytest.mark.slow
 def test_surplus_peers_hand_in_their_work_stand_by_and_follow_the_run_by_notices():
     async def scenario(swarm):
         await swarm.advance(3)
@@ -111,7 +112,7 @@ def test_a_swarm_with_a_seat_for_everybody_has_no_roster():
     play(scenario, random.Random(0))
 
 
-@slow
+@pytest.mark.nightly
 def test_all_peers_take_turns_and_rounds_keep_their_distance():
     async def scenario(swarm):
         first, began = set(swarm.roster().committee), swarm.loop.time()
@@ -124,7 +125,7 @@ def test_all_peers_take_turns_and_rounds_keep_their_distance():
     play_seats(scenario)
 
 
-@slow
+@pytest.mark.nightly
 def test_all_fragments_seat_the_same_peers():
     async def scenario(swarm):
         for _ in range(5):
@@ -149,7 +150,7 @@ def test_a_small_fragment_waits_for_the_first_roster_of_a_large_one():
     play_seats(scenario, 14, values=(64_000, 640), seed=1, uplink_bytes_per_s=50_000)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_first_round_of_a_crowd_on_thin_lines_needs_one_opener():
     async def scenario(loop):
         swarm = LargeSwarm(loop, 40, seats=32, founders=40, uplink_bytes_per_s=14_000)
@@ -166,7 +167,7 @@ STAGES = {
 }
 
 
-@slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("stages", STAGES.values(), ids=STAGES)
 def test_every_fragment_of_a_pipeline_keeps_trainers_and_commits(stages):
     def trainers(swarm, fragment):
@@ -223,7 +224,7 @@ def test_idle_keys_displace_nobody_and_do_not_keep_newcomers_out():
     play(scenario, random.Random(0))
 
 
-@slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("surviving_seats", [0, 3])
 def test_survivors_go_on_after_most_of_the_roster_has_left(surviving_seats):
     async def scenario(swarm):
@@ -239,7 +240,7 @@ def test_survivors_go_on_after_most_of_the_roster_has_left(surviving_seats):
     play_seats(scenario, 16, seats=8)
 
 
-@slow
+@pytest.mark.nightly
 def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
     """Its state is older than all commits that are kept, and it believes the committee that its neighbours name."""
     monkeypatch.setattr("swarm.averaging.commits.history.KEPT_COMMITS", 4)
@@ -265,7 +266,7 @@ def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
     play_seats(scenario, 17, founders=9, seed=1)
 
 
-@slow
+@pytest.mark.nightly
 def test_waiting_peers_learn_that_the_run_is_complete():
     async def scenario(swarm):
         while swarm.state().tokens < swarm.run.train.total_tokens:
@@ -302,7 +303,7 @@ def test_a_minority_cannot_bring_in_its_friends():
     play_seats(scenario)
 
 
-@slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_crashes_freezes_and_partitions_leave_one_history_with_all_tokens(seed):
     async def scenario(swarm):

@@ -150,6 +150,7 @@ def test_absurd_speeds_in_a_notice_lead_to_a_valid_roster(speed):
     assert parse(Roster, roster.model_dump()) == roster
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_honest", [True, False], ids=["a fast peer", "a peer that only says so"])
 def test_a_waiting_peer_gets_a_trial_in_all_fragments_and_keeps_its_seats_if_it_is_fast(is_honest):

@@ -69,7 +69,7 @@ def load(folder):
     return found.states[0]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("method", [PLAIN, FINE_TUNE, LOOKAHEAD], ids=["plain", "fine_tune", "lookahead"])
 def test_all_levels_reach_the_same_state(method, monkeypatch):
     monkeypatch.setattr("swarm.averaging.state.state_store.ROUND_BUFFER_BYTES", 100)
@@ -88,7 +88,7 @@ def test_all_levels_reach_the_same_state(method, monkeypatch):
     play_live(scenario, **method)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @LEVELS
 def test_lookahead_trains_ahead_of_the_global_weights(keep):
     async def scenario(swarm):
@@ -104,7 +104,7 @@ def test_lookahead_trains_ahead_of_the_global_weights(keep):
     play_live(scenario, **LOOKAHEAD)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @LEVELS
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, 1e35])
 def test_a_drift_that_cannot_be_encoded_is_discarded_with_a_warning(keep, value):
@@ -120,7 +120,7 @@ def test_a_drift_that_cannot_be_encoded_is_discarded_with_a_warning(keep, value)
     play_live(scenario, **PLAIN)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @LEVELS
 def test_all_of_a_drift_that_is_always_left_out_is_discarded(keep):
     async def scenario(swarm):
@@ -193,7 +193,7 @@ def test_a_full_disk_loses_neither_a_version_nor_the_drift(tmp_path, no_autosave
     play_live(scenario, **PLAIN)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("damaged", ["checkpoint", "result"])
 def test_a_damaged_file_is_noticed_and_the_state_downloaded(tmp_path, no_autosave, damaged):
     async def scenario(swarm):
@@ -219,6 +219,7 @@ def test_a_damaged_file_is_noticed_and_the_state_downloaded(tmp_path, no_autosav
     play_live(scenario, **PLAIN)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("damaged_peer", [0, 1])
 def test_rounds_of_two_peers_go_on_if_damage_is_found_outside_a_commit(tmp_path, no_autosave, damaged_peer):
     async def scenario(swarm):
@@ -241,6 +242,8 @@ def test_rounds_of_two_peers_go_on_if_damage_is_found_outside_a_commit(tmp_path,
     play_live(scenario, **PLAIN)
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds_before", [0, 1])
 @pytest.mark.parametrize("damage", [struct.pack("<f", 1e30), b"\1"], ids=["huge", "tiny"])
 def test_damage_at_a_lone_peer_gets_no_valid_hash(tmp_path, no_autosave, rounds_before, damage):
@@ -323,6 +326,7 @@ def test_results_on_disk_are_served_as_they_were_received(no_autosave):
     play_live(scenario, **PLAIN)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("seed", some(range(3), always=1))
 def test_invariants_hold_among_faults(seed):
     assert not outcome_of(replace(draw(seed), in_files=True)).problem

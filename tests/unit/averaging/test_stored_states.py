@@ -48,6 +48,8 @@ def test_a_killed_peer_replays_its_stored_commits_exactly(case):
     play_live(scenario, join="invite", seats=4, **LONG_RUN)
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("join", [None, "invite"], ids=["no owner", "private"])
 def test_a_state_without_contributors_or_control_and_with_fp32_momentum_trains_on(join):
     momentum = 1e-3 * torch.randn(NUMEL, generator=torch.Generator().manual_seed(0))

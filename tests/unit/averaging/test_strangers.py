@@ -125,6 +125,7 @@ def check_only_own_tokens(peers: list[Peer]) -> None:
     assert all(peer.tip[2] <= sum(peer.trained for peer in peers) for peer in peers)
 
 
+@pytest.mark.slow
 def test_a_commit_that_a_stranger_signs_alone_moves_nobody(begin: Begin, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world, peers = begin(3)
@@ -161,6 +162,7 @@ def test_a_commit_that_a_stranger_signs_alone_moves_nobody(begin: Begin, keys: l
     play(scenario())
 
 
+@pytest.mark.slow
 def test_a_version_that_a_stranger_alone_claims_moves_nobody(begin: Begin, keys: list[Keypair]) -> None:
     """However many tokens it says it has, and though it gives the weights to whoever asks."""
 
@@ -193,6 +195,7 @@ def test_a_version_that_a_stranger_alone_claims_moves_nobody(begin: Begin, keys:
     play(scenario())
 
 
+@pytest.mark.slow
 def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys: list[Keypair]) -> None:
     """It would give its members ten minutes, and never end it."""
 
@@ -223,6 +226,7 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [20, 200])
 def test_idle_peers_keep_nobody_out_of_the_rounds(begin: Begin, count: int) -> None:

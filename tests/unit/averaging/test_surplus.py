@@ -58,7 +58,7 @@ async def wait_until(condition):
             await asyncio.sleep(0.5)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_surplus_peers_hand_in_their_work_leave_the_rounds_and_notice_the_end():
     async def scenario(swarm):
         peer = surplus_peers(swarm)[0]
@@ -76,7 +76,7 @@ def test_surplus_peers_hand_in_their_work_leave_the_rounds_and_notice_the_end():
     play_run(scenario, seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
     async def scenario(swarm):
         first, *others = sorted(surplus_peers(swarm), key=lambda peer: peer.id)
@@ -92,7 +92,7 @@ def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
     play_run(scenario, seed=9)  # with which two peers stand by, and the run has two more rounds
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
     async def scenario(swarm):
         first = min(surplus_peers(swarm), key=lambda peer: peer.id)
@@ -107,7 +107,7 @@ def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
     play_run(scenario, seed=1)  # with which the run has two more rounds
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("apart_s", [5, 100], ids=["during the run", "after its end"])
 def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
     async def scenario(swarm):
@@ -136,7 +136,7 @@ def test_peers_that_add_no_progress_stand_by_on_a_fast_line_too():
     play_run(scenario, uplink=1e7, total_tokens=80_000, round_tokens=3000)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "total_tokens, texts",
     [(100 * TOTAL_TOKENS, []), (TOTAL_TOKENS, [RunText(holder="a", name="a", tokens=1000, num_bytes=4000)])],
@@ -153,7 +153,7 @@ def test_all_train_again_after_a_change(total_tokens, texts):
     play_run(scenario)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "options",
     [{"uplink": 1e7}, {"total_tokens": 100 * TOTAL_TOKENS}, {"join": "open"}, {"share_text": False}],

@@ -89,7 +89,7 @@ def held_by(peer: Peer, others: list[Peer]) -> int:
     return peer.averager.pending()[0] + sum(own)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_left(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -115,7 +115,8 @@ def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_lef
     play(scenario())
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "bits"), [(1, 4), (5, 4), (3, 2), slow(2, 4), slow(3, 4)])
 def test_without_faults_every_round_is_of_all(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], count: int, bits: int
@@ -136,6 +137,7 @@ def test_without_faults_every_round_is_of_all(
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_lost_and_late_messages_lose_nothing(
@@ -159,6 +161,7 @@ def test_lost_and_late_messages_lose_nothing(
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_death_of_one_takes_no_more_than_what_it_held(
@@ -188,7 +191,7 @@ def test_the_death_of_one_takes_no_more_than_what_it_held(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -208,7 +211,7 @@ def test_a_parted_swarm_comes_together_and_loses_nothing(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -296,7 +299,7 @@ def test_unfinished_tasks_are_cancelled_with_their_scenario() -> None:
     assert ended == ["first", "second"] and all(task.cancelled() for task in tasks)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_surplus_peers_take_turns(
     make_run: Callable[..., RunConfig],
     layout: FragmentLayout,
@@ -365,8 +368,8 @@ def test_a_member_whitens_what_it_sends_and_keeps_no_drift(make_run, layout, key
     play(scenario())
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.slow
 def test_two_peers_that_cannot_reach_each_other_contribute_through_the_others(make_run, layout, keys, seed):
     async def scenario():
         world = make_world(make_run, layout, keys, 4, seed=seed)

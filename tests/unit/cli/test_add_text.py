@@ -116,6 +116,7 @@ def test_new_text_gets_as_many_passes_as_the_first_and_the_run_grows_by_them(tmp
     assert owner.store().held_out("rows") == first.held_out("rows")
 
 
+@pytest.mark.slow
 def test_additions_add_up_outlast_other_changes_and_are_named_at_the_next_start(tmp_path):
     owner = Owner(tmp_path)
     owner.add_rows(30, "@")
@@ -169,7 +170,7 @@ def test_of_a_file_that_has_grown_only_the_new_rows_are_added_and_the_warning_en
     assert owner.add(owner.file) != 0 and "no text that is new" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_edited_document_brings_no_held_out_line_and_a_folder_no_credentials(tmp_path, capsys):
     (notes := tmp_path / "notes").mkdir()
     lines = [f"This is line number {number} of one long document.\n" for number in range(2000)]

@@ -68,6 +68,7 @@ def test_terminal_output_is_a_table(places: Path, capsys: pytest.CaptureFixture[
     assert "nats per token" in out and "causal" in out and "Traceback" not in err
 
 
+@pytest.mark.slow
 def test_raft_and_the_card(places: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     raft = ["--raft", places / "raft", "--raft-tasks", ADE, "--questions", 2]
     result = found(capsys, places / "export", *raft, "--no-held-out", "--card")
@@ -85,6 +86,7 @@ def test_raft_and_the_card(places: Path, tmp_path: Path, capsys: pytest.CaptureF
     assert "| data, causal |" in again and ADE not in again, "the new table is in place of the old one"
 
 
+@pytest.mark.slow
 def test_a_model_of_which_nothing_is_known_can_be_asked_raft(
     places: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -149,6 +151,7 @@ def test_help_does_not_wait_for_torch() -> None:
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.slow
 def test_raft_of_the_hub_is_compared_with_local_instructions(places, capsys, monkeypatch) -> None:
     rows = as_dataset(ADE, made_up(ADE))
     monkeypatch.setattr("swarm.evaluation.offline.raft_benchmark_files.load_dataset", lambda *_, **__: rows)

@@ -54,6 +54,7 @@ def refused(capsys, command, *arguments):
     return capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_command_does_not_wait_for_torch(tmp_path):
     command = [sys.executable, "-X", "importtime", "-m", "swarm", "invite", "--home", str(make_home(tmp_path)[0])]
     done = subprocess.run(command, capture_output=True, text=True, check=True)

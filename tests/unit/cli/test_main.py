@@ -73,6 +73,7 @@ print(*sys.modules, file=sys.stderr)
 """
 
 
+@pytest.mark.slow
 def test_the_help_of_each_command_fits_a_terminal_and_loads_nothing_heavy():
     done = subprocess.run(
         [sys.executable, "-c", ALL_HELP],
@@ -116,6 +117,7 @@ start(main, [])
 """
 
 
+@pytest.mark.slow
 def test_libraries_report_nothing_to_the_hub_unless_somebody_wants_it():
     conversion = "DISABLE_SAFETENSORS_CONVERSION"
     program = f"import os; CONVERSION = {conversion!r}{TOLD_TO_THE_HUB}"
@@ -167,6 +169,7 @@ def test_bash_completes_commands_and_options(monkeypatch, capsys, tmp_path):
     assert done.stdout.split() == ["monitor", "--initial-peers"], done.stderr
 
 
+@pytest.mark.slow
 def test_program_starts_beside_a_folder_named_swarm(tmp_path):
     (tmp_path / "swarm").mkdir()
     done = subprocess.run([sys.executable, "-m", "swarm.peer", "--version"], cwd=tmp_path, capture_output=True)

@@ -74,7 +74,7 @@ def test_plan_reports_how_many_peers_a_run_can_use(
     assert f"can use {useful} peers for each fragment" in text and words in text
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned("--run", run_file(tmp_path), capsys=capsys)
     assert found["trained_parameters"] == GPT_J and found["rounds"] == 541
@@ -93,7 +93,7 @@ def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert max(peer["sent_bytes"] for machine in found["machines"] for peer in machine["peers"]) < 10e12
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("line", "bound", "share"), [("1000/1000/30ms", "computing", 0.7), ("20/100/30ms", "line", 0.8)]
 )
@@ -103,7 +103,7 @@ def test_memory_does_not_limit_resident_stages_of_gpt_jt(capsys, without_turns, 
     assert machine["outlook"]["tokens_per_s"] >= share * machine["outlook"][f"{bound}_tokens_per_s"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_small_gpu_holds_gpt_j_with_adapters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The promise: nf4, adapters only, 6 GB of GPU memory."""
     lora = document(lora={"rank": 16})["model"]
@@ -152,7 +152,7 @@ def test_stages_send_hidden_states_on_and_gradients_back(tmp_path: Path, capsys:
         assert peer["pipeline_bytes"] == 1e6 * ((forward if end < 4 else 0) + (back if first > 0 else 0))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_text_report_is_short_and_has_the_key_figures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert plan.main(["--run", run_file(tmp_path), "--memory", "4GB+12GB", "24GB+56GB"]) == 0
     text = capsys.readouterr().out
@@ -167,6 +167,7 @@ def test_text_report_is_short_and_has_the_key_figures(tmp_path: Path, capsys: py
     assert "| two fragments in their turns (GPU)" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_machine_that_is_too_small_sees_why(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert plan.main(["--run", run_file(tmp_path), "--memory", "2GB"]) == 0
     text = capsys.readouterr().out
@@ -269,6 +270,7 @@ def test_lines_bring_speed_rounds_days_and_money(tmp_path: Path, capsys: pytest.
         assert one["legs_s"] == pytest.approx(4 * 0.015)
 
 
+@pytest.mark.slow
 def test_a_topology_has_lines_too_and_as_many_peers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = small(tmp_path)
     home = planned("--run", file, "--memory", "2GB", "--topology", "home-asym", capsys=capsys)
@@ -285,7 +287,7 @@ def test_a_topology_has_lines_too_and_as_many_peers(tmp_path: Path, capsys: pyte
     assert planned("--run", file, "--memory", "2GB", "--topology", str(mine), capsys=capsys)["replicas"] == 3
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_gpt_jt_beside_what_others_send(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned(
         "--run", run_file(tmp_path), "--memory", "8GB+16GB", "24GB+56GB", "--line", "1000/1000/80ms", capsys=capsys
@@ -300,7 +302,7 @@ def test_gpt_jt_beside_what_others_send(tmp_path: Path, capsys: pytest.CaptureFi
     assert larger["tokens_per_s"] > large["tokens_per_s"] and large["num_rounds"] >= 541
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_text_report_names_the_bottleneck(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = run_file(tmp_path, averaging={"tokens_per_round": 6_553_600, "outer_momentum": 0.5, "max_round_s": 3600.0})
     arguments = ["--memory", "4GB+12GB", "24GB+16GB", "--line", "40/100/30ms"]
@@ -354,7 +356,7 @@ def test_sync_runs_have_no_rounds_to_hide(tmp_path: Path, capsys: pytest.Capture
     assert "with 2 bits" not in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys, without_turns):
     [machine] = planned("--run", run_file(tmp_path), "--memory", "24GB+56GB", "--microbatches", "4", capsys=capsys)[
         "machines"

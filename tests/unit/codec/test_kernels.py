@@ -54,6 +54,7 @@ def imports(monkeypatch):
     return seen
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
 def test_every_width_is_encoded_and_decoded_alike(kernels, monkeypatch, bits):
     def results(arithmetic, values):
@@ -87,6 +88,7 @@ def test_the_kernels_give_the_recorded_states(kernels):
             assert recorded_methods.results_of(recorded_methods.run_of(case)) == recorded
 
 
+@pytest.mark.nightly
 def test_a_kernel_that_differs_in_one_bit_is_not_used(monkeypatch, cache):
     def unpack(packed, scales, width, out, right=reference.unpack):
         right(packed, scales, width, out)
@@ -125,6 +127,7 @@ def test_numba_never_sees_a_damaged_cache(monkeypatch, cache, imports, pattern, 
     assert imports == [(str(cache), 0)]
 
 
+@pytest.mark.nightly
 def test_kernels_are_compiled_without_a_cache_that_cannot_be_written(monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     assert not load(monkeypatch, tmp_path / "file" / "kernels")
@@ -139,6 +142,7 @@ def test_only_our_part_of_the_users_cache_is_emptied(monkeypatch, cache, imports
     assert imports == [(str(cache / "swarm"), 0)] and files <= set(cache.rglob("*"))
 
 
+@pytest.mark.nightly
 def test_a_small_round_does_not_import_numba():
     """test_peer_options.py checks that the participant does not import it either."""
     program = (

@@ -126,6 +126,7 @@ def test_blocks_of_very_different_size_in_one_part(blocks: list[tuple[float, int
     assert_within_bounds(values, min(num_fine, len(blocks)), bits)
 
 
+@pytest.mark.slow
 @fixed
 @given(st.lists(st.floats(-(2.0**83), 2.0**83, width=32), min_size=1, max_size=40), st.sampled_from([1, 2, 3, 4, 8]))
 def test_arbitrary_values_round_trip(some: list[float], bits: int) -> None:

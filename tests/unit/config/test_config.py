@@ -98,7 +98,7 @@ runs = st.builds(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @patient
 @given(run=runs)
 def test_a_run_survives_the_network_and_yaml_with_the_same_id(run):

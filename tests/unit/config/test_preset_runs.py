@@ -120,7 +120,7 @@ def test_the_small_run_finds_its_data_in_the_published_formats(small):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_small_run_trains_on_all_of_it_in_both_phases(small):
     tokens = [0]
     mixture = open_mixture(
@@ -139,6 +139,7 @@ def test_the_small_run_trains_on_all_of_it_in_both_phases(small):
     mixture.close()
 
 
+@pytest.mark.slow
 def test_the_small_run_has_questions_and_rows_that_are_held_out(small):
     questions = held_out_questions(small)
     assert set(questions) == {"p3", "ni", "cot"} and all(len(of) > 5 for of in questions.values())
@@ -148,6 +149,7 @@ def test_the_small_run_has_questions_and_rows_that_are_held_out(small):
     assert set(rows) == {"pile", "p3", "ni", "cot"}
 
 
+@pytest.mark.slow
 def test_no_question_is_in_what_is_trained_on(small):
     for name, make in make_small_data.P3.items():
         pairs = make_small_data.different_pairs(name, make, 0, 200)

@@ -104,7 +104,7 @@ def test_s_denoiser_hides_a_uniform_share(rate: float, most: int) -> None:
     assert left.mean() == pytest.approx(100 * rate, rel=0.015)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("mixture", "texts"), [(UL2, "long"), (UL2R, "long"), (UL2R, "short")], ids=["ul2", "ul2r", "ul2r, short"]
 )

@@ -77,6 +77,7 @@ def write_file(path):
             file.write(content)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "names",
@@ -95,7 +96,8 @@ def test_each_row_is_in_exactly_one_block(tmp_path, names):
     assert max(map(len, blocks)) < len(ROWS) / 3
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.zst", "a.csv", "70.parquet", "a.jsonl.bz2"])
 def test_each_row_of_a_hub_file_is_in_exactly_one_block(hub, monkeypatch, name):
     monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**14)
@@ -112,7 +114,7 @@ def test_a_block_of_sorted_text_mixes_dozens_of_places(tmp_path):
     assert sum(row - 1 not in rows for row in rows) > 2 * block_layout.BUNDLE_SECTIONS
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_bad_lines_and_damaged_files_are_reported(tmp_path):
     (tmp_path / "a.jsonl").write_text(f"{LINES}\n" + "not JSON\n" * 500)
     warnings = []
@@ -125,10 +127,10 @@ def test_bad_lines_and_damaged_files_are_reported(tmp_path):
     assert "b.parquet is damaged" in warnings[-1]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kind", "ending", "files"), [("streamed", ".jsonl", 1), ("memory", ".jsonl", 2), ("data", ".jsonl", 2)]
 )
-@pytest.mark.slow
 def test_peers_that_come_and_go_read_distinct_rows(tmp_path, kind, ending, files):
     write_corpus(tmp_path / "corpus", "text", ending, files=files, rows=4000, chars=100)
     read = read_pass(run_with(kind, tmp_path / "corpus"), tmp_path, peers=3, rows=3800)
@@ -215,8 +217,8 @@ def test_a_source_without_training_rows_is_an_error(tmp_path):
         Readers(run_with("streamed", tmp_path / "a.jsonl"), tmp_path).join("ada")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("ending", "files"), [(".jsonl", 1), (".parquet", 1), (".jsonl.gz", 100)])
-@pytest.mark.slow
 def test_a_peer_fetches_only_its_part_and_waits_out_an_outage(hub, tmp_path, monkeypatch, ending, files):
     monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**16)
     monkeypatch.setattr(block_layout, "TEXT_BLOCK_FACTOR", 1)  # or sections are smaller than a request

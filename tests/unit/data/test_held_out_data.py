@@ -58,6 +58,7 @@ def test_objective_defaults_to_the_last_phases(run):
     assert 257 in held_out_rows(run, BYTES, vocabulary=320, objective="ul2")["pile"].tokens, "a mode's mark"
 
 
+@pytest.mark.slow
 def test_held_out_rows_are_never_trained_on(run):
     held = {int(sample.prompt.split()[1]) for sample in SampleSource("p3", run.sources["p3"]).held_out()}
     mixture = open_mixture(run, BYTES, vocabulary=320, reader="anna", swarm_tokens=lambda: 10**9)

@@ -108,6 +108,7 @@ def test_a_bare_403_may_come_from_a_proxy_or_mirror(kind: str, hub: SmallHub) ->
     assert "proxy" in error.do and "hf auth login" in error.do
 
 
+@pytest.mark.slow
 def test_a_token_opens_what_is_private(hub: SmallHub, monkeypatch: pytest.MonkeyPatch) -> None:
     model, rows = hub.add("models", "my/model"), hub.add("datasets", "my/letters")
     byte_tokenizer().save_pretrained(model)
@@ -156,6 +157,7 @@ def test_raft_is_read_from_main_if_that_has_its_files(hub: SmallHub) -> None:
     assert len(task.rows) == 50
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("branches", "stated", "read"),
     [(["main", PARQUET], None, "main"), ([PARQUET], None, PARQUET), (["main", PARQUET], PARQUET, PARQUET)],
@@ -194,7 +196,7 @@ def tokens_of(mixture: Mixture) -> dict[str, int]:
     return dict(phase["tokens"])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_source_that_is_out_of_order_is_made_up_for_when_it_is_back(hub: SmallHub) -> None:
     for name in ("good", "bad"):
         write_rows(hub.add("datasets", f"some/{name}") / "train.parquet", [{"text": WORDS * 9}] * 200)
@@ -224,7 +226,7 @@ def test_a_source_that_is_out_of_order_is_made_up_for_when_it_is_back(hub: Small
         mixture.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_every_source_of_the_recipe_draws_its_share(hub: SmallHub) -> None:
     """Its data sets are laid out as on the hub's pages, with other columns in some tasks of P3."""
     pile, flan = hub.add("datasets", "EleutherAI/the_pile_deduplicated"), hub.add("datasets", "Open-Orca/FLAN")

@@ -71,6 +71,7 @@ def shares(mixture):
 # --- shares and order
 
 
+@pytest.mark.slow
 def test_shares_are_exact_over_ten_million_tokens(world):
     one = world(rows=5000)
     for source in one.sources.values():
@@ -366,7 +367,7 @@ def opened(run, reader, tokens=0, state=None):
     return mixture
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("tokens", [0, 500])
 def test_from_files_the_position_is_all_there_is(tokens, run):
     one, same = opened(run, "anna", tokens), opened(run, "anna", tokens)

@@ -87,7 +87,7 @@ def streamed_texts(source):
     return sorted(text for block in texts_by_block(replace(source, streaming=True)) for text in block)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_local_downloaded_and_streamed_copies_agree(hub, monkeypatch, ending):
     monkeypatch.setattr("swarm.data.sources.text_size.SAMPLE_CHARS", 5000)
@@ -120,6 +120,7 @@ def test_damage_costs_the_same_rows_everywhere(hub):
         assert any("a.jsonl, line 31 is not UTF-8" in warning for warning in warnings)
 
 
+@pytest.mark.slow
 def test_a_downloaded_archive_is_sliced_by_documents_and_read_during_an_outage(hub, tmp_path):
     texts = documents(0, 20)
     with zipfile.ZipFile(hub.add("datasets", "ada/corpus") / "train.zip", "w") as archive:
@@ -161,6 +162,7 @@ def topics_in(texts):
     return set(re.findall("[A-P]", "".join(texts)))
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", [".jsonl.gz", ".jsonl", ".parquet"])
 def test_every_block_and_the_validation_data_mix_large_shards(tmp_path, monkeypatch, ending):
@@ -206,7 +208,7 @@ def test_a_restart_deep_in_compressed_files_begins_unread_ones(tmp_path, monkeyp
     assert len(topics[0]) == 8 and topics[1] == set(TOPICS) - topics[0]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("ending", [".parquet", ".jsonl", ".jsonl.gz"])
 @pytest.mark.parametrize("layout", ["titles", "blank rows", "separators"])
 def test_rows_that_are_lines_are_joined(tmp_path, monkeypatch, layout, ending):

@@ -100,6 +100,7 @@ def test_warnings_about_skipped_rows_back_off(tmp_path: Path) -> None:
     assert [text.partition(": ")[0] for text in warnings] == ["left out 1 of 20 rows", "left out 10 of 200 rows"]
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("streaming", [False, True])
 @pytest.mark.parametrize("damage", ["cut", "page", "schema"])

@@ -112,6 +112,7 @@ def test_a_long_definition_gives_way_to_examples():
         assert "Think" not in text_of(example.tokens) and len(example.answers) > 8
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("streaming", [False, True])
 def test_tasks_weigh_in_the_loss_as_in_the_mixture(tmp_path, streaming):
     books = write_jsonl(tmp_path / "books.jsonl", [{"text": f"{n} and so on. " * 400} for n in range(50)])
@@ -127,6 +128,7 @@ def test_tasks_weigh_in_the_loss_as_in_the_mixture(tmp_path, streaming):
     assert targets[True] / targets.total() == pytest.approx(0.25, abs=0.06)
 
 
+@pytest.mark.slow
 def test_streamed_files_are_drawn_whatever_their_size(tmp_path):
     for number in range(32):
         rows = [{"inputs": f"t{number} {n}?", "targets": "yes"} for n in range(200 if number else 80_000)]
@@ -137,6 +139,7 @@ def test_streamed_files_are_drawn_whatever_their_size(tmp_path):
     assert sum("t0 " in row for row in rows) < 100
 
 
+@pytest.mark.slow
 def test_a_chunk_of_shared_text_has_enough_of_a_task_to_fill_rows(tmp_path, monkeypatch):
     monkeypatch.setattr(chunk_writer, "TEXT_CHUNK_BYTES", 2**10)
     rows = [{"task": f"t{n // 128}", "inputs": f"{n}?", "targets": "yes"} for n in range(128 * 60)]

@@ -65,7 +65,7 @@ def count_tokens(texts):
     return sum(text.count(" ") for text in texts)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("percent", [1, 5])
 def test_held_out_share_of_tokens_is_within_a_factor_of_two(percent):
     for seed in range(60):

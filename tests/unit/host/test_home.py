@@ -60,6 +60,7 @@ def test_a_second_peer_in_the_same_home_is_told_what_why_and_what_to_do(home):
     assert "--home" in caught.value.do
 
 
+@pytest.mark.slow
 def test_the_lock_holds_against_another_process_and_ends_with_its_holder(tmp_path):
     program = (
         "import os, sys\nfrom swarm.host.home import Home\n"
@@ -143,6 +144,7 @@ except HomeError as error:
 """
 
 
+@pytest.mark.nightly(after=1)
 @posix_only("modes")
 @pytest.mark.parametrize("below", ["", "home"])
 def test_a_home_that_cannot_be_written_is_explained(below):
@@ -292,6 +294,7 @@ def test_damage_in_one_part_spares_the_others(tmp_path):
         assert "invalid addresses in the address book" in home.notes[0]
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=50)
 @given(state=st.recursive(st.none() | st.booleans() | st.integers() | st.text(), lambda inner: st.lists(inner)
        | st.dictionaries(st.sampled_from(["address_book", "listen_port", "last_run_id"]), inner)))  # fmt: skip
@@ -419,6 +422,7 @@ for n in range(100_000):
 """
 
 
+@pytest.mark.slow
 def test_a_kill_at_any_moment_leaves_one_version_whole(tmp_path):
     path = tmp_path / "file"
     atomic_write(path, b"A" * 300_000)

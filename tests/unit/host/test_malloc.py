@@ -34,7 +34,7 @@ def free_every_other(arguments: list[str]) -> int:
     return len(kept) - 10
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_freed_heap_memory_is_returned() -> None:
     if sys.platform != "linux":
         assert not return_freed_memory()
@@ -67,7 +67,7 @@ def count_page_faults(arguments):
     return 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_next_step_of_a_thread_finds_its_pages_again():
     if sys.platform != "linux":
         assert not keep_freed_memory()

@@ -73,7 +73,7 @@ def test_the_checkout_has_the_demo_run():
     assert preset_path("runs/demo.yaml") == ROOT / "peers" / "runs" / "demo.yaml"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_wheel_has_the_demo_run_and_finds_it_from_anywhere(tmp_path):
     pytest.importorskip("setuptools")
     source, unpacked = tmp_path / "my-swarm", tmp_path / "site-packages"
@@ -98,6 +98,7 @@ def test_the_wheel_has_the_demo_run_and_finds_it_from_anywhere(tmp_path):
         assert set(first.getnames()) == set(second.getnames())
 
 
+@pytest.mark.slow
 def test_archive_has_only_the_shipped_files_and_names_no_owner(tmp_path, monkeypatch):
     shutil.unpack_archive(installable_copy(tmp_path), tmp_path)
     checkout = tmp_path / "my-swarm"

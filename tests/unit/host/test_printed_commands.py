@@ -39,7 +39,8 @@ def test_other_text_is_unchanged(text):
     assert runnable(text) == text
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "before"), [(status, "first with "), (runs, "Start one with: ")])
 def test_advice_runs(command, before, tmp_path, capsys):
     command.main(["--home", str(tmp_path)])

@@ -71,7 +71,7 @@ def measure(folder, width, mlp_width, vocabulary, tokens):
     return figures
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_no_large_tensor_is_ever_whole_in_fp32(tmp_path):
     """The embedding takes 268 MB in fp32, and a block 111 MB."""
     command = [sys.executable, __file__, tmp_path, "1024", "8192", "65536", "32"]

@@ -68,6 +68,7 @@ def test_log_has_no_key_of_a_run(tmp_path):
     assert "/ip4/192.0.2.1/tcp/1/p2p/ID" in (tmp_path / "peer.log").read_text()
 
 
+@pytest.mark.slow
 def test_suggested_commands_quote_paths_and_names():
     unquoted = []
     for file in CHECKOUT.glob("swarm/**/*.py"):

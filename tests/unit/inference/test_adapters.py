@@ -81,6 +81,7 @@ def test_a_home_is_asked_and_says_what_its_export_says(
     assert texts[0] == texts[1]
 
 
+@pytest.mark.slow
 def test_export_asks_for_a_missing_base(
     bare: Path, base: Path, weights: GlobalWeights, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -45,6 +45,7 @@ def test_quasi_exact_match(answer: str, right: str, same: bool) -> None:
     assert quasi_exact_match(answer, right) is same
 
 
+@pytest.mark.nightly
 @given(st.text(max_size=30))
 @settings(max_examples=50, deadline=None)
 def test_the_normal_form_is_a_fixed_point_of_what_matters(text: str) -> None:

@@ -52,7 +52,7 @@ def measure_losses(dataset, model, **options):
     return mean_losses(measured)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_batched_answers_are_those_of_generate():
     model, tokenizer = trained_model(run_of("dpo")).model.eval(), byte_tokenizer()
     questions = dataset_of(pairs(5)).examples
@@ -64,7 +64,7 @@ def test_batched_answers_are_those_of_generate():
         ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
     run, dataset = run_of("dpo"), dataset_of(pairs(3))
     states = [moved(state, tokens=9) for state in build_held_model(run).states.values()]
@@ -179,6 +179,7 @@ def test_text_is_split_for_a_model_with_another_tokenizer_and_compared_per_byte(
     assert (score.name, score.before, score.after, score.verdict) == ("loss per byte", 1.0, 1.0, "within noise")
 
 
+@pytest.mark.slow
 def test_any_two_models_are_compared(folder, tmp_path, capsys):
     same = report(capsys, folder / "export", "--compare", folder / "home")["comparison"]
     assert [score["name"] for score in same["scores"]] == ["answers right", "loss"] and len(same["samples"]) == 3

@@ -35,6 +35,8 @@ def until(prompts):
     return on_progress
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_bidirectional", [False, True])
 def test_labels_are_ranked_as_by_plain_transformers(monkeypatch, is_bidirectional):
     def log_prob(prompt, label):
@@ -83,6 +85,7 @@ def test_a_clear_change_decides_the_verdict(held_out, right, verdict):
     assert verdict_line(card).startswith("unseen tasks 50.0 % ->")
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("fills_rows", [True, False])
 def test_the_scorecard_of_a_recipe_compares_with_the_causal_original(tmp_path, monkeypatch, fills_rows):

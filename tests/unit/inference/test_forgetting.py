@@ -43,6 +43,7 @@ def test_first_validation_that_shows_forgetting_warns_until_the_model_recovers(t
     assert list(record.curve) == results
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("noise", "warns"), [(0.001, False), (1.0, True)])
 def test_scorecard_has_the_general_loss(tmp_path, weights, noise, warns):

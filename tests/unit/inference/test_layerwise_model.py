@@ -103,6 +103,7 @@ def scorecard_of(peer, weights):
     return evaluator.scorecard(weights.states)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [{"takes_turns": True}, {"retention": FILE_RETENTION}])
 def test_the_scorecard_is_the_same_without_a_second_copy(tmp_path, weights, monkeypatch, mode):
@@ -149,6 +150,7 @@ def test_a_pass_has_all_rows_unless_time_may_run_out(tmp_path, weights, monkeypa
     assert passes == [1] and covered.losses and (covered == subset) == (seconds > 0)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("copies", [1.5, 2])
 def test_the_best_checkpoint_leaves_room_for_the_next_one(tmp_path, weights, monkeypatch, copies):
@@ -200,6 +202,7 @@ def measured_at_rest(peer, weights, subset):
     return wanted
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("has_memory", "may_compile", "reader", "computer"),
     [
@@ -219,6 +222,7 @@ def test_outer_steps_are_repeated_outside_the_training_thread(
     assert (read_by, computed_by) == ({reader}, {computer})
 
 
+@pytest.mark.nightly(after=2)
 @pytest.mark.parametrize(
     ("may_compile", "is_training", "reader"),
     [(False, True, "validation"), (True, True, None), (True, False, "training")],

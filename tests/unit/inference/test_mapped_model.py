@@ -27,6 +27,7 @@ def save(folder, family="llama", dtype=torch.bfloat16, **options):
     byte_tokenizer().save_pretrained(folder)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("family", ["llama", *map(slow, ["gpt2", "gemma2", "mixtral", "mamba", "olmoe"])])
 def test_logits_and_loss_are_those_of_fp32(tmp_path, family):
     save(tmp_path, family)

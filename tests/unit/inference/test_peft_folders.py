@@ -57,6 +57,7 @@ def test_an_adapter_on_a_tied_model_gives_the_logits_of_peft(tmp_path, options):
     torch.testing.assert_close(logits(tmp_path / "adapter"), expected, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_our_adapter_finds_its_base_at_home_and_equals_its_checkpoint(tmp_path, capsys):
     settings = adapted(tmp_path / "base")
     settings["model"]["lora"]["base"] = "fp32"

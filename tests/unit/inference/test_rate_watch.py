@@ -84,7 +84,7 @@ async def begin(swarm, folder, holds=((0,), (0,))):
     return [Validating(peer, folder) for peer in peers]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_harm_returns_all_peers_to_the_best_weights_with_a_third_of_the_rate(tmp_path):
     async def scenario(swarm):
         owner, friend = await begin(swarm, tmp_path)
@@ -105,6 +105,7 @@ def test_harm_returns_all_peers_to_the_best_weights_with_a_third_of_the_rate(tmp
     play_live(scenario, default_rate=STEP)
 
 
+@pytest.mark.slow
 def test_every_stage_returns_to_its_own_checkpoint(tmp_path):
     async def scenario(swarm):
         owner, friend = await begin(swarm, tmp_path, holds=[(0,), (1,)])
@@ -121,6 +122,7 @@ def test_every_stage_returns_to_its_own_checkpoint(tmp_path):
     play_live(scenario, default_rate=STEP, fragments=2, join="invite")
 
 
+@pytest.mark.slow
 def test_without_a_checkpoint_the_rate_is_lowered_once(tmp_path):
     async def scenario(swarm):
         [owner] = await begin(swarm, tmp_path, holds=[(0,)])
@@ -131,7 +133,7 @@ def test_without_a_checkpoint_the_rate_is_lowered_once(tmp_path):
     play_live(scenario, default_rate=STEP)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("why", ["edited", "amended", "gain", "gain before a restart", "late"])
 def test_the_rate_is_left_alone(tmp_path, why):
     async def scenario(swarm):
@@ -153,7 +155,7 @@ def test_the_rate_is_left_alone(tmp_path, why):
     play_live(scenario, default_rate=2 * STEP if why == "edited" else STEP)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_friend_lowers_its_own_rate_only_while_the_owner_is_away(tmp_path):
     async def scenario(swarm):
         owner, friend = await begin(swarm, tmp_path)

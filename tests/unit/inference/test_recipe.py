@@ -47,7 +47,7 @@ def last(weights: GlobalWeights) -> str:
     return weights.run.phases[-1].objective
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 def test_prompt_format_follows_the_last_phase(weights: GlobalWeights, export: Path, tmp_path: Path) -> None:
     make_home(tmp_path, weights)
     written = []
@@ -70,7 +70,7 @@ def test_prompt_format_follows_the_last_phase(weights: GlobalWeights, export: Pa
     assert written[0] == written[1] and max(written[0]) < 257, "a tokenizer that names the marks changes nothing"
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @torch.no_grad()
 def test_model_card_example_runs_with_plain_transformers(weights: GlobalWeights, export: Path) -> None:
     """The example in the card is run as it stands, but for the folder and the length."""
@@ -120,7 +120,7 @@ def test_loss_of_each_source_under_each_objective(weights: GlobalWeights) -> Non
     assert set(one) == {("pile", "causal"), ("p3", "causal")}
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 def test_the_command_asks_tasks_and_objectives(
     weights: GlobalWeights, export: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -188,7 +188,7 @@ def test_a_port_in_use_is_explained(capsys):
     assert "choose another --port" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
 def test_the_command_gives_the_answer_of_transformers_and_ends_on_a_signal(tmp_path):
     from transformers import AutoTokenizer

@@ -85,6 +85,7 @@ def finish(keeper, weights, owner="Ada"):
     return keeper.card
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_adapters", [False, True])
 def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_path, has_adapters):
@@ -147,7 +148,7 @@ def test_runs_with_preferences_and_rewards_are_measured_against_their_base(tmp_p
         assert newest.reward == card.scores[0].after and newest.loss > 0 and "reward" in newest.samples[0]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_scorecard_reuses_the_validations_answers_for_the_same_weights_only(tmp_path, monkeypatch):
     rows = write_rows(tmp_path / "rows.jsonl", [{"prompt": f"Is {n} fine?", "completion": " yes"} for n in range(30)])
     sources = {"rows": {"format": "chat", "files": [str(rows)], "held_out_percent": 20}}

@@ -47,6 +47,7 @@ def client():
         yield client
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_whole_and_streamed_answers_follow_the_schema(client, seed):
     [choice] = client.chat.completions.parse(**ASK, response_format=Entry, seed=seed).choices
@@ -69,7 +70,8 @@ def test_json_mode_gives_an_object(client, monkeypatch):
     assert choice.message.content == "{}"
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("tool_choice, expected", [("required", {"Entry", "ping"}), (named("Entry"), {"Entry"})])
 def test_a_forced_call_has_an_allowed_name_and_valid_arguments(client, tool_choice, expected):
     calls = {}

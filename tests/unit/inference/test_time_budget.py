@@ -51,7 +51,7 @@ def weights(tmp_path):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_slow_machine_scores_fewer_rows_within_its_share_and_says_so(tmp_path, weights):
     peer, now, said = make_peer(tmp_path / "ada", weights, {}, "Ada"), [0.0], []
     evaluator = Evaluator(peer)
@@ -94,6 +94,7 @@ def test_an_interrupted_scorecard_keeps_its_rows(tmp_path, weights):
     assert card.scores[0].rows >= 8 and "left out" in card.warnings[0] and not card.verdict
 
 
+@pytest.mark.slow
 def test_a_stop_ends_the_baseline_at_the_next_pass_and_the_next_start_continues_it(tmp_path, monkeypatch):
     peer, passes, predict = Peer(tmp_path, make_weights(tmp_path)), [], measurement.predictions_of
     monkeypatch.setattr(measurement, "predictions_of", lambda *args: passes.append(len(args[1])) or predict(*args))
@@ -166,7 +167,8 @@ def test_a_model_may_think_only_if_the_row_has_a_thought(thought):
     assert tokenizer.decode(list(example.prompt)).endswith("</think>\n\n") == (not thought)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("slowdown", [1, 10])
 def test_a_run_has_a_loss_in_each_tenth_and_a_score_in_each_quarter(tmp_path, weights, monkeypatch, slowdown):
     """At full speed, training takes ten minutes, a loss 5 s, the original's answers 14 s and later ones 7 s."""
@@ -222,6 +224,7 @@ def test_long_answers_are_cut_short(tmp_path, weights):
     assert example.max_tokens == example.sequences[0].num_targets + 8 < 32
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_by_layer", [False, True])
 def test_answers_that_follow_from_the_loss_are_those_that_generation_gives(tmp_path, monkeypatch, is_by_layer):

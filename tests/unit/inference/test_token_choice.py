@@ -17,6 +17,7 @@ def draws(logits, count, seed=0, **how):
     return [choose_token(logits, generator, **how) for _ in range(count)]
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("temperature", "filters"),
     [

@@ -174,7 +174,7 @@ def test_a_complete_run_leads_to_its_best_model(tmp_path, capsys, tokens, last_l
         assert chat.main([str(tmp_path / "out"), "--best"]) == 2
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("has_tasks", "vocabulary"), [(False, 300), (True, 300), (True, 1024)])
 def test_a_peer_measures_the_loss_that_evaluate_reports(tmp_path, has_tasks, vocabulary):
     """From 1024 tokens on, logits are computed for targets only."""
@@ -237,7 +237,7 @@ def no_samples(monkeypatch):
     monkeypatch.setattr(Validator, "_samples", lambda *_, **__: [])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_told_once(
     tmp_path, no_samples, monkeypatch
 ):
@@ -251,12 +251,14 @@ def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_t
     assert warning.topic == "overfitting" and "at 40k tokens" in warning.text and "--best" in warning.text
 
 
+@pytest.mark.slow
 def test_weights_that_a_rollback_discards_are_measured_only_at_the_end(tmp_path, no_samples):
     peer = Peer(tmp_path, make_weights(tmp_path))
     peer.changes = Changes(number=1, rollback_number=1)
     assert [one.swarm_tokens for one in peer.train((10_000,), (20_000,), (100_000,))] == [0, 100_000]
 
 
+@pytest.mark.slow
 def test_the_model_is_measured_if_and_only_if_the_plan_has_room_for_it(tmp_path, no_samples):
     weights = make_weights(tmp_path)
 
@@ -324,7 +326,7 @@ def test_a_model_of_which_one_fragment_is_trained_is_not_reported_as_the_start(t
     assert [one.swarm_tokens for one in peer.train((100_000,))] == [100_000]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_large_best_checkpoints_are_spread_over_the_run(tmp_path, no_samples, monkeypatch):
     monkeypatch.setattr("swarm.evaluation.online.validator.BACKLOG_S", math.inf)
     weights = make_weights(tmp_path)
@@ -339,6 +341,7 @@ def test_large_best_checkpoints_are_spread_over_the_run(tmp_path, no_samples, mo
     assert written == [40_000, 70_000, 100_000]
 
 
+@pytest.mark.slow
 def test_only_the_last_best_checkpoint_may_exceed_the_budget_of_all_writes(tmp_path, no_samples, monkeypatch):
     monkeypatch.setattr("swarm.host.hardware.write_budget.ALL_WRITES.allows", lambda num_bytes: False)
     Peer(tmp_path, make_weights(tmp_path)).train((20_000,), (100_000, 1.0))

@@ -79,7 +79,7 @@ def test_twelve_lost_answers_of_a_hundred_are_worse_everywhere(tmp_path, dataset
     assert verdicts(tmp_path, dataset, good[58:62], bad[58:62]) == (TOO_FEW_ROWS, TOO_FEW_ROWS, False)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_panel_export_and_scorecard_agree_on_random_rows(tmp_path, dataset):
     seen = set()
     for seed in range(100):
@@ -94,6 +94,7 @@ def test_panel_export_and_scorecard_agree_on_random_rows(tmp_path, dataset):
     assert seen == {("better", "better", False), ("worse", "worse", True), (UNCLEAR, UNCLEAR, False)}
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_late_peer_its_scorecard_and_evaluate_agree_on_a_real_model(tmp_path, capsys, seed):
@@ -114,7 +115,7 @@ def test_a_late_peer_its_scorecard_and_evaluate_agree_on_a_real_model(tmp_path, 
         assert [loss.before, loss.after] == pytest.approx([one.loss for one in curve], abs=2e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_late_friend_gets_the_owners_baseline(tmp_path, monkeypatch):
     monkeypatch.setattr("swarm.config.RunConfig.trusts", lambda run, peer_id: peer_id == "ada")
     weights, handlers = make_weights(tmp_path), []
@@ -155,7 +156,7 @@ def test_every_answer_that_the_file_accepts_is_right(tmp_path, monkeypatch, cell
         assert [one.reward for one in measured.answers.values()] == [reward] * 5
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_held_out_chats_are_searched_without_keeping_them(tmp_path):
     """The emoji makes Python store each answer in 80 kB, and all held-out ones in over 10 MB."""
     rows = [{"question": f"{number}?", "answer": "word " * 4_000 + "\U0001f642"} for number in range(400)]

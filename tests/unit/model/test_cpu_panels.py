@@ -33,6 +33,7 @@ def plan(run, **config):
     return plan_holding(run, PeerConfig(**config), device=CPU, statuses={}, peer_id="")
 
 
+@pytest.mark.slow
 def test_loss_gradients_and_logits_stay_and_the_plan_counts_the_panels():
     run = run_with()
     plain, planned = build_held_model(run).model, plan(run)
@@ -53,6 +54,7 @@ def test_loss_gradients_and_logits_stay_and_the_plan_counts_the_panels():
     torch.testing.assert_close(*found, atol=5e-6, rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_panels_are_only_for_a_whole_model_with_memory_to_spare():
     run = run_with(intermediate_size=2**16)
     roomy = plan(run).planner

@@ -29,7 +29,7 @@ def test_demo_has_its_stated_size() -> None:
     assert run.train.sequence_length <= model.config.n_positions
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_demo_learns_within_a_dozen_steps() -> None:
     """Far from the run's end (1.5 nats a byte), but from 5.6 down to the frequencies of single bytes and better."""
     run = load_run(DEMO)

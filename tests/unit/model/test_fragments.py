@@ -185,6 +185,8 @@ def test_balance_refuses_invalid_sizes(sizes: list[int], num_parts: int) -> None
         balance(sizes, num_parts)
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cuts, vocabulary, layers",
     [("work", 49152, [8, 8, 9, 5]), ("memory", 49152, [4, 11, 11, 4]), ("work", 800_000, [1, 14, 14, 1])],

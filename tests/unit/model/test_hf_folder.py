@@ -79,7 +79,7 @@ def test_plain_transformers_reads_it_bit_for_bit(name: str, tmp_path: Path) -> N
     assert len({path.stat().st_mode for path in folder.iterdir()}) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
 def test_export_loads_without_swarm(tmp_path: Path) -> None:
     export(trained("gptj"), byte_tokenizer(), tmp_path / "model")

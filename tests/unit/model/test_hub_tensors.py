@@ -154,7 +154,7 @@ def test_some_rows_of_a_tensor_are_downloaded_alone(hub: Hub) -> None:
     assert hub.ranges[3:] == [4 * 16 * 4]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("has_parts", [False, True])
 def test_a_peer_with_the_whole_model_fills_the_common_cache(hub: Hub, tmp_path: Path, has_parts: bool) -> None:
     run = dataclasses.replace(run_with(source="somebody/something"), fragments=2)
@@ -167,7 +167,7 @@ def test_a_peer_with_the_whole_model_fills_the_common_cache(hub: Hub, tmp_path: 
     assert bool(list((tmp_path / "cache").rglob(ONE))) != has_parts, "what it has in parts is not downloaded again"
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("kind", ["all weights", "shards", "adapters", "tensors", "small file"])
 def test_a_download_that_is_cut_at_90_percent_resumes(hub: Hub, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     run, whole = run_with(source="somebody/something"), build_model(run_with(source=hub.folder))

@@ -73,6 +73,7 @@ def test_slices_equal_the_whole_model(family, is_stored, tmp_path):
         assert found.dtype == torch.bfloat16 and found.equal(wanted) and found.rest.equal(wanted.rest)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("family", ["modernbert-decoder", "mamba", "openai-gpt"])
 def test_an_initialization_that_cannot_be_replayed_keeps_its_values(family):
     assert_same(build_held_model(run_of(family), splits_weights=True), build_model(run_of(family)))

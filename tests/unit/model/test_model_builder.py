@@ -101,7 +101,7 @@ def test_random_start_follows_from_the_seed_alone() -> None:
     assert not torch.equal(one["lm_head.weight"], other["lm_head.weight"])
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("name", FAMILIES)
 @pytest.mark.parametrize("tied", [True, False])
 def test_weights_come_from_a_folder_and_the_head_is_untied(name: str, tied: bool, tmp_path: Path) -> None:

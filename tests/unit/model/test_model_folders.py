@@ -87,7 +87,8 @@ def name_base(base, folder=FOLDER):
     file.write_text(json.dumps(json.loads(file.read_text()) | {"base_model_name_or_path": base}))
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -101,12 +102,14 @@ def test_the_names_of_training_wrappers_are_ignored(model, change):
     assert_all_compute(logits_of(model))
 
 
+@pytest.mark.slow
 def test_shards_need_no_index(model):
     shard(model)
     (FOLDER / INDEX).unlink()
     assert_all_compute(logits_of(model))
 
 
+@pytest.mark.slow
 def test_fp8_is_decoded_alike_everywhere(model):
     values, scales = torch.randn(32, 32).to(torch.float8_e4m3fn), torch.tensor([[0.5, 0.25], [0.125, 1.0]])
     model.get_parameter(QUERY).data = values.float() * scales[torch.arange(32) // 24][:, torch.arange(32) // 24]
@@ -116,7 +119,7 @@ def test_fp8_is_decoded_alike_everywhere(model):
     assert_all_compute(logits_of(model))
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -131,7 +134,7 @@ def test_no_tensor_is_drawn_or_passed_over(change, reason):
     assert_all_refuse(reason)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [
@@ -164,13 +167,15 @@ def test_a_second_set_of_weights_is_refused_unless_it_is_the_same(model, kind):
     assert_all_refuse("two different sets of weights")
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("base", ["model", "original"])
 def test_an_adapter_beside_its_base_is_applied_once(base):
     shutil.copytree(FOLDER, "original")
     assert_all_compute(peft_adapter(FOLDER, base))
 
 
+@pytest.mark.slow
 def test_an_adapter_beside_its_merged_model_is_left_out_and_the_user_is_told(model):
     shutil.copytree(FOLDER, "original")
     peft_adapter(FOLDER, "original")
@@ -200,7 +205,7 @@ def test_a_run_file_does_not_train_the_base_of_a_folder_without_its_adapter():
         previewed_run(run, dataclasses.replace(config, model=None), None, files=LocalFiles(), emit=print)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_adapter_beside_its_base_on_the_hub_is_applied(tmp_path, monkeypatch):
     with small_hub(tmp_path, monkeypatch) as hub:
         chat_model(hub.add("models", "ada/base"))

@@ -16,7 +16,7 @@ SHORT_AND_FORKED = (
 )
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("family", ["gpt2", "gpt_neox", "gptj", "llama", "qwen3"])
 @pytest.mark.parametrize("attention", ["sdpa", "eager"])
 def test_logits_and_gradients_are_the_same(family, attention, monkeypatch):
@@ -61,6 +61,7 @@ def test_other_uses_of_the_mask_see_its_values():
     assert torch.equal(mask.to(torch.float64), values.double())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "text", [((1, 16),), ((1, 2048),), ((1, 64), (32, 0), (-1, 64)), (*((1, 8),) * 2048, (2**14, 2**14))]

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.slow
 SHARES_KEYS_AND_VALUES = "gemma-4-e2b"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_logits_and_gradients_are_those_of_transformers(name, tmp_path):
     trials = PublishedTrials(PUBLISHED[name], tmp_path)

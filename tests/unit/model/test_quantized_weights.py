@@ -29,6 +29,7 @@ def gpt_oss(tmp_path_factory):
     return shallow_checkpoint("gpt-oss-20b", tmp_path_factory.mktemp("gpt-oss"))
 
 
+@pytest.mark.slow
 def test_slices_decode_only_their_own_experts(gpt_oss, monkeypatch):
     wanted = load_plain(gpt_oss).get_parameter(EXPERTS).flatten()
     size = len(wanted) // 4
@@ -39,6 +40,7 @@ def test_slices_decode_only_their_own_experts(gpt_oss, monkeypatch):
         assert torch.equal(initial.read(EXPERTS, start, end), wanted[start:end]) and len(decoded) == count
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("name", ["gpt-oss-20b", "ministral-3-3b"])
 def test_whole_models_and_stages_have_the_decoded_weights(name, tmp_path):
     base = shallow_checkpoint(name, tmp_path)
@@ -47,6 +49,7 @@ def test_whole_models_and_stages_have_the_decoded_weights(name, tmp_path):
         torch.testing.assert_close(logits(model), wanted)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt-oss-20b", "ministral-3-3b"])
 def test_exports_of_adapters_have_the_trained_logits(name, tmp_path):
@@ -94,6 +97,7 @@ def test_weights_without_their_scales_are_refused(name, damage, why, tmp_path):
         build_model(run, weights_from=str(base))
 
 
+@pytest.mark.slow
 def test_gpt_oss_20b_has_the_size_of_its_published_files():
     values = json.loads(json.dumps(PUBLISHED["gpt-oss-20b"] | {"num_hidden_layers": 3, "layer_types": None}))
     run = RunConfig("real", ModelConfig(config=values), data=DataConfig(stdlib=True))

@@ -132,6 +132,7 @@ def held_by(part: tuple[int, int]) -> tuple[Any, set[str]]:
     return whole.model, names
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("dtype", "num_files", "total"), [slow("BF16", 2, 12.2e9), ("F32", 3, 24.3e9)])
 def test_a_block_costs_its_own_bytes(
     dtype: str, num_files: int, total: float, tmp_path: Path, fetched: dict[str, int]

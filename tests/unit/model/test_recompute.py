@@ -52,6 +52,7 @@ def test_names_of_parameters_stay() -> None:
     assert [name for name, _ in model.named_parameters()] == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gptj", "llama"])
 def test_a_block_keeps_what_came_in(name: str) -> None:
     """The constant of the memory plan: of each block more, one set of hidden states stays until the backward."""

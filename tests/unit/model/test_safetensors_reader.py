@@ -150,6 +150,7 @@ def test_names_that_differ_from_the_models_are_understood(tmp_path: Path) -> Non
         assert_part_of(build_stage(run, blocks), whole)
 
 
+@pytest.mark.slow
 def test_norms_of_old_files_are_understood(tmp_path: Path) -> None:
     config = {"num_hidden_layers": 4, "hidden_size": 16, "num_attention_heads": 2, "intermediate_size": 32,
               "vocab_size": 260, "is_decoder": True}  # fmt: skip
@@ -167,6 +168,7 @@ def test_norms_of_old_files_are_understood(tmp_path: Path) -> None:
         assert_part_of(build_stage(run, blocks), whole)
 
 
+@pytest.mark.slow
 def test_fused_tensor_is_built_from_only_its_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trained("mixtral").save_pretrained(tmp_path)
     run = run_with(source=tmp_path)

@@ -57,6 +57,7 @@ def test_window_as_long_as_the_sequence_is_accepted(name: str, changes: dict[str
     check_segments(tiny(name, **changes), sequence_length=128)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("name", "changes", "window"),
     [
@@ -71,6 +72,7 @@ def test_a_window_shorter_than_a_sequence_would_be_lost(name: str, changes: dict
     assert f"{window} or less" in caught.value.do
 
 
+@pytest.mark.slow
 def test_layers_that_heed_no_mask_are_found_in_the_config() -> None:
     """LFM2's layers are all attention as it comes, and most are convolutions in its published models."""
     check_segments(tiny("lfm2"), sequence_length=128)

@@ -28,13 +28,13 @@ NAMES = ["bert", "bloom", "deepseek_v3", "gemma2", "gpt2", "gpt_neox", "gptj", "
 FULL = [name for name in NAMES if SUPPORT[name] in ("packed", "prefix")]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_chain_of_stages_is_the_whole_model(name: str) -> None:
     families.compare(name, families.EDGES)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("name", FULL)
 def test_a_chain_is_the_whole_model_with_a_bidirectional_prefix(name: str) -> None:
     families.compare(name, families.EDGES, prefix=families.PREFIX)
@@ -164,6 +164,7 @@ def test_only_blocks_that_are_held_can_be_asked_for(span: Span) -> None:
         stage(torch.zeros(1, 3, 32), start=span[0], end=span[1])
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("name", some(["gptj", "opt", "gpt2", "bert"], always=2))
 def test_other_weights_can_be_put_in_for_a_call(name: str) -> None:
     """The backward of a microbatch uses the weights of its forward: they are given to the call, not written over."""

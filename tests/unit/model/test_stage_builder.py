@@ -40,7 +40,7 @@ def test_random_stage_equals_that_part_of_the_whole_model(name: str, tied: bool)
     assert sorted(held) == sorted(key for key, _ in whole.named_parameters()), "every parameter in one stage"
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("name", "tied"), TIED)
 def test_loaded_stage_equals_that_part_of_the_whole_model(name: str, tied: bool, tmp_path: Path) -> None:
     trained(name, tie_word_embeddings=tied).save_pretrained(tmp_path)
@@ -52,6 +52,7 @@ def test_loaded_stage_equals_that_part_of_the_whole_model(name: str, tied: bool,
     assert_part_of(build_stage(published, (2, 4), weights_from=str(tmp_path)), whole)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("name", "dtype"),
     [
@@ -110,7 +111,7 @@ def test_torchs_random_state_is_left_alone() -> None:
     assert all(torch.equal(a, b) for (_, a), (_, b) in zip(one.held(), two.held(), strict=True))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_only_held_tensors_are_allocated() -> None:
     """A model of 16 GB in fp32: 64 blocks of it could not be made here; one can, and its fragment is known."""
     config = family("llama", num_hidden_layers=64, hidden_size=2048, intermediate_size=8192, vocab_size=260)
@@ -173,7 +174,7 @@ def test_a_folder_of_another_model_is_refused(tmp_path: Path) -> None:
             build_stage(run_with(config), (1, 2), weights_from=str(tmp_path))
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("name", some(FAMILIES, always=3))
 def test_stages_of_one_peer_join_and_part_without_a_copy(name: str) -> None:
     """Two that were built apart are one, in the same memory; what is trained in one is trained in the other."""

@@ -30,6 +30,7 @@ def has_towers(held):
     return any("vision" in tensor.name for fragment in held.all_fragments for tensor in fragment.tensors)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("towers", ["trained", "extras"])
 def test_towers_are_exported_whether_or_not_they_are_in_the_fragments(gemma_3, tmp_path, towers):
     found = trained(run_of(gemma_3, towers=towers), gemma_3)
@@ -44,6 +45,7 @@ def test_towers_are_exported_whether_or_not_they_are_in_the_fragments(gemma_3, t
     ] * 2
 
 
+@pytest.mark.slow
 def test_a_wrapper_without_a_causal_class_is_read_in_both_layouts_and_opens(tmp_path):
     base = shallow_checkpoint("ministral-3-3b", tmp_path)
     run, wanted = run_of(base), logits(load_plain(base))
@@ -80,6 +82,7 @@ def test_a_wrapper_that_changes_the_logits_is_refused(tmp_path):
         run_of(write_checkpoint(values | {"alignment_intermediate_size": 8}, tmp_path))
 
 
+@pytest.mark.slow
 def test_a_model_with_other_shapes_than_its_skeleton_is_refused(tmp_path, monkeypatch):
     base = shallow_checkpoint("gemma-4-e2b", tmp_path)
     run = run_of(base, towers="trained", new_rows=3)

@@ -80,6 +80,7 @@ def test_slow_keys_widen_the_error_bar_and_a_silent_dht_gives_no_count():
     assert count({KEY: None})[0] is None, "a failed look-up is not an empty key"
 
 
+@pytest.mark.slow
 def test_no_key_is_read_or_written_by_everybody_while_peers_come_and_go():
     async def scenario():
         dht = SimulatedDht(0)

@@ -84,6 +84,7 @@ def test_a_small_swarm_is_one_record_and_one_read() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1])
 def test_sequential_joins_keep_records_small(seed: int) -> None:
@@ -236,6 +237,7 @@ def settled() -> dict[str, int]:
     return settle(dict.fromkeys(names(500), 0), times=5)
 
 
+@pytest.mark.slow
 def test_no_record_is_large_once_a_swarm_has_settled(settled: dict[str, int]) -> None:
     assert max(len(inside) for inside in by_prefix(settled).values()) <= MAX_NEIGHBOURS
     assert settle(settled, times=1) == settled, "and nobody moves any more"

@@ -20,12 +20,14 @@ def output_of(program, *arguments, **variables):
     return subprocess.check_output([sys.executable, "-c", program, *arguments], env=environment, text=True).strip()
 
 
+@pytest.mark.slow
 def test_the_dht_loads_without_torch():
     program = "import sys, swarm.network.discovery.dht; print(*sys.modules)"
     loaded = set(output_of(program).split())
     assert "hivemind.dht.node" in loaded and not {"torch", "hivemind.moe"} & loaded
 
 
+@pytest.mark.slow
 def test_loading_the_dht_starts_no_process_and_leaves_no_semaphore():
     program = "import os, psutil, swarm.network.discovery.dht; os._exit(len(psutil.Process().children()))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)

@@ -27,7 +27,7 @@ def test_the_ready_made_runs_round_trip(file, tmp_path):
     assert_round_trips(load_run(file), tmp_path)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("lora", [False, True])
 def test_chosen_runs_round_trip(asked, tmp_path, lora):
     Path("pairs.jsonl").write_text("".join(f'{{"question": "{n}?", "answer": "{n}!"}}\n' for n in range(200)))

@@ -12,7 +12,7 @@ from swarm.train.holding.model_details import previewed_run
 from tests.unit.new_run.test_present_values import new_run
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("options", "is_default"),
     [

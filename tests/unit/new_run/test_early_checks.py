@@ -93,6 +93,7 @@ def test_a_folder_for_a_run_that_is_joined_must_exist(letters: Path) -> None:
         check_early(PeerConfig(data="letters"))
 
 
+@pytest.mark.slow
 def test_early_checks_do_not_import_torch() -> None:
     code = "import sys, swarm.peer.process; print({'torch', 'transformers', 'datasets', 'numpy'} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "set()\n"

@@ -22,6 +22,7 @@ from tests.unit.inference.test_peft_folders import IDS, peft_adapter
 from tests.unit.store.support import write_into
 
 
+@pytest.mark.slow
 def test_a_run_starts_from_the_adapted_model_and_another_adapter_starts_another_run(asked, tmp_path, monkeypatch):
     monkeypatch.setattr("swarm.new_run.settings.FP32_BASE_PARAMETERS", 0)  # as for a larger model
     chat_model(tmp_path / "base", tie_word_embeddings=True).bfloat16().save_pretrained(tmp_path / "base")
@@ -39,6 +40,7 @@ def test_a_run_starts_from_the_adapted_model_and_another_adapter_starts_another_
         assert load_run(write_run_file(config, home, print).run).model.source != load_run(file).model.source
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("needed_by", [None, "an adapter", "an edited run file"])
 def test_a_merged_model_is_deleted_with_its_last_run(asked, tmp_path, needed_by):

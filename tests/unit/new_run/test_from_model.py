@@ -71,6 +71,7 @@ def test_the_file_is_the_run_and_says_what_each_setting_does(asked, tmp_path):
     assert "# if the loss jumps" in file.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", [{"fragments": "0:1"}, {"max_fragments": 1}])
 def test_a_step_of_plain_text_has_a_row_for_each_of_several_stages(asked, stage):
     def shape(**changes):

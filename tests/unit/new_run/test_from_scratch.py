@@ -12,6 +12,7 @@ from tests.hub_support import small_hub
 from tests.unit.inference.support import adapted
 
 
+@pytest.mark.nightly(after=2)
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("place", ["folder", "hub", "shared"])
 def test_a_model_needs_no_weights(asked, tmp_path, monkeypatch, place):

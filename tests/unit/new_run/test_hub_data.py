@@ -40,6 +40,7 @@ def push_commit(monkeypatch):
     monkeypatch.setattr("simulators.hub._commit", lambda folder: "1" * 40)
 
 
+@pytest.mark.slow
 def test_a_data_set_is_pinned_streamed_and_measured_from_a_sample(start, hub, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("swarm.data.sources.block_layout.BLOCK_BYTES", 2**14)
     write_corpus(hub.add("datasets", "ada/rows"), "text", ".jsonl", files=1, rows=10_000, chars=200)
@@ -61,7 +62,7 @@ def test_a_data_set_is_pinned_streamed_and_measured_from_a_sample(start, hub, tm
     assert load_run(newer).sources["data"].commit == "1" * 40
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("revision", ["main", PARQUET])
 def test_a_subset_and_a_split_are_chosen(start, hub, revision):
     top = hub.add("datasets", "ada/rows", revision)
@@ -87,7 +88,7 @@ def test_a_subset_and_a_split_are_chosen(start, hub, revision):
     assert size.documents == 70 and run.sources["data"].format == "chat" and not run.sources["data"].streaming
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["text", "chat"])
 def test_a_new_model_gets_its_tokenizer_from_a_data_set(asked, hub, kind):
     write_corpus(hub.add("datasets", "ada/rows"), kind, ".jsonl", files=2, rows=3000, chars=400)

@@ -87,7 +87,8 @@ def export(draft):
     return found
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("config", "dtype"), [(LLAMA, torch.bfloat16), (GPTJ, torch.float32)])
 def test_sentinels_get_distinct_rows_that_all_loaders_agree_on(config, dtype):
     base = save_base(config, dtype=dtype)
@@ -104,7 +105,8 @@ def test_sentinels_get_distinct_rows_that_all_loaders_agree_on(config, dtype):
     assert start({"source": "./export"}, tokenizer="./export", phases=UL2).run.model.new_rows == 0
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [LLAMA, GPTJ])
 def test_lora_trains_every_new_row_and_both_exports_agree(config):
     save_base(config, added=SIGNS)
@@ -160,7 +162,8 @@ def test_a_run_without_new_rows_exports_the_tokenizer_of_its_training():
             assert tokenizer.encode(SIGNS[0]) == list(SIGNS[0].encode())
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "changes", "rotary"),
     [
@@ -203,6 +206,7 @@ def test_config_of_another_model_is_refused(capsys):
     assert plan.main(["--run", "run.yaml", "--memory", "8GB"]) == 2 and "does not fit" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_set_changes_only_keys_that_fit_the_weights():
     save_base(GPTJ)
     config = PeerConfig(model="base", data="text.txt", set=["config.n_positions=256", "config.vocab_size=300"])

@@ -45,13 +45,14 @@ def plan(monkeypatch):
     return plan
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_time_and_friends_give_a_larger_model(plan):
     alone, longer, together = plan("20min"), plan("3 hours"), plan("20min", friends=7)
     assert alone[0] < longer[0] and alone[0] < together[0]
     assert "20 min on this machine" in alone[2] and "20 min on 8 machines" in together[2]
 
 
+@pytest.mark.slow
 def test_a_slow_line_gives_fewer_tokens(plan):
     slow, fast = (
         plan("10min", 1e10, 1e13, friends=3, size=10**7, expected_upload=rate)[1] for rate in (50_000, 50_000_000)
@@ -64,7 +65,7 @@ def test_a_small_text_limits_the_size_and_the_length(plan):
     assert parameters < 1e6 and tokens == 5e6 and "ends early" in notes
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_text_with_long_tokens_gets_a_smaller_model(asked, monkeypatch):
     monkeypatch.setattr(pace, "measure_tokens_per_s", lambda *_: 1e5)
     Path("long.txt").write_text(" повідомлення програми" * 40_000, encoding="utf-8")
@@ -78,6 +79,7 @@ def test_a_slow_machine_is_told_the_time_that_it_needs(plan):
         plan("2min", flops=1e8)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("size", [10**6, 124 * 10**6, 10**9])
 def test_a_named_size_is_met(size):
     shape = shape_of_size(size)
@@ -119,6 +121,7 @@ def test_the_command_and_the_api_resume_the_same_run(asked):
     assert "reveals" not in " ".join(plan_warnings(replace(run, share_text=True), config, {}))
 
 
+@pytest.mark.slow
 def test_a_preview_warns_and_writes_nothing(asked, monkeypatch):
     monkeypatch.setattr("swarm.forecast.measured.TIMED_STEPS_S", 0.2)
     shown = " ".join(" ".join(preview_run(replace(asked, model="new", size=400_000, check=True))).split())

@@ -36,7 +36,7 @@ def changed_keys(run, other):
     return {key for key, value in values_of(other).items() if before.get(key) != value}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "command",
     [
@@ -63,7 +63,7 @@ def test_a_key_that_is_set_to_its_present_value_changes_nothing(asked, tmp_path,
     assert {key: changed for key, changed in changes.items() if changed is not None} == {}
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("total", [500_000, 100_000_000])
 def test_a_key_of_a_run_file_that_has_its_present_value_changes_nothing(tmp_path, total):
     def run_with(section, **values):
@@ -80,7 +80,7 @@ def test_a_key_of_a_run_file_that_has_its_present_value_changes_nothing(tmp_path
             assert changed_keys(run, run_with(section, **{key: value})) <= {"format"}, key
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_check_names_the_method(asked):
     lines = preview_run(start_config(["model", "letters", "--from-scratch", "--no-share-text", "--check"]))
     text = " ".join(" ".join(lines).split())

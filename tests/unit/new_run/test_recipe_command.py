@@ -31,7 +31,8 @@ def parse(options):
     return start.start_config(f"model letters {RECIPE} {options}".split())
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("tokens", "length"), [(10_000, 512), (3_540_000_000, 2048)])
 def test_schedule_follows_the_length(tokens, length):
     preset = load_run(run_file("gpt-jt"))
@@ -78,7 +79,7 @@ def test_the_recipe_can_stand_in_a_config_file():
     assert (config.recipe, config.recipe_form, config.lora) == ("gpt-jt", "long", False)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("options", "note", "warnings"),
     [
@@ -115,7 +116,7 @@ def test_an_empty_table_of_tasks_is_refused_at_the_start(capsys, form):
     assert "'p3'" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_unreadable_raft_refuses_a_new_run():
     Path("raft").mkdir()
     config = parse("--set total_tokens=20k")

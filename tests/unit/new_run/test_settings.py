@@ -62,6 +62,7 @@ def test_a_large_model_has_more_fragments_and_a_small_one_not_more_than_layers()
     assert {size: choose_fragments(*size) for size in sizes} == sizes
 
 
+@pytest.mark.slow
 def test_rounds_fit_the_run_and_the_connection():
     full = RunConfig(
         name="run",

@@ -34,6 +34,7 @@ def contents(folder):
     return {path.name: path.read_bytes() for path in Path(folder).expanduser().iterdir() if path.name[0] != "."}
 
 
+@pytest.mark.slow
 def test_friends_get_the_model_from_peers_only_if_the_owner_asks_for_it(asked, hub, tmp_path, monkeypatch):
     plain = dataclasses.replace(asked, model="ada/tiny", lora=True, private=True)
     shared, events = dataclasses.replace(plain, share_model=True), []

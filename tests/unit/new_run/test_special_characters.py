@@ -37,6 +37,7 @@ def odd(asked):
     )
 
 
+@pytest.mark.slow
 def test_special_characters_survive_run_file_preview_and_card(odd):
     with Home.open(Path(odd.home)) as home:
         run = load_run(write_run_file(odd, home, lambda event: None).run)

@@ -67,7 +67,7 @@ def base_of(choice):
     return choice.run.model.lora.base, choice.run.model.lora.correction_rank
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_model_that_was_trained_on_nf4_stays_in_4_bits_and_keeps_its_training(config):
     model = save_model(rounded=True)
     choice = start(config)
@@ -76,7 +76,7 @@ def test_a_model_that_was_trained_on_nf4_stays_in_4_bits_and_keeps_its_training(
     assert loss_above(model, start(dataclasses.replace(config, set=[*ON_NF4, "model.lora.correction_rank=0"]))) > 2
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("family", ["gpt2", "mixtral", "mamba"])
 def test_merged_adapters_of_other_kinds_of_layers_are_kept(config, family):
     model = with_structure(families.make(family, vocab_size=264))
@@ -94,13 +94,13 @@ def test_merged_adapters_of_other_kinds_of_layers_are_kept(config, family):
     assert max(float((begun[name] - saved[name]).std()) for name in matrices) < 2e-5
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_preview_says_what_the_start_will_do(config):
     save_model(rounded=True)
     assert "gets a correction" in " ".join(" ".join(preview_run(dataclasses.replace(config, check=True))).split())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_model_that_4_bits_would_harm_gets_a_wider_base_if_that_fits(config, monkeypatch):
     model = save_model(rounded=False)
     with monkeypatch.context() as patch, pytest.raises(ConfigError, match="bf16 does not fit into memory"):
@@ -118,7 +118,7 @@ def test_a_start_that_does_not_fit_is_refused_before_the_base_is_tried(config, m
         start(dataclasses.replace(config, max_memory=10**8))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_ordinary_model_is_rounded_as_asked(config):
     save_model(rounded=False, steps=0)
     assert base_of(start(config)) == ("nf4", None)

@@ -98,6 +98,8 @@ def test_keep_text_is_remembered_for_the_rows_that_were_missing_then(tmp_path):
     assert is_withheld(owner)
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [".\n", ". ", " "], ids=["lines", "sentences", "one sentence"])
 def test_documents_are_compared_although_they_were_cut(tmp_path, end):
     (notes := tmp_path / "notes").mkdir()

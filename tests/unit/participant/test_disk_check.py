@@ -89,7 +89,7 @@ def test_a_script_is_refused_and_a_resuming_peer_gets_a_warning(tmp_path, set_fr
     assert [type(event) for event in events] == [Warning] and "--home" in events[0].text
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_owner_and_friend_are_refused_before_they_read_the_model(tmp_path, set_free, monkeypatch):
     file = str(write_run(tmp_path))
     with peers_in_process() as make:

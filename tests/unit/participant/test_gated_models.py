@@ -41,6 +41,7 @@ def start(folder):
         return choose_run(config, home, torch.device("cpu"), peer_id=OWNER).run
 
 
+@pytest.mark.slow
 def test_the_invitation_says_so_and_a_friend_without_access_joins_with_a_copy(hub, tmp_path, monkeypatch):
     run = start(tmp_path)
     assert not gated_models.access_note(run)

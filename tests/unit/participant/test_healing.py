@@ -38,7 +38,8 @@ async def fall_silent(stage, seconds):
     stage.process.thaw()
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("victim", "span", "joined_s", "seed"),
     [(0, (4, 6), 8, 0), (1, (0, 2), 3, 1), (2, (1, 3), 3, 2), slow(0, (2, 4), 1, 3), slow(2, (2, 4), 1, 4)],
@@ -61,6 +62,7 @@ def test_a_killed_stage_is_replaced_within_seconds_from_the_newest_copies(victim
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("seed", [0, slow(1), slow(2)])
 def test_work_that_is_in_no_round_yet_is_averaged_at_once_before_a_move(seed):
     """The mover has never contributed, so only the other holder may open that round."""
@@ -80,6 +82,8 @@ def test_work_that_is_in_no_round_yet_is_averaged_at_once_before_a_move(seed):
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, slow(1), slow(2)])
 def test_of_two_peers_with_slow_lines_only_one_moves(seed):
     """Their claims take longer to arrive than a claim lasts. If both moved, their own layers would be left."""
@@ -104,7 +108,7 @@ def copy_from(holder, peer, index):
     return state.version
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_known", [True, False])
 @pytest.mark.parametrize("has_own_copy", [True, False])
 def test_an_older_copy_neither_delays_a_move_nor_costs_a_round(is_known, has_own_copy, monkeypatch):
@@ -154,6 +158,7 @@ def test_layers_without_a_commit_are_rebuilt_without_waiting_for_their_holder():
     play(scenario())
 
 
+@pytest.mark.slow
 def test_young_layers_without_a_copy_wait_once_for_their_holder_and_nobody_is_said_to_load_them():
     async def scenario():
         stages = await three_stages(tokens_per_round=50_000, has_spares=False)
@@ -169,6 +174,8 @@ def test_young_layers_without_a_copy_wait_once_for_their_holder_and_nobody_is_sa
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("fragment_bytes", "least_s", "most_s"), [(0, 6, 12), slow(2 * GB, 80, 95)])
 def test_a_machine_that_vanishes_is_replaced_later_if_the_move_is_costly(fragment_bytes, least_s, most_s):
     async def scenario():
@@ -182,6 +189,8 @@ def test_a_machine_that_vanishes_is_replaced_later_if_the_move_is_costly(fragmen
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["freeze", "outage", "reset link", slow("full line")])
 def test_no_layer_moves_for_a_peer_that_is_slow_or_briefly_silent(trouble):
     async def scenario():
@@ -208,7 +217,7 @@ def test_no_layer_moves_for_a_peer_that_is_slow_or_briefly_silent(trouble):
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_two_peers_that_fall_silent_in_turns_do_not_make_layers_move_back_and_forth(seed):
     """Each silence is long enough for a move, and the spare peer can stand in for only one of the two."""

@@ -58,6 +58,8 @@ def start(folder, **changes):
     return run
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("tokenizer", ["ada/tiny", pytest.param("ada/words", marks=pytest.mark.slow)])
 def test_a_new_commit_changes_neither_the_files_nor_the_id_of_a_run(hub, tmp_path, tokenizer):
     run = start(tmp_path, tokenizer=tokenizer)

@@ -97,6 +97,7 @@ def test_rows_of_different_lengths_have_the_same_loss_in_one_batch(tmp_path, kin
     assert inner.forward_backward(together) * inner.loss.count(together) == pytest.approx(apart, rel=1e-3)
 
 
+@pytest.mark.slow
 def test_long_prompts_are_answered_and_trained_on(tmp_path, monkeypatch):
     run = make_run(tmp_path, "prompts")
     [batch] = batches(run, tmp_path, count=1, size=40)

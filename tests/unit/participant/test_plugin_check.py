@@ -118,6 +118,8 @@ def test_bad_values_and_bad_bytes_are_rejected_for_the_plug_in(example, monkeypa
         codec.check(good, SHAPE)
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, {"adaptive": True, "error_feedback": 0.9}])
 def test_peers_agree_with_the_example_after_one_was_killed(example, monkeypatch, changes):
     monkeypatch.setattr("swarm.averaging.round.part_checks.CHECKED", 1.0)

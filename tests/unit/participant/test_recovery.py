@@ -90,7 +90,8 @@ def test_losses_are_judged_against_the_best_one(losses, is_high):
     assert watched.is_high == is_high
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "join"), [(math.nan, "open"), (9.0, "invite")])
 def test_collapse_is_rolled_back_to_the_last_good_checkpoint(tmp_path, loss, join):
     async def scenario(swarm):
@@ -116,7 +117,7 @@ def test_collapse_is_rolled_back_to_the_last_good_checkpoint(tmp_path, loss, joi
     play_live(scenario, join=join)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("count", "faulty"), [(3, 0), (3, 1), (2, 0)])
 def test_faulty_peer_pauses_alone_even_if_it_owns_the_run(tmp_path, count, faulty):
     async def scenario(swarm):
@@ -137,6 +138,7 @@ def test_faulty_peer_pauses_alone_even_if_it_owns_the_run(tmp_path, count, fault
     play_live(scenario, join="invite")
 
 
+@pytest.mark.slow
 def test_friends_wait_for_a_sleeping_owner_who_then_uses_their_newer_checkpoint(tmp_path):
     async def scenario(swarm):
         owner, first, second = await watch(swarm, 3, tmp_path)
@@ -161,7 +163,7 @@ def test_friends_wait_for_a_sleeping_owner_who_then_uses_their_newer_checkpoint(
     play_live(scenario, join="invite")
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("owners_fragment", [0, 1])
 def test_stages_are_rolled_back_from_their_own_checkpoints(tmp_path, owners_fragment):
     async def scenario(swarm):

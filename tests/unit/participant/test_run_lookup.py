@@ -33,6 +33,7 @@ def start(folder, *, peer_id=OWNER, file="run.yaml", **changes):
     return run
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("named", [{}, {"format": 1}, {"format": 10}])
 def test_a_new_run_has_an_owner_and_a_nonce(tmp_path, named):
     run = start(tmp_path, **named)
@@ -45,6 +46,7 @@ def test_the_place_and_the_spelling_of_the_file_do_not_matter(tmp_path):
     assert start(tmp_path, file="copy.yaml", seed=0, format=10, train={"total_tokens": "50k"}).run_id == run.run_id
 
 
+@pytest.mark.slow
 def test_each_setting_has_its_own_run(tmp_path):
     long = {"total_tokens": 2_000_000}
     files = [
@@ -87,7 +89,8 @@ def change_tokenizer(model):
     (model / "chat_template.jinja").write_text("another")
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "lora"),
     [(change_weights, None), (change_weights, {"rank": 2}), (change_config, None), (change_tokenizer, None)],
@@ -106,6 +109,7 @@ def test_a_folder_with_another_model_starts_another_run_and_a_copy_does_not(tmp_
     assert start(tmp_path, **keys).run_id == first.run_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_recorded", [True, False])
 def test_changes_to_the_config_of_a_folder_belong_to_the_run(tmp_path, is_recorded):
     config = LlamaConfig(

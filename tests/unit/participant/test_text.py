@@ -106,6 +106,7 @@ def test_objective_without_vocabulary_room_is_refused(book, tmp_path):
         opened(run, tmp_path)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("kind", ["bloom", "gpt_neo"])
 def test_a_model_that_ignores_masks_cannot_learn_from_prefixes(kind, book, tmp_path):
     plain = dataclasses.replace(

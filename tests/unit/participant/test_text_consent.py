@@ -51,6 +51,8 @@ def span(text, statuses=None, previous=(0, 0), **options):
     return plan.fragment_span
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("previous", [(0, 0), (0, 1)])
 @pytest.mark.parametrize("limit", [{"max_fragments": 2}, {"fragments": "0:5"}, with_room(120)], ids=str)
 def test_a_limit_is_no_consent(limit, previous):
@@ -67,6 +69,7 @@ def test_unshared_text_takes_a_slower_mode_with_the_whole_model(previous):
     assert span(TextNeeds(is_unshared=True), PIPELINE, previous, max_upload=10**9, **ROOM) == (0, 6)
 
 
+@pytest.mark.slow
 def test_slow_bfloat16_comes_before_a_stage_unless_the_user_has_agreed(without_turns, monkeypatch):
     monkeypatch.setattr(memory_modes, "fast_half_dtype", lambda device: None)
     monkeypatch.setattr(memory_modes, "cpu_bf16_slowdown", lambda: 100.0)
@@ -81,6 +84,7 @@ def test_later_layers_need_no_consent():
     assert span(UNSHARED, {"first": holding(0, 3)}, max_fragments=3) == (3, 6)
 
 
+@pytest.mark.slow
 def test_own_peers_are_exempt_if_they_cover_the_model_without_others():
     text = replace(UNSHARED, own_peers=frozenset({"me", "mine"}))
     assert span(text, PIPELINE, max_fragments=3) == (0, 3)

@@ -376,6 +376,7 @@ def test_help_names_the_two_ways_and_exits_0(capsys):
     assert "--new-swarm" in out and "--initial-peers" in out and "SWARM_HOME" in out
 
 
+@pytest.mark.slow
 def test_help_imports_nothing_heavy():
     program = (
         "import sys\nfrom swarm.peer.options.peer_options import parse_peer_config\n"

@@ -64,7 +64,7 @@ def test_the_killed_one_is_started_again_and_resumes(tmp_path: Path) -> None:
     assert "killed by SIGKILL" in told and "exit code 1" in told and told.count("started again in") == 2
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("life", "code"),
     [
@@ -80,6 +80,7 @@ def test_clean_exit_or_failed_first_start_is_not_restarted(tmp_path: Path, life:
     assert len(lines(forked)) == 1 and forked.wait(END_S) == code
 
 
+@pytest.mark.slow
 def test_peer_that_had_joined_is_restarted_repeatedly(tmp_path: Path) -> None:
     forked = Forked(scripted, [str(tmp_path / "lives"), "ready,kill9", "1", "1", "0"])
     assert len(lines(forked)) == 4 and forked.wait(END_S) == 0

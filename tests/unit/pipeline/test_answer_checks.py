@@ -66,6 +66,8 @@ def requests(world: World, peer: Peer) -> int:
     return sum(method == "microbatch" and sender == peer.id for sender, _, method, _ in world.messages)
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_fragments", "seed"), [(2, 0), (2, 1), slow(3, 0)])
 def test_a_trusted_peer_that_begins_to_invent_gradients_is_caught(num_fragments: int, seed: int) -> None:
     """In a middle stage it takes longer: a check costs more there, and so there are fewer."""
@@ -87,7 +89,7 @@ def test_a_trusted_peer_that_begins_to_invent_gradients_is_caught(num_fragments:
     play(scenario())
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("sends_numbers", [True, False])
 def test_a_new_peer_that_invents_gradients_is_caught_at_once(sends_numbers: bool) -> None:
     async def scenario() -> None:
@@ -123,6 +125,7 @@ def test_the_gradients_of_checks_do_not_count() -> None:
     play(scenario())
 
 
+@pytest.mark.slow
 def test_a_peer_is_not_blamed_for_a_gradient_that_it_was_sent() -> None:
     """One of the last stage invents gradients for a single peer before it, and is honest to those that check it."""
 
@@ -140,6 +143,7 @@ def test_a_peer_is_not_blamed_for_a_gradient_that_it_was_sent() -> None:
     play(scenario())
 
 
+@pytest.mark.slow
 def test_tie_between_two_peers_blames_neither_and_costs_little() -> None:
     async def scenario() -> None:
         world = World(2, seed=4)

@@ -69,7 +69,8 @@ def slow_world(num_fragments, *, bits=8, adapts_bits=True, bytes_per_s=1000, del
     return world
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "expected", "error"),
     [

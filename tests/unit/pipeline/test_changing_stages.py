@@ -43,6 +43,7 @@ async def go_to(peer: Peer, first: int, end: int) -> None:
     say(peer, first, end)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_peers_that_move_all_the_time_lose_nothing_and_count_nothing_twice(seed: int) -> None:

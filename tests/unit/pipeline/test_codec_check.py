@@ -56,7 +56,8 @@ def cosine_with_exact(world, model):
     return float(torch.cosine_similarity(*(torch.cat(side) for side in zip(*pairs, strict=True)), dim=0))
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sharpness", "layer", "options", "expected"),
     [

@@ -101,7 +101,7 @@ async def train(texts, *, delay_s, last_slots=32):
     return world, origin.in_flight_limit.current, asyncio.get_running_loop().time() - began
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_delay_decides_how_many_microbatches_are_in_flight():
     async def scenario():
         texts = microbatches(200, seed=1)
@@ -114,6 +114,7 @@ def test_the_delay_decides_how_many_microbatches_are_in_flight():
     play(scenario())
 
 
+@pytest.mark.slow
 def test_a_full_stage_reduces_the_microbatches_in_flight():
     async def scenario():
         _, in_flight, _ = await train(microbatches(100, seed=1), delay_s=0.25, last_slots=2)

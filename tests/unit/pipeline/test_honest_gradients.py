@@ -101,8 +101,8 @@ class Holders:
         raise PeerGone("verdicts are told elsewhere")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("dtype", "count"), [(torch.float32, 10), (torch.bfloat16, 40)])
-@pytest.mark.slow
 def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
     holders, events, cosines = Holders(dtype), list[Event](), list[float]()
     rng = torch.Generator().manual_seed(0)

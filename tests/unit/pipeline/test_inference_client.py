@@ -111,7 +111,7 @@ def test_the_death_of_a_peer_on_the_way_is_repaired() -> None:
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_crowd_of_guests_does_not_keep_training_from_its_places_or_its_time() -> None:
     texts, asked = microbatches(30, seed=5), microbatches(50, seed=6)
     wanted, _ = in_one_process(3, texts)

@@ -43,7 +43,7 @@ def test_every_cut_has_the_gradients_of_one_process(stages: list[tuple[int, int]
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(3))
 def test_kills_freezes_delays_and_repeated_calls_lose_nothing_and_count_nothing_twice(seed: int) -> None:
     texts = [microbatches(40, seed=seed), microbatches(40, seed=100 + seed)]
@@ -113,6 +113,7 @@ def test_activations_cross_each_link_once_each_way() -> None:
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("bits", "back_bits", "error"), [(8, 8, 0.02), (4, 8, 0.25), (32, 32, 1e-5)])
 def test_fewer_bits_forward_cost_little_and_carry_less(bits: Bits, back_bits: Bits, error: float) -> None:

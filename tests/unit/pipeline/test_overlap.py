@@ -112,6 +112,7 @@ async def seconds_of(stages: list[Stage]) -> float:
     return asyncio.get_running_loop().time() - began
 
 
+@pytest.mark.slow
 def test_stages_stay_busy_and_the_last_one_has_fresh_weights() -> None:
     async def scenario() -> None:
         stages = chain(delay_s=0.01)
@@ -121,6 +122,8 @@ def test_stages_stay_busy_and_the_last_one_has_fresh_weights() -> None:
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [2, 8])
 def test_a_stage_keeps_no_more_rows_weights_and_gradients_than_two_microbatches_are_planned_for(rows) -> None:
     async def scenario() -> None:
@@ -152,6 +155,8 @@ def test_a_leaving_stage_finishes_its_microbatches_unless_the_run_is_complete(is
     assert trainer.stop_origin.call_args.kwargs == {"deadline_s": deadline_s} and compute.in_flight == 3 - passes
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "last_limits"),
     [(run_of(steps=249), LIMITS), (run_of(), LIMITS.model_copy(update={"overlaps": False}))],
@@ -166,6 +171,8 @@ def test_a_pipeline_that_drains_has_only_fresh_weights(run, last_limits) -> None
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("other_tokens", "ages"), [(100, {0}), (20, {0, 1})])
 def test_an_origin_drains_if_another_one_does_a_similar_share_of_the_work(other_tokens, ages) -> None:
     async def scenario() -> None:
@@ -177,6 +184,7 @@ def test_an_origin_drains_if_another_one_does_a_similar_share_of_the_work(other_
     play(scenario())
 
 
+@pytest.mark.slow
 def test_an_origin_drains_once_two_peers_share_a_stage() -> None:
     async def scenario() -> None:
         first, *_ = chain()
@@ -208,6 +216,7 @@ def test_tokens_wait_for_a_slow_origin_until_it_is_two_steps_further() -> None:
     play(scenario())
 
 
+@pytest.mark.slow
 def test_the_tuner_gets_the_mean_time_of_steps_whose_neighbours_were_cut_alike() -> None:
     timings = []
 
@@ -225,7 +234,8 @@ def test_the_tuner_gets_the_mean_time_of_steps_whose_neighbours_were_cut_alike()
     assert timings[1:] == [(4, 2, 5, pytest.approx(0.4, abs=0.03)), (5, 2, 11, pytest.approx(0.5, abs=0.03))]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_each_token_counts_once_although_holders_die_and_freeze(seed, monkeypatch) -> None:
     monkeypatch.setattr("swarm.pipeline.origin.KEPT_PATHS", 1)  # so that steps overlap at each failure

@@ -132,7 +132,7 @@ async def train(first: SgdStage, batches: list[Batch]) -> list[tuple[float, int]
     return results
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("limits", "verdict_delay_s", "at_once"),
     [

@@ -356,6 +356,7 @@ def test_of_all_who_see_a_gap_exactly_one_goes_and_within_seconds() -> None:
     assert claim.heals and claim.stage == (4, 8) and second <= 3 * HEAL_S
 
 
+@pytest.mark.slow
 def test_peers_with_their_own_text_move_to_fragment_0_except_the_last_holder_of_a_stage() -> None:
     stages = {"a": (0, 4), "b": (4, 8), "c": (4, 8), "d": (4, 8)}
     swarm = Simulated(named(replace(holder(name, stage), has_own_text=True) for name, stage in stages.items()))
@@ -378,7 +379,7 @@ def test_two_gaps_are_healed_by_two() -> None:
     assert held == set(range(8)) and 1 <= len(moves) <= 3
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_crowd_spreads_one_after_the_other_and_then_rests() -> None:
     crowd = [holder(f"crowd-{i}", (0, 4), speed=2) for i in range(6)] + [holder("lean", (4, 8), speed=1)]
     swarm = Simulated(named(crowd))
@@ -478,6 +479,7 @@ def beside_a_whole_peer(*stages: StageSpan) -> Simulated:
     return Simulated(named(holder(str(number), stage) for number, stage in enumerate([(0, 8), *stages])))
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "before, after",
     [

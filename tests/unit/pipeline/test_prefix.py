@@ -36,7 +36,8 @@ def in_one_real_process(tokens: torch.Tensor, segments: Segments) -> tuple[float
     return float(loss.detach()), {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", some(CUTS, always=2))
 def test_every_cut_has_the_bits_of_one_process(cut: tuple[int, ...]) -> None:
     wanted_loss, wanted = in_one_real_process(TOKENS, SEGMENTS)

@@ -74,7 +74,8 @@ def down_and_back(way: Way, stages: list[StageCompute], key: int, tokens: torch.
     return loss
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "way",
     [

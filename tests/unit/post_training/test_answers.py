@@ -39,7 +39,7 @@ def spellings(value):
     return [sign + text for text in found] + [f"${sign}{found[-2]}$", f"\\({sign}{found[-2]}\\)"]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_number_is_right_in_each_spelling_and_another_is_wrong(seed):
     rng = random.Random(seed)

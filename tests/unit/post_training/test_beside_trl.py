@@ -82,6 +82,7 @@ def assert_equal_to_trl(loss, held, trainer, inputs):
     torch.testing.assert_close(gradients_of(held), gradients, atol=1e-5, rtol=1e-4)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "rows",
     [

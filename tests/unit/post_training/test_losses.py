@@ -55,7 +55,7 @@ def log_probs_alone(model, prompt, answer) -> torch.Tensor:
     return logits.log_softmax(1)[range(len(answer)), list(answer)]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("config", [LLAMA, GPTJ, {**LLAMA, "vocab_size": 1024}, *OTHER_KINDS], ids=family)
 def test_forked_answers_have_the_log_probabilities_and_gradients_of_separate_ones(config, monkeypatch):
     monkeypatch.setattr(chunked_loss, "CHUNK_TARGETS", 8)
@@ -100,7 +100,8 @@ def stage_of(run, part) -> StageCompute:
     return StageCompute(held.stage, {f.index: f for f in held.fragments}, parameters, training_loss=loss_of(run))
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("cuts", "at_once"), [((0, 1, 2, 3), None), ((0, 2, 3), 1), ((0, 3), None)])
 def test_stages_have_the_dpo_loss_and_gradients_of_the_whole_model(cuts, at_once):
     run = run_of("dpo", model=GPTJ, beta=0.3)
@@ -152,6 +153,7 @@ def test_a_model_without_positions_is_refused():
         TrainingStep(held.stage, held.fragments, run)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("config", [LLAMA, GPTJ, *OTHER_KINDS], ids=family)
 @pytest.mark.parametrize("prompts", [PROMPTS, PROMPTS[:3], PROMPTS[:1]], ids=["different", "shared", "one"])

@@ -36,6 +36,7 @@ def file_of(config):
         return write_run_file(config, home, lambda event: None).run
 
 
+@pytest.mark.slow
 def test_pairs_are_learnt_as_preferences_only_with_adapters_and_in_new_runs(asked, monkeypatch):
     run = run_from_model(asked)[0]
     assert run.phases[0].objective == "dpo" and run.sources["pairs"].held_out_percent == 15
@@ -48,7 +49,7 @@ def test_pairs_are_learnt_as_preferences_only_with_adapters_and_in_new_runs(aske
     assert file_of(asked) == stored and not load_run(stored).phases
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_rows_and_answers_follow_the_data_the_model_and_the_memory(asked, tmp_path):
     def chosen(row, *, positions=4096, **options):
         model = save_model(tmp_path / str(positions), positions=positions)

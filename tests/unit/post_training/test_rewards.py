@@ -112,6 +112,7 @@ score = [progress, Judged(), pooled]
 """
 
 
+@pytest.mark.slow
 def test_functions_written_for_trl_run_unchanged_and_a_list_of_them_is_summed(tmp_path):
     with contextlib.closing(Reward(source_of(tmp_path, TRL_FUNCTIONS))) as reward:
         assert [reward.score(ANSWERS, step=step, steps=4) for step in (1, 2)] == [[110.25, 110], [110.5, 110]]
@@ -142,7 +143,8 @@ def sample(source, answers):
     return [rollout.reward for (rollout,) in groups], [text for text in warnings if "are cut off" not in text]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "good", "bad", "problem"),
     [
@@ -157,6 +159,7 @@ def test_a_row_that_a_builtin_reward_cannot_use_is_left_out_and_named(name, good
     assert rewards == [0, 0] and "the row 'Q1'" in warning and problem in warning
 
 
+@pytest.mark.slow
 def test_a_function_that_fails_for_one_row_loses_that_row_and_one_that_always_fails_is_an_error(tmp_path):
     source = source_of(tmp_path, "def score(n, **kwargs):\n    return [int(text) for text in n]\n")
     rewards, (warning,) = sample(source, ["x", "2", "3"])
@@ -169,6 +172,7 @@ def is_running(process):
     return bool(psutil.wait_procs([process], timeout=10)[1])
 
 
+@pytest.mark.slow
 def test_a_file_runs_only_if_the_user_names_it_and_it_is_the_run_s(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     code = "open('ran', 'w').close()\ndef score(**kwargs): pass\n"

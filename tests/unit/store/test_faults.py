@@ -207,7 +207,8 @@ def play(folder, seed, fault):
             return number
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "full", "flip"])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("STORE_SEEDS", "7"))))
 def test_a_fault_at_any_operation_loses_no_model_and_leaves_no_garbage(tmp_path, monkeypatch, seed, fault):

@@ -164,7 +164,7 @@ def check_agreement(home, store, run):
     return row["state"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_status_runs_export_start_and_the_mailbox_agree_on_random_folders(weights, tmp_path, monkeypatch):
     count = 60
     monkeypatch.setattr(global_weights, "_unloaded", lambda *_, **__: weights.held)  # building it takes longest

@@ -93,7 +93,7 @@ def test_weights_and_scores_are_replaced_and_the_old_model_is_kept(store, parcel
     assert [path.name for path in store.best.iterdir()] == ["000002" if with_scores else "000001"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("result", [None, b"{}"])
 def test_a_kill_at_any_file_operation_leaves_the_old_or_the_new_state(store, parcel, tmp_path, result):
     outcomes = []

@@ -49,6 +49,7 @@ def test_forked_process_can_be_terminated(end: Callable[[Forked], None], code: i
     assert forked.wait(END_S) == code and forked.stdout.read() == ""
 
 
+@pytest.mark.slow
 def test_setup_failure_is_written_to_stderr() -> None:
     forked = Forked(endless, [], enter=failing)
     assert "cannot enter" in forked.stderr.read() and forked.wait(END_S) == 1 and forked.stdout.read() == ""

@@ -113,7 +113,8 @@ def taken(stages: list[StageCompute]) -> dict[str, torch.Tensor]:
     return found
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("base", "settings"),
     [
@@ -175,6 +176,7 @@ def test_microbatches_add_up_to_the_step_of_the_batch() -> None:
         torch.testing.assert_close(found[1][1][name], gradient, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_in_bfloat16_only_the_adapters_stay_fp32() -> None:
     run = run_with()
     stages, losses = chain(run, [0, 1, NUM], MemoryMode(uses_bf16=True, recompute=True))
@@ -233,6 +235,7 @@ def test_a_round_moves_the_adapters_of_both_and_nothing_else(monkeypatch: pytest
     play(told())
 
 
+@pytest.mark.slow
 def test_a_start_names_base_and_adapters(tmp_path: Path) -> None:
     build_model(dataclasses.replace(run_with(), model=ModelConfig(config=GPTJ), seed=7)).save_pretrained(
         tmp_path / "model", max_shard_size="10KB"

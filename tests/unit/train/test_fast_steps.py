@@ -119,7 +119,8 @@ def compiler(monkeypatch, backend, warn):
     )
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("step, recompute", [(whole, False), (in_stages, True)])
 def test_blocks_are_compiled(monkeypatch, step, recompute):
     graphs = []
@@ -128,6 +129,7 @@ def test_blocks_are_compiled(monkeypatch, step, recompute):
     assert len(graphs) == 1, "one for all blocks"
 
 
+@pytest.mark.slow
 def test_without_a_compiler_the_peer_says_so_once_and_trains(monkeypatch):
     def missing(graph, inputs, options):
         raise FileNotFoundError("no g++")

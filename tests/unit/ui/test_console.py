@@ -336,7 +336,7 @@ print("trained to the end", file=sys.stderr)
 """
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("kind", ["plain", "live", "json"])
 def test_a_reader_that_goes_away_costs_neither_training_nor_the_exit_code(kind):
     environ = {**os.environ, "PYTHONPATH": os.getcwd()}

@@ -128,7 +128,7 @@ def test_a_repeated_command_means_its_own_run(home, tmp_path):
     assert meant() is None, "other weights begin another run"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_paused_peer_finds_and_reads_its_run_without_torch(home):
     program = """
 import sys

@@ -33,6 +33,7 @@ async def cut_off(swarm, friends, seconds):
     swarm.around.network.heal()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_common", [True, False])
 def test_rollback_sends_only_the_states_that_peers_lack(is_common):
     async def story(swarm):
@@ -58,6 +59,7 @@ def test_rollback_sends_only_the_states_that_peers_lack(is_common):
     tell(story)
 
 
+@pytest.mark.nightly
 def test_peer_that_sleeps_through_a_rollback_fetches_only_the_newest_state():
     async def story(swarm):
         owner, ada = await found(swarm, 4, 4)
@@ -74,6 +76,7 @@ def test_peer_that_sleeps_through_a_rollback_fetches_only_the_newest_state():
     tell(story)
 
 
+@pytest.mark.nightly
 def test_download_survives_restarts_of_all_its_donors():
     async def story(swarm):
         donors = await found(swarm, 1, 1)
@@ -92,6 +95,7 @@ def test_download_survives_restarts_of_all_its_donors():
     tell(story)
 
 
+@pytest.mark.nightly
 def test_finished_fragment_needs_no_snapshot_after_a_restart():
     async def story(swarm):
         donors = await found(swarm, 1, 1)
@@ -107,6 +111,7 @@ def test_finished_fragment_needs_no_snapshot_after_a_restart():
     tell(story)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("num_cut", [1, 2])
 def test_outage_costs_no_download(num_cut):
     async def story(swarm):
@@ -132,6 +137,7 @@ def test_lone_survivor_finishes_the_run():
     tell(story, total_tokens=20_000_000)
 
 
+@pytest.mark.nightly
 def test_reunion_chooses_one_model_although_each_side_leads_in_a_fragment(monkeypatch):
     async def story(swarm):
         friends = await found(swarm, 4, 4)
@@ -153,6 +159,7 @@ def test_reunion_chooses_one_model_although_each_side_leads_in_a_fragment(monkey
     tell(story)
 
 
+@pytest.mark.nightly
 def test_sleeper_trains_only_once_it_is_level_and_the_others_then_stop_writing():
     async def story(swarm):
         owner, _, ada = await found(swarm, 1, 1, 1)
@@ -165,6 +172,7 @@ def test_sleeper_trains_only_once_it_is_level_and_the_others_then_stop_writing()
     tell(story)
 
 
+@pytest.mark.nightly
 def test_newcomer_whose_contact_is_gone_does_not_train_the_initial_weights():
     async def story(swarm):
         owner, ben, _ = await found(swarm, 4, 4, 4)
@@ -179,6 +187,7 @@ def test_newcomer_whose_contact_is_gone_does_not_train_the_initial_weights():
     tell(story, join="open", version=300)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("free", "reason"), [(100 * STATE_BYTES, backlog.DOWNLINK), (0, backlog.DISK)])
 def test_peer_that_does_not_gain_says_why(monkeypatch, free, reason):
     async def story(swarm):
@@ -193,6 +202,7 @@ def test_peer_that_does_not_gain_says_why(monkeypatch, free, reason):
     tell(story, max_round_s=8, version=300)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("has_spares", "join"), [(True, "invite"), (True, "open"), (False, "invite")])
 def test_last_holder_hands_over_or_hears_the_cost(has_spares, join):
     async def story(swarm):
@@ -225,6 +235,7 @@ def test_first_spare_copy_comes_from_the_hub_even_beyond_the_write_budget(monkey
     tell(story)
 
 
+@pytest.mark.nightly
 def test_rounds_are_longer_while_a_friend_downloads():
     async def story(swarm):
         owner, _ = await found(swarm, 2, 2)

@@ -59,6 +59,7 @@ async def half_joined(swarm):
     return newcomer
 
 
+@pytest.mark.nightly
 def test_newcomer_downloads_once_while_rounds_go_on():
     async def story(swarm):
         slow, fast = await found(swarm, 1, 3)
@@ -101,6 +102,7 @@ def test_restarted_newcomer_resumes():
     tell(story)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("num_donors", "sleeper"), [(1, 0), (2, 1), (2, 2)], ids=["only donor", "donor", "newcomer"])
 def test_download_survives_a_sleep(num_donors, sleeper):
     async def story(swarm):
@@ -113,6 +115,7 @@ def test_download_survives_a_sleep(num_donors, sleeper):
     tell(story)
 
 
+@pytest.mark.nightly
 def test_losing_all_snapshots_costs_only_one_fragment():
     async def story(swarm):
         first, second = await found(swarm, 1, 1)
@@ -141,6 +144,7 @@ def test_join_fails_with_an_error_once_its_only_donor_has_left():
     tell(story)
 
 
+@pytest.mark.nightly
 def test_newcomers_share_a_snapshot_if_there_is_no_room_for_another(monkeypatch):
     async def story(swarm):
         donors = await found(swarm, 1, 1)
@@ -152,6 +156,7 @@ def test_newcomers_share_a_snapshot_if_there_is_no_room_for_another(monkeypatch)
     tell(story)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("minutes", "expected_downloads"), [(5, 0), (40, 1)])
 def test_sleeper_takes_the_cheaper_of_replay_and_download(minutes, expected_downloads):
     async def story(swarm):
@@ -167,6 +172,7 @@ def test_sleeper_takes_the_cheaper_of_replay_and_download(minutes, expected_down
     tell(story)
 
 
+@pytest.mark.nightly
 def test_last_donor_stays_while_its_transfer_advances():
     async def story(swarm):
         [owner] = await found(swarm, 1)
@@ -178,6 +184,7 @@ def test_last_donor_stays_while_its_transfer_advances():
     tell(story)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("num_peers", "fault", "join"),
     [(2, "weight", "invite"), (3, "momentum", "invite"), (3, "step", "invite"), (3, "step", "open")],

@@ -73,7 +73,7 @@ def refuse(peer: Peer, method: str, error: Exception) -> list[dict[str, Any]]:
     return asked
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("together", "apart"), [(0, 1), (1, 2), (3, 5)])
 def test_only_commits_after_the_fork_are_lost(run_scenario: RunScenario, together: int, apart: int) -> None:
     async def scenario(peers: list[Peer]) -> None:
@@ -88,6 +88,7 @@ def test_only_commits_after_the_fork_are_lost(run_scenario: RunScenario, togethe
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(run_scenario: RunScenario) -> None:
     """Found by scripts/faults.py: it was asked for one version after the other, and then the state was gone."""
 

@@ -132,7 +132,7 @@ def results_of(run):
     return {"tokens": state.tokens, **digests}
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("case", RECORDED)
 def test_method_gives_its_recorded_results(case):
     assert results_of(run_of(case)) == RECORDED[case]

@@ -56,7 +56,7 @@ def slow_down(peer: Peer, seconds: float) -> None:
     context.compute = later  # type: ignore[method-assign]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         have_long_microbatches(peers[3], 100.0)
@@ -72,6 +72,7 @@ def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(run_sce
     run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         assert all(has(commit, peer) for commit, _ in await rounds(peers, 4) for peer in peers)

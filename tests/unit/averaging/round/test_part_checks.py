@@ -87,7 +87,8 @@ def history(peer):
     return peer.averager._fragments[0].applier.history
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 4, 32])
 def test_honest_results_come_out_the_same_with_their_feedback(make_world, bits):
     async def scenario():
@@ -101,7 +102,7 @@ def test_honest_results_come_out_the_same_with_their_feedback(make_world, bits):
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_member_that_applies_commits_slowly_blames_no_reducer(make_world):
     async def scenario():
         world = make_world(tokens_per_round=10**6, max_round_s=100.0)
@@ -124,7 +125,7 @@ def test_a_member_that_applies_commits_slowly_blames_no_reducer(make_world):
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_member_whose_requests_wait_on_its_uplink_blames_no_reducer(make_world):
     async def scenario():
         world = make_world(tokens_per_round=10**6, max_round_s=100.0)
@@ -148,6 +149,7 @@ def test_a_member_whose_requests_wait_on_its_uplink_blames_no_reducer(make_world
     play(scenario())
 
 
+@pytest.mark.nightly
 def test_a_replayed_commit_is_not_checked(make_world):
     async def scenario():
         world = make_world()
@@ -195,6 +197,7 @@ def shows_nothing(reducer):
     reducer.archive.answer = refuse
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("lies", [weights_as_it_likes, invents_feedback, believes_two, shows_nothing])
 def test_reducer_that_invents_results_is_caught_and_excluded(make_world, lies):
@@ -212,6 +215,7 @@ def test_reducer_that_invents_results_is_caught_and_excluded(make_world, lies):
     play(scenario())
 
 
+@pytest.mark.slow
 def test_a_reducer_that_understates_the_tokens_of_others_fails_its_checks(make_world):
     async def scenario():
         world = make_world()
@@ -225,6 +229,7 @@ def test_a_reducer_that_understates_the_tokens_of_others_fails_its_checks(make_w
     play(scenario())
 
 
+@pytest.mark.slow
 def test_work_is_dropped_after_a_while_however_often_somebody_looks(make_world, monkeypatch):
     monkeypatch.setattr(worksheet, "LONGEST_KEPT_S", 3 * worksheet.KEPT_S)
 
@@ -250,7 +255,7 @@ def test_work_is_dropped_after_a_while_however_often_somebody_looks(make_world, 
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_part_of_all_results_is_checked(make_world, monkeypatch):
     monkeypatch.setattr(part_checks, "CHECKED", 0.1)
 
@@ -267,8 +272,8 @@ def test_a_part_of_all_results_is_checked(make_world, monkeypatch):
     play(scenario())
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.slow
 def test_a_liar_is_found_within_ten_times_as_many_results_as_it_takes_for_one_check(make_world, seed):
     async def scenario():
         world = make_world()

@@ -5,6 +5,7 @@ import random
 from collections.abc import Mapping, Sequence
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.optimize import linprog
@@ -66,6 +67,7 @@ def test_every_fragment_is_on_two_disks_where_there_are_two(found: tuple[Swarm, 
         assert copies(assigned, index) == sorted(spare_order(able, fragment=index)[:SPARES])
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(swarms(rooms=st.integers(0, 4)))
 def test_tight_disks_are_used_as_well_as_can_be(found: tuple[Swarm, list[int]]) -> None:

@@ -114,7 +114,7 @@ def states_of(peer: Peer, fragment: int) -> GlobalState:
     return state
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -143,7 +143,7 @@ def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -164,6 +164,7 @@ def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.slow
 def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
@@ -195,7 +196,7 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_peer_that_is_placed_on_the_lost_fragment_goes_on_from_its_own_copy(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -217,7 +218,7 @@ def test_a_peer_that_is_placed_on_the_lost_fragment_goes_on_from_its_own_copy(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_another_peer_that_is_placed_there_downloads_it(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
     async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=4)
@@ -233,7 +234,7 @@ def test_another_peer_that_is_placed_there_downloads_it(make_run: MakeRun, keys:
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_has_learnt(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -264,7 +265,7 @@ def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_h
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -281,7 +282,7 @@ def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_keeper_that_dies_is_replaced_and_a_short_silence_moves_nothing(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -304,6 +305,8 @@ def test_a_keeper_that_dies_is_replaced_and_a_short_silence_moves_nothing(
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [7, 8, 9])
 def test_the_copies_of_a_keeper_that_has_ended_are_made_again_at_once(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -321,7 +324,7 @@ def test_the_copies_of_a_keeper_that_has_ended_are_made_again_at_once(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_copy_that_another_peer_should_keep_now_stays_until_that_one_has_it(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -342,7 +345,7 @@ def test_a_copy_that_another_peer_should_keep_now_stays_until_that_one_has_it(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("room", [1, 0, 2])
 def test_disks_are_never_fuller_than_they_may_be(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, room: int
@@ -361,7 +364,7 @@ def test_disks_are_never_fuller_than_they_may_be(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_full_disk_for_one_makes_room_for_what_has_fewer_copies(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -401,7 +404,7 @@ def test_a_damaged_copy_is_neither_served_nor_kept_and_is_made_anew(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_copy_of_a_history_that_has_lost_is_replaced(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
     """Its keeper was with the half of a parted swarm that trained less."""
 
@@ -436,6 +439,8 @@ def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("rescue", ["its own disk", "another holder", "another peer's copy"])
 def test_the_last_holder_keeps_a_fragment_until_it_is_stored_somewhere(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, rescue: str
@@ -469,7 +474,7 @@ def test_a_copy_that_cannot_be_written_is_a_warning(make_run: MakeRun, keys: lis
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_large_copies_are_renewed_within_the_write_budget(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -494,6 +499,7 @@ def test_large_copies_are_renewed_within_the_write_budget(
     assert written[2] == [0, 1, 2, 4, 7]
 
 
+@pytest.mark.nightly
 def test_copy_of_a_fragment_with_one_holder_never_lacks_most_of_its_training(make_run, keys, tmp_path, monkeypatch):
     """As with a large model, the write budget alone would leave it at its first version for hours."""
     monkeypatch.setattr(WriteBudget, "interval_s", lambda *arguments, **options: 23_400.0)
@@ -509,6 +515,8 @@ def test_copy_of_a_fragment_with_one_holder_never_lacks_most_of_its_training(mak
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("has_impostor", [False, True])
 def test_starter_of_an_open_run_copies_from_strangers_what_all_holders_confirm(make_run, keys, tmp_path, has_impostor):
     async def scenario():

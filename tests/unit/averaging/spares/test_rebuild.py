@@ -187,6 +187,8 @@ def test_middle_fragment_is_rebuilt_with_a_warning(make_run: MakeRun, keys: list
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("lost", "kept"), [(0, "embed"), slow(2, "norm")])
 def test_at_the_ends_what_is_in_no_block_starts_again(
     make_run: MakeRun, keys: list[Keypair], lost: int, kept: str
@@ -207,7 +209,7 @@ def test_at_the_ends_what_is_in_no_block_starts_again(
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
     make_run: MakeRun, keys: list[Keypair], seed: int
@@ -238,6 +240,7 @@ def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
     play(scenario())
 
 
+@pytest.mark.slow
 def test_rebuild_waits_for_a_holder_that_returns_in_time(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=5)
@@ -259,7 +262,7 @@ def test_rebuild_waits_for_a_holder_that_returns_in_time(make_run: MakeRun, keys
     play(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_old_state_wins_when_it_comes_back_with_more_tokens(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=6)
@@ -299,6 +302,7 @@ def test_a_run_that_begins_has_lost_nothing(make_run: MakeRun, keys: list[Keypai
     play(scenario())
 
 
+@pytest.mark.slow
 def test_a_copy_on_anybody_s_disk_is_better_than_a_rebuilt_state(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -322,6 +326,8 @@ def test_a_copy_on_anybody_s_disk_is_better_than_a_rebuilt_state(
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "value"), [("source", "somebody/model"), slow("lora", LoraConfig())])
 def test_weights_that_the_run_began_with_are_nearer_than_any_neighbour(
     key: str, value: object, make_run: MakeRun, keys: list[Keypair], monkeypatch: pytest.MonkeyPatch
@@ -357,6 +363,7 @@ async def lose_the_middle(make_run, keys, *, after_s=30.0, **options):
     return world, peers
 
 
+@pytest.mark.slow
 def test_swarm_waits_for_the_holder_until_the_owner_asks_to_rebuild(make_run, keys):
     async def scenario():
         world, (owner, _, friend) = await lose_the_middle(make_run, keys, has_owner=True)
@@ -378,6 +385,7 @@ def test_swarm_waits_for_the_holder_until_the_owner_asks_to_rebuild(make_run, ke
     play(scenario())
 
 
+@pytest.mark.slow
 def test_any_holder_can_ask_to_rebuild_in_a_run_without_an_owner(make_run, keys):
     async def scenario():
         world, peers = await lose_the_middle(make_run, keys)
@@ -389,6 +397,7 @@ def test_any_holder_can_ask_to_rebuild_in_a_run_without_an_owner(make_run, keys)
     play(scenario())
 
 
+@pytest.mark.slow
 def test_only_one_left_waits_before_it_takes_the_lost_layers_itself(make_run, keys):
     async def scenario():
         world, peers = await lose_the_middle(make_run, keys)
@@ -409,6 +418,7 @@ def test_only_one_left_waits_before_it_takes_the_lost_layers_itself(make_run, ke
     play(scenario())
 
 
+@pytest.mark.slow
 def test_returning_holder_goes_on_from_its_own_checkpoint_however_old(make_run, keys):
     async def scenario():
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=11)
@@ -425,6 +435,7 @@ def test_returning_holder_goes_on_from_its_own_checkpoint_however_old(make_run, 
     play(scenario())
 
 
+@pytest.mark.slow
 def test_waiting_newcomer_does_not_take_the_run_for_a_new_one_when_all_others_are_gone(make_run, keys):
     async def scenario():
         world, peers = await lose_the_middle(make_run, keys)
@@ -439,6 +450,7 @@ def test_waiting_newcomer_does_not_take_the_run_for_a_new_one_when_all_others_ar
     play(scenario())
 
 
+@pytest.mark.slow
 def test_others_do_not_train_against_a_holder_that_has_begun_with_the_initial_weights(make_run, keys):
     """As one does that joins while all others are still loading. The owner can accept it."""
 
@@ -459,6 +471,8 @@ def test_others_do_not_train_against_a_holder_that_has_begun_with_the_initial_we
     play(scenario())
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("copy", ["initial", "first round"])
 def test_copy_that_lacks_nearly_all_training_does_not_end_the_wait(make_run, keys, tmp_path, copy):
     async def scenario():
@@ -500,6 +514,7 @@ def test_first_round_is_not_rebuilt_unasked_if_it_is_much_of_the_run(make_run, k
     play(scenario())
 
 
+@pytest.mark.slow
 def test_layers_are_rebuilt_unasked_while_their_first_copy_is_still_under_way(make_run, keys, tmp_path, monkeypatch):
     async def download_for_hours(*arguments):
         await asyncio.sleep(10_000)

@@ -297,12 +297,12 @@ TestOneSyncPeer = OneSyncPeer.TestCase
 TestOneSyncPeer.settings = settings(machine, max_examples=15)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 class TestOnePeerForLong(TestOnePeer):
     settings = settings(machine, max_examples=100)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 class TestOneSyncPeerForLong(TestOneSyncPeer):
     settings = settings(machine, max_examples=50)
 

@@ -82,6 +82,7 @@ def test_the_decay_lowers_only_the_inner_rate():
     assert method_of(run).momentum(late, [ROUND] * 8) == method_of(run).momentum(state, [ROUND] * 8)
 
 
+@pytest.mark.slow
 def test_keys_that_would_have_no_effect_are_refused():
     with pytest.raises(ConfigError, match=r"muon_momentum needs train\.optimizer muon"):
         with_long_run_defaults(run_of(averaging={}, train={"muon_momentum": 0.5}), [], is_pretrained=True)

@@ -160,7 +160,7 @@ def train(pacers, texts, speeds, *, turns=6000, seed=0):
     return read
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("seed", range(6))
 def test_weights_follow_shares_whatever_the_speeds_and_the_number_of_copies(seed):
     shares = {"ada": 0.2, "bob": 0.05, "shared" if seed % 2 else "cy": 0.75}

@@ -86,6 +86,8 @@ def test_a_corpus_of_one_line_keeps_most_of_it(tmp_path):
     assert TOKEN not in line and line.count("word") > 95_000
 
 
+@pytest.mark.nightly(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.jsonl", "a.json.gz", "a.parquet"])
 def test_streamed_sections_and_samples_have_no_token(tmp_path, name):
     path = write(tmp_path / name, [text for number in range(20_000) for text in (f"Row {number}.", TOKEN)])

@@ -36,6 +36,7 @@ def test_each_sample_is_in_one_chunk_and_each_chunk_is_from_all_over_a_sorted_fi
     assert share_numbered(tmp_path / "elsewhere", 1000)[0].text_digest == run.text_digest
 
 
+@pytest.mark.slow
 def test_a_long_run_shuffles_more_plain_text_at_a_time(tmp_path):
     (tmp_path / "a.jsonl").write_text("".join(json.dumps({"text": f"document {n}"}) + "\n" for n in range(3000)))
     data = DataConfig(files=[str(tmp_path / "a.jsonl")])

@@ -45,7 +45,7 @@ def test_peers_of_any_speed_read_each_row_once_in_a_pass(text, speeds, delay_s, 
     assert len(swarm.counts) == count and min(swarm.counts.values()) >= 2
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 def test_peers_that_join_leave_and_restart_leave_no_rows_out(text):
     run, store, count = text
     swarm = Readers(run, store, delay_s=1.5)

@@ -141,7 +141,7 @@ def read(path, **source):
     return [json.loads(sample.text) if found.format == "chat" else sample.text for sample in samples], told
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_conventions_and_containers_give_the_same_tokens_and_targets(seed, tmp_path):
     def trained(name, convention):

@@ -63,7 +63,7 @@ def test_export_has_no_folder_and_rows_only_on_request(weights, tmp_path, export
     assert files_with(tmp_path / "samples", "Diagnosis") == ["README.md"]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly
 @pytest.mark.parametrize("export, is_new", [(export_adapter, True), (export_run, True), (export_run, False)])
 def test_comparison_finds_text_and_base_through_the_id(weights, tmp_path, capsys, export, is_new):
     found = dataclasses.replace(weights, run=published(weights.run)) if is_new else weights

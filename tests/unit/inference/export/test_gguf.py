@@ -79,7 +79,7 @@ def test_a_gguf_file_gives_the_same_logits(tmp_path, family):
     torch.testing.assert_close(loaded(ids).logits, model(ids).logits)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "kind, dtype, error", [("Q8_0", torch.bfloat16, 0.01), ("Q8_0", torch.float32, 0.01), ("Q4_0", torch.float16, 0.12)]
 )
@@ -118,6 +118,7 @@ def test_llama_cpp_cannot_replace_the_date_in_a_template(tmp_path):
     assert "date_string" not in gguf.GGUFReader(tmp_path / "model.gguf").fields["tokenizer.chat_template"].contents()
 
 
+@pytest.mark.slow
 def test_the_file_has_the_template_the_stop_tokens_and_the_rotary_scaling(command, tmp_path):
     (tmp_path / ".model.gguf.scratch-999999999").mkdir()  # left by a killed export
     code, said = command("model", "--gguf")
@@ -131,6 +132,7 @@ def test_the_file_has_the_template_the_stop_tokens_and_the_rotary_scaling(comman
     assert [tensors[name].tensor_type.name for name in ("output.weight", "output_norm.weight")] == ["F16", "F32"]
 
 
+@pytest.mark.slow
 def test_ollama_gets_the_file_and_its_settings_and_a_different_answer_is_shown(command, ollama, tmp_path):
     code, said = command("--ollama", "mine", "--compare", 3)
     assert code == 0 and "ollama run mine" in said and not list(tmp_path.iterdir())
@@ -141,7 +143,7 @@ def test_ollama_gets_the_file_and_its_settings_and_a_different_answer_is_shown(c
     assert created["template"] == go_template(letter_tokenizer())[0] and "copy" not in ollama
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.24.0", "0.30.1"])
 def test_a_newer_ollama_runs_the_original_template_and_the_earlier_model_is_kept(command, ollama, tmp_path, version):
     ollama["state"] = {"version": version, "models": [{"model": "mine:latest"}]}
@@ -199,7 +201,7 @@ def test_mostly_different_answers_are_a_failure(command, ollama, monkeypatch):
     assert code == 1 and "does not seem to run this model correctly" in said
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
 def test_the_converter_is_called_and_its_error_is_passed_on(command, tmp_path):
     script = tmp_path / "convert_hf_to_gguf.py"

@@ -43,7 +43,7 @@ def logits(folder):
     return found.load().model.eval()(input_ids=IDS).logits.detach()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("is_large", "options", "dtype"),
     [
@@ -110,7 +110,8 @@ def test_an_export_that_is_larger_than_the_free_memory_is_announced(folder, monk
     assert len(said) == 1 and "read from disk for each token" in said[0]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("as_peft", [False, True])
 def test_the_current_model_computes_what_was_trained(folder, logits, as_peft):
     model, tokenizer = load_current_model(folder / "home", as_peft=as_peft, dtype=torch.float32)
@@ -125,7 +126,7 @@ def test_run_without_adapters_cannot_load_as_peft(tmp_path):
         load_current_model(tmp_path / "home", as_peft=True)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_peft_model_of_a_multimodal_checkpoint_has_its_adapters(tmp_path):
     families.make_checkpoint("qwen3_5", vocab_size=264, max_position_embeddings=512).save_pretrained(tmp_path / "base")
     byte_tokenizer().save_pretrained(tmp_path / "base")

@@ -42,6 +42,8 @@ def gradients(model, loss):
     return torch.autograd.grad(loss, [one for one in model.parameters() if one.requires_grad], allow_unused=True)
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "models", [*sorted(QUICK), *map(slow, ["bloom", "cohere", "gptj", "granite", "mixtral", "opt"])], indirect=True
 )

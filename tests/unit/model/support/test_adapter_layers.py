@@ -28,7 +28,7 @@ def trained_shapes(run: RunConfig) -> dict[str, tuple[int, ...]]:
     return {tensor.name: tensor.shape for fragment in cut(build_skeleton(run), 2) for tensor in fragment.tensors}
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("name", CONFIGS)
 def test_adapters_start_as_the_base_learn_switch_off_and_merge(name: str) -> None:
     model, plain = build_stage(lora_run(name), (0, 2)).model.eval(), build_model(run_with(CONFIGS[name])).eval()

@@ -23,11 +23,13 @@ KINDS = (
 that is split into several."""
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["glm4_moe", *map(slow, KINDS)])
 def test_a_family_stays_whole(name):
     assert families.failed_trials(name) == {} and FAILED[name] == ""
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_family_that_cannot_be_cut_passes_the_rest():
     assert list(families.failed_trials("gemma4_text")) == FAILED["gemma4_text"].split() == ["stages"]

@@ -65,7 +65,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_large_model_is_tried_in_a_few_megabytes() -> None:
     config = family(
         "mixtral",
@@ -118,6 +118,7 @@ def test_a_head_that_masks_a_high_token_is_not_chunked(monkeypatch: pytest.Monke
     assert found.lm_head is None and found.has_stages
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("layers", [4, pytest.param(40, marks=pytest.mark.slow)])
 def test_granite_can_be_cut(layers: int) -> None:
     found = tried(GRANITE | {"num_hidden_layers": layers})

@@ -26,7 +26,7 @@ def prepared(name: str, **changes: Any) -> Any:
     return model
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("name", "changes"),
     [
@@ -58,7 +58,7 @@ def test_little_padding_is_computed() -> None:
     assert shapes == [(2, 9), (2, 3)]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("name", "changes", "passes"),
     [

@@ -18,6 +18,7 @@ def play_endings(count):
     return sum((play_ending(draw_ending(seed)) for seed in range(count)), Counter())
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("count", [60, pytest.param(1000, marks=pytest.mark.slow)])
 def test_endings_terminate_with_one_model(count):
     counts = play_endings(count)

@@ -7,6 +7,7 @@ from swarm.averaging.texts import listing, states
 from swarm.participant.text.own_rows import OwnRows
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_run_completes_and_each_text_gets_its_epochs(seed):
@@ -14,10 +15,12 @@ def test_the_run_completes_and_each_text_gets_its_epochs(seed):
     assert not outcome.problem and outcome.epochs, "\n".join(outcome.log)
 
 
+@pytest.mark.slow
 def test_a_seed_decides_the_evening():
     assert play_evening(1) == play_evening(1)
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "name", "result", "event", "problem"),

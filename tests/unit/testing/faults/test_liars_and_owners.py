@@ -28,7 +28,7 @@ STORIES = {
 }
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STORIES)
 def test_scenario_keeps_the_invariants(name: str) -> None:
     assert not outcome_of(STORIES[name][0]).problem
@@ -54,6 +54,7 @@ TESTED_ELSEWHERE = {"stale-work", "final-version", "finished-history", "rolled-b
 """in test_reunions.py, and the last one in tests/unit/averaging/test_follow.py"""
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in REVERTS if name not in {*STORIES, *TESTED_ELSEWHERE}])
 def test_a_drawn_schedule_finds_each_missing_safeguard(name: str) -> None:
@@ -61,12 +62,14 @@ def test_a_drawn_schedule_finds_each_missing_safeguard(name: str) -> None:
         assert outcome_of(stored_schedule(FINDING_SEEDS[name])).problem
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [137, 173, 224, 332, 415, 651, 970, 1001, 2053])
 def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
     assert not outcome_of(stored_schedule(seed)).problem
 
 
+@pytest.mark.slow
 def test_a_rollback_that_was_signed_during_a_partition_holds_on_both_sides_of_an_adaptive_run() -> None:
     faults = Cut(14.0, (0,), 15.0), Amend(18.0, "rollback")
     outcome = outcome_of(newest(*faults, has_owner=True, adaptive=True, ends_with_stop=True))
@@ -88,6 +91,7 @@ def test_drawn_schedules_have_every_lie_and_amendment() -> None:
     assert {(schedule.adaptive, schedule.liar) for schedule in schedules} >= {(True, False), (False, True)}
 
 
+@pytest.mark.slow
 def test_a_version_that_a_stranger_claims_is_not_announced_as_used():
     outcome = outcome_of(newest(Crash(25.0, 2, 0, None), liar=True))
     assert not outcome.problem and not [text for text in outcome.warnings if "it is used" in text]

@@ -53,6 +53,7 @@ def movers(outcome: Outcome) -> set[str]:
     return {line.split()[1][:2] for line in outcome.log if " moves from " in line and "leaves 0 " not in line}
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kept_commits", "away_s"), [(KEPT_COMMITS, 15.0), (REAL_KEPT_COMMITS, 300.0)])
 def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits: int, away_s: float) -> None:
@@ -63,6 +64,7 @@ def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits
     assert outcome.versions > kept_commits + AWAY_AT_S
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kept_commits", "apart_s"), [(KEPT_COMMITS, 45.0), (REAL_KEPT_COMMITS, 850.0)])
 def test_both_sides_of_a_long_partition_come_together(kept_commits: int, apart_s: float) -> None:
@@ -90,12 +92,13 @@ def test_one_fast_peer_that_was_cut_off_follows_the_three_others() -> None:
     assert movers(play(schedule)) == {"p0"}
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("steps", some(range(0, 120, 24), always=1))
 def test_a_pause_at_any_moment_loses_no_token(steps: int) -> None:
     assert play(founded(Crash(10.0, 1, steps, 3.0, is_clean=True), peers=2)).tokens_lost == 0
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_drawn_schedules_hold(seed: int) -> None:
     liar = seed % 3 == 2
@@ -104,12 +107,14 @@ def test_drawn_schedules_hold(seed: int) -> None:
     assert outcome.versions > 1
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", FOUND_BUGS)
 def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
     assert play(stored_schedule(seed)).versions > 1
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("versions", "expected"), [(4, ""), (15, "I3: not within 60 s: versions")])
 def test_each_fragment_must_advance_from_its_own_version(versions: int, expected: str) -> None:

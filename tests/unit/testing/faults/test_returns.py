@@ -15,6 +15,7 @@ def problem_of(seed):
     return outcome_of(draw_returns(seed), kind=ReturnScenario).problem
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "seed",
     [68, 164, 183, 48],
@@ -29,6 +30,7 @@ def test_invariants_hold(seed):
     assert not problem_of(seed), f"see it with: scripts/faults.py --returns --seed {seed}"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("seed", "safeguard", "harm"),
     [

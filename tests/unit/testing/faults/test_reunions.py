@@ -39,7 +39,7 @@ BOTH_FINISH = friends(Cut(12.0, (0,), 45.0), run_s=20.0)
 AWAY_DURING_A_ROLLBACK = friends(Cut(14.0, (0,), 40.0), Amend(20.0, "rollback"), every_s=(1.0, 0.2))
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("absence", ABSENCES)
 def test_stale_work_is_discarded_with_one_warning(absence):
     outcome = play(friends(ABSENCES[absence]))
@@ -58,11 +58,12 @@ def test_a_short_absence_loses_nothing():
     assert outcome.tokens_lost == 0 and not outcome.warnings
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_larger_side_takes_a_finished_model_unchanged():
     assert movers(play(FINISHED_BY_A_FRIEND)) == {"p1", "p2", "p3"}
 
 
+@pytest.mark.slow
 def test_the_owner_keeps_its_model_if_both_sides_have_finished():
     assert movers(play(BOTH_FINISH)) == {"p1"}
 
@@ -73,12 +74,13 @@ def test_a_friend_that_missed_a_rollback_gives_up_its_longer_history():
     assert len([line for line in outcome.log if " 1 tokens of " in line]) == 1, "only the owner's side rolls back"
 
 
+@pytest.mark.slow
 def test_the_owner_can_continue_a_complete_run():
     complete, continued = (play(friends(fault, run_s=10.0)) for fault in (Cut(25.0, (), 0.0), Amend(25.0, "set")))
     assert continued.versions > complete.versions
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("name", "schedule", "problem"),
     [

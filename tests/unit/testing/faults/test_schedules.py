@@ -27,7 +27,7 @@ def test_invariants_hold_under_every_schedule() -> None:
         check_figures(outcome)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_invariants_hold_with_two_places_per_round() -> None:
     """So that most swarms are crowds, whose peers take turns."""
     for seed in CROWD_SEEDS:
@@ -50,7 +50,8 @@ HARD = [
 ]
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "places"), HARD)
 def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
     outcome = outcome_of(draw(seed, places=places))
@@ -58,7 +59,7 @@ def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
     check_figures(outcome)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     ("seed", "liar"),
     [
@@ -90,7 +91,7 @@ def check_figures(outcome: Outcome) -> None:
     assert outcome.tokens_lost <= outcome.tokens_stale or deadly or parted or outcome.left_histories
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_outcome_is_deterministic_for_a_seed() -> None:
     """Also in a process with another order of sets. In this schedule, a peer with little memory retries its rounds."""
     command = [sys.executable, "scripts/faults.py", "--long", "--seed", "12"]

@@ -12,12 +12,14 @@ from swarm.train.storage.autosave import Autosave
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.nightly
 def test_drawn_schedules_hold():
     counts = Counter()
     assert [play_storage(seed, counts) for seed in range(10)] == [""] * 10
     assert counts["returns to a checkpoint"] and counts["cut deliveries"] and counts["deliveries"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("owner", "name", "replacement", "problem", "first_seed"),
     [

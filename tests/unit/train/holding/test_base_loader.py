@@ -136,6 +136,7 @@ def test_a_changed_folder_is_read_again(start, folder):
     assert start().base_digests != first.base_digests and start.read
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "damage",
     [

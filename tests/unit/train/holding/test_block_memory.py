@@ -54,6 +54,8 @@ def saved_bytes(run, segments=None):
     return sum(storage.nbytes() for place, storage in kept.items() if place not in own)
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "family, lora",
     [
@@ -83,7 +85,7 @@ def hybrid(family, layer_types):
     return run_of({**config, **SMALL, **FAMILIES[family]})
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("family", RECURRENT)
 def test_a_recurrent_block_keeps_no_more_than_was_measured_however_short_its_texts_are(family):
     one, two = (hybrid(family, ["full_attention", *[RECURRENT[family]] * blocks]) for blocks in (1, 2))
@@ -94,6 +96,7 @@ def test_a_recurrent_block_keeps_no_more_than_was_measured_however_short_its_tex
     assert saved_bytes(two, short_texts) - saved_bytes(one, short_texts) <= 1.05 * measured.kept
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("family", RECURRENT)
 def test_recomputed_texts_have_the_gradients_of_each_text_alone(family):
@@ -125,6 +128,7 @@ def llama(layers, hidden, inner, heads, groups, vocabulary):
     }
 
 
+@pytest.mark.slow
 def test_no_attention_scores_are_planned_on_a_card_without_flash_attention():
     meter = BlockMeter(build_skeleton(run_of(llama(1, 3072, 8192, 24, 8, 1024), lora=True)))
     flash, t4, unfused = (
@@ -159,13 +163,14 @@ def test_a_small_model_on_a_large_card_gets_the_fastest_mode():
     assert plan.planner.validates and plan.max_in_flight and plan.needed.gpu_bytes < plan.memory_plan.gpu_bytes
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_llama_3_8b_with_adapters_fits_8_gb_of_gpu_and_8_gb_of_main_memory():
     plan = plan_on_gpu(llama(32, 4096, 14336, 32, 8, 128256), gpu_bytes=8e9, main_bytes=7 * 10**9)
     assert plan.memory_plan.fits and plan.planner.validates, plan.memory_plan.table()
     assert not plan.planner.memory_mode.streamed_layers
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("gpu_bytes, length", [(4e9, 1024), (3.3e9, 1024), (8e9, 4096)])
 def test_llama_3_8b_streams_as_few_layers_as_a_small_card_needs(gpu_bytes, length):
@@ -179,7 +184,7 @@ def test_llama_3_8b_streams_as_few_layers_as_a_small_card_needs(gpu_bytes, lengt
     assert not without_room.memory_plan.fits and not without_room.planner.memory_mode.streamed_layers
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_qwen_32b_streams_within_12_gb_of_gpu_and_28_gb_of_main_memory():
     config = llama(64, 5120, 27648, 40, 8, 152064) | {"model_type": "qwen2"}
     plan = plan_on_gpu(config, gpu_bytes=12e9, main_bytes=28 * 10**9)

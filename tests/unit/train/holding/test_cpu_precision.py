@@ -30,7 +30,8 @@ def fast_products(monkeypatch):
     FP32.apply()
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("base", "bf16_s", "mixed_s", "error", "chosen"),
     [

@@ -39,6 +39,7 @@ def run() -> RunConfig:
     )
 
 
+@pytest.mark.slow
 def test_pieces_built_one_by_one_make_the_stage_that_is_built_at_once(run: RunConfig) -> None:
     whole = build_model(run)
     built = [fragment_tensors.build_fragment(run, index, device=CPU, settings=MemoryMode())[0] for index in range(4)]

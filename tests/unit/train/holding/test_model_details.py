@@ -93,6 +93,7 @@ def with_bias(tensors: dict[str, torch.Tensor]) -> None:
     tensors[BIAS].copy_(torch.tensor([0.5, -0.25, 0.125, 1.0]))
 
 
+@pytest.mark.slow
 def test_buffers_and_dtype_of_a_folder_are_there_without_it(tmp_path: Path) -> None:
     run, _ = start(write_run(tmp_path, GLM, change=with_bias, dtype=torch.bfloat16))
     assert run.model.config is not None and run.model.config["dtype"] == "bfloat16"
@@ -103,7 +104,7 @@ def test_buffers_and_dtype_of_a_folder_are_there_without_it(tmp_path: Path) -> N
         build_held_model(run)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_stored_run_without_details_goes_on_and_a_new_one_gets_them(tmp_path: Path) -> None:
     file = write_run(tmp_path, GLM, lora={"rank": 4})
     plain = complete_run(draft_run(str(file)))[0]
@@ -133,7 +134,8 @@ def vanished_embedding_row(tensors: dict[str, torch.Tensor]) -> None:
     tensors["model.embed_tokens.weight"][OPEN] *= 1e-3
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "tokens"),
     [

@@ -366,6 +366,8 @@ def test_a_cpu_computes_no_more_tokens_at_once_than_make_it_faster() -> None:
     assert modes_of(run_with(sequence_length=1024, batch_sequences=8), fast_bf16=False)[0].forward_sequences == 2
 
 
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layers", "width", "threads", "at_once"),
     [(30, 1024, 2, 1), (30, 1024, 4, 2), (30, 1024, 16, 0), (15, 1024, 2, 2), (6, 256, 2, 0)],
@@ -396,6 +398,7 @@ def lora_run(base: str = "nf4") -> RunConfig:
     return RunConfig(**{**vars(run_with(sequence_length=16)), "model": model})
 
 
+@pytest.mark.slow
 def test_a_frozen_base_is_planned_for_in_its_own_bits() -> None:
     sizes = {base: place(run=lora_run(base), fragments="1:2").memory_plan for base in ("nf4", "bf16", "fp32")}
     weights = 12 * 1024**2
@@ -460,7 +463,7 @@ def test_a_gpu_keeps_room_for_many_microbatches_once_others_hold_the_model(monke
     assert (needed.fragment_span, free.fragment_span) == ((3, 6), (0, 3)), "inputs take no memory on the GPU"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_base_of_a_new_run_is_quantised_only_if_that_lets_the_whole_model_fit(monkeypatch):
     qwen3 = {
         "model_type": "qwen3",
@@ -486,6 +489,7 @@ def heavy_ended_run() -> RunConfig:
     return dataclasses.replace(run_with(sequence_length=8, batch_sequences=1), model=model)
 
 
+@pytest.mark.slow
 def test_two_peers_that_cannot_hold_a_model_take_its_halves_in_fp32(monkeypatch):
     monkeypatch.setattr("swarm.train.holding.plan.memory_modes.cpu_bf16_slowdown", lambda: 180)
     run, room = heavy_ended_run(), with_room(650)
@@ -516,6 +520,7 @@ def test_two_halves_that_arrive_at_once_beside_a_whole_peer_take_different_ones(
     assert plan.fragment_span == (3, 6)
 
 
+@pytest.mark.slow
 def test_base_that_ordinary_machines_cannot_hold_is_quantized_by_a_large_one(monkeypatch):
     monkeypatch.setattr("swarm.train.holding.plan.planner.available_bytes", lambda: 10**12)
     model = ModelConfig(config={**GPTJ, "n_embd": 8192}, lora=LoraConfig(base="bf16"))
@@ -547,18 +552,21 @@ def resume(previous, *, earlier_limit=0, **config):
     return plan
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("previous", "config"), [((0, 6), {}), ((1, 6), {}), ((0, 5), {"fragments": "0:5"})])
 def test_layers_are_kept_if_only_their_plan_has_grown(previous, config):
     plan = resume(previous, **config)
     assert plan.fragment_span == previous and not plan.memory_plan.fits
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("change", [{"earlier_limit": 8000 * MB}, {"max_fragments": 2}, {"fragments": "0:1"}])
 def test_a_lower_limit_is_obeyed_after_an_update(change):
     plan = resume((0, 6), **change)
     assert plan.fragment_span != (0, 6) and plan.memory_plan.fits
 
 
+@pytest.mark.slow
 def test_a_grown_plan_takes_no_memory_that_the_machine_lacks(monkeypatch):
     needed = resume((0, 6)).memory_plan.main_bytes
     monkeypatch.setattr("swarm.train.holding.plan.planner.available_bytes", lambda: needed - MB)

@@ -55,6 +55,7 @@ def plans_for(name, gpu_gb, main_gb, *, is_long=False, lora=None):
     return found.holding_plans
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name, gpu_gb, main_gb, is_long, bits",
@@ -74,6 +75,7 @@ def test_one_home_machine_holds_a_large_model(name, gpu_gb, main_gb, bits, is_lo
     assert bool(mode.step_sequences) == is_long, "the inputs of a grown step would not fit"
 
 
+@pytest.mark.slow
 def test_state_stays_in_memory_rather_than_leave_room_for_stages_that_are_not_there():
     shape = {"hidden_size": 768, "intermediate_size": 2048, "num_hidden_layers": 12, "vocab_size": 32_000}
     model = ModelConfig(LLAMA | shape | {"num_attention_heads": 12, "num_key_value_heads": 4})
@@ -87,6 +89,7 @@ def test_state_stays_in_memory_rather_than_leave_room_for_stages_that_are_not_th
     assert plan.planner.memory_mode.retention.cached_share > 1, "a state in files is at least cached as a whole"
 
 
+@pytest.mark.slow
 def test_free_memory_is_not_filled_with_rounds_and_history_of_large_fragments():
     shape = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 16, "vocab_size": 32_000}
     model = ModelConfig(LLAMA | shape | {"num_attention_heads": 16, "num_key_value_heads": 4})
@@ -97,7 +100,7 @@ def test_free_memory_is_not_filled_with_rounds_and_history_of_large_fragments():
     assert keep.keeps_previous and 2 <= keep.max_rounds < 8
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_further_gigabyte_of_gpt_j_buys_what_rounds_gain_most_from():
     modes = [plans_for("GPT-J", 24, main_gb, is_long=True)[0].planner.memory_mode for main_gb in (28, 30, 44)]
     assert all(mode.validates_concurrently and mode.retention.has_shift_buffers for mode in modes)
@@ -105,6 +108,7 @@ def test_each_further_gigabyte_of_gpt_j_buys_what_rounds_gain_most_from():
     assert modes[-1].retention.cached_share < 0.15, "two fragments"
 
 
+@pytest.mark.slow
 def test_a_stage_spends_no_memory_on_rounds_that_its_microbatches_need():
     model = ModelConfig(LLAMA | {"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 4})
     train = TrainConfig(sequence_length=64, batch_sequences=8)
@@ -129,18 +133,19 @@ def test_a_cpu_keeps_the_buffers_of_its_rounds_rather_than_fp32_weights():
     assert smallest.planner.memory_mode.widens_weights and not smallest.memory_plan.fits
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_four_laptops_hold_gpt_j():
     assert 1 < len(plans_for("GPT-J", 8, 12)) <= 4
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_stages_stream_their_base_if_that_takes_fewer_machines():
     plans = plans_for("Llama-3-8B", 6, 14, lora=LoraConfig(base="bf16"))
     assert len(plans) <= 3 and all("layers streamed" in plan.description for plan in plans)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 @pytest.mark.parametrize("bits, widens_weights", [(32, False), (8, True), (0, True)])
 def test_the_plan_is_the_sum_of_the_live_tensors(optimizer, bits, widens_weights):

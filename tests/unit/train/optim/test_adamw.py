@@ -242,11 +242,11 @@ def train() -> Callable[..., list[float]]:
     return curve
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("optimizer", "bits", "halved", "steps"),
     [("adamw", 8, True, 60), ("adamw", 32, True, 150), ("muon", 8, False, 150)],
 )
-@pytest.mark.slow
 def test_a_model_learns_as_well_with_fewer_bits(
     train: Callable[..., list[float]], bits: int, halved: bool, steps: int, optimizer: str
 ) -> None:

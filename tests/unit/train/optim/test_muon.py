@@ -76,7 +76,7 @@ def test_weights_decay_and_momentum_goes_on() -> None:
     assert torch.nn.functional.cosine_similarity(moved.view(-1), orthogonal(gradient).view(-1), dim=0) > 0.99
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("bits", [8, 32])
 def test_a_matrix_whose_gradients_have_ended_comes_to_rest(bits: int) -> None:
     """An expert that no token goes to any more: its momentum fades through all that fp32 can hold."""
@@ -92,7 +92,7 @@ def test_a_matrix_whose_gradients_have_ended_comes_to_rest(bits: int) -> None:
     assert torch.allclose(parameter, rested, atol=1e-5)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(("bits", "halved", "limit"), [(8, False, 0.02), (32, True, 0.02), (8, True, 0.02)])
 def test_rounded_steps_go_where_exact_ones_go(bits: int, halved: bool, limit: float) -> None:
     ours, theirs = ([torch.nn.Parameter(drawn(240, 200) * 0.1), torch.nn.Parameter(torch.zeros(64))] for _ in range(2))

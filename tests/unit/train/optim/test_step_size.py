@@ -18,7 +18,7 @@ def long_run(tokens, config=GPT2):
     return with_long_run_defaults(run, (), is_pretrained=False)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.slow
 @pytest.mark.parametrize(("tokens", "rows"), [(2 * 10**6, 2), (10**8, 6), (4 * 10**8, 19), (10**10, 36)])
 def test_step_grows_with_a_new_run_but_its_microbatches_stay_small(tokens, rows):
     run = long_run(tokens)
@@ -32,6 +32,7 @@ def test_a_cpu_divides_a_large_step_into_passes_of_the_fastest_size(rows, sizes)
     assert forward_sizes(run, on_gpu=False) == sizes
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("config", [GPT2, LLAMA])
 def test_muon_is_at_most_a_tenth_of_the_arithmetic(config):
     costs = costs_of(long_run(25 * 10**8, config))

@@ -93,7 +93,8 @@ def machine(tmp_path, monkeypatch):
         yield found
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("extra_s, verdict, steps", [(-0.1, "times as fast", 2), (0.1, "no faster", 0)])
 def test_blocks_loss_and_optimizer_stay_compiled_only_if_that_is_faster(machine, extra_s, verdict, steps):
     machine.extra_s = extra_s
@@ -110,7 +111,7 @@ def test_a_run_that_ends_soon_is_not_compiled(machine):
     assert not machine.calls and not machine.said
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("fault", ["no g++", "results differ", "fails later"])
 def test_after_a_fault_the_peer_trains_as_before_and_says_so_once(machine, fault):
     def compiler(function):
@@ -220,7 +221,7 @@ def test_a_peer_that_is_stopped_during_a_compilation_skips_the_timing(machine):
     assert machine.calls == ["ones"] and not trials.is_compiled("work")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("batches, recompute", [(PLAIN, True), (PACKED, False)], ids=["plain", "packed"])
 def test_traced_steps_learn_the_same_and_other_texts_need_no_new_graph(machine, batches, recompute):
     def backend(graph, inputs):
@@ -250,7 +251,8 @@ def test_tiny_models_short_runs_and_full_machines_do_not_try(vocabulary, long_ru
     assert not may_gain_from_compiling(on_mac, build_held_model(run))
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("way", support.WAYS)
 def test_every_way_of_training_compiles_by_trial(machine, way):
     trials = compile_trials.CompileTrials(CPU, machine.home, remaining_tokens=lambda: 10**9)

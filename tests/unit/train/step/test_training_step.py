@@ -215,6 +215,7 @@ def test_gradient_below_the_clip_norm_is_unchanged(model: PreTrainedModel, clip_
     assert all(torch.equal(before[name], values) for name, values in gradients_of(model).items())
 
 
+@pytest.mark.slow
 def test_a_step_is_torch_adamw_with_a_ramp(model: PreTrainedModel, original: PreTrainedModel) -> None:
     """Decay for matrices only, betas of the run; the first steps are shorter."""
     run = run_with(weight_decay=0.5, betas=(0.8, 0.9), clip_norm=0.0)

@@ -28,7 +28,7 @@ def optimizer_steps(monkeypatch):
     return seen
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("case", CASES)
 def test_every_way_has_the_released_losses(case, way):
@@ -38,7 +38,7 @@ def test_every_way_has_the_released_losses(case, way):
         assert losses == pytest.approx(released, rel=1e-4)
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("way", WAYS)
 def test_gradients_of_bfloat16_weights_are_summed_in_fp32(way, optimizer_steps):
     WAYS[way](run_of(), 1, uses_bf16=True).train(PLAIN)
@@ -46,7 +46,8 @@ def test_gradients_of_bfloat16_weights_are_summed_in_fp32(way, optimizer_steps):
     assert gradient.dtype == torch.float32 and not torch.equal(gradient, gradient.bfloat16().float())
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["in turns", "stages in turns"])
 def test_split_weights_can_compute_in_fp32(way):
     run, batch, rows = CASES["muon"]
@@ -55,7 +56,7 @@ def test_split_weights_can_compute_in_fp32(way):
     assert {one.dtype for one in trained.holders[0].step.parameters.values()} == {torch.bfloat16}
 
 
-@pytest.mark.slow_repeats
+@pytest.mark.nightly(after=1)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_discarded_drift_resets_the_optimizer(way):
     trained = WAYS[way](run_of(), 4)
@@ -123,6 +124,7 @@ def test_a_retry_in_the_middle_of_a_step_updates_each_fragment_once():
     assert "out of memory" in holder.warnings[0]
 
 
+@pytest.mark.slow
 def test_a_stage_in_turns_learns_only_from_confirmed_microbatches():
     run, batch, rows = CASES["muon"]
     stages = WAYS["stages in turns"](run, rows)

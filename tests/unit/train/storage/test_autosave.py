@@ -153,6 +153,7 @@ def ages_after(minutes: int, *, room: int) -> list[int]:
     return [minutes - int(time) // 60 for time in reversed(times)]
 
 
+@pytest.mark.slow
 def test_checkpoints_are_kept_by_minutes_hours_and_days_within_the_budget() -> None:
     now = 16 * 1440 + 15 * 60 + 45
     ages = ages_after(now, room=100)

@@ -363,6 +363,7 @@ def write_on_a_full_disk(arguments: list[str]) -> int:
     return 7
 
 
+@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("room", [0, 2500])
 def test_on_a_full_disk_the_newest_checkpoint_stays(folder: Path, room: int) -> None:

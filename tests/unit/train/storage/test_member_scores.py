@@ -58,7 +58,7 @@ def test_two_copies_of_a_text_count_once():
     assert not exports_best(own, curve_of("b", models), curve_of("b", models))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_random_rows_select_the_same_checkpoint_however_they_are_divided():
     choices = []
     for seed in range(200):

@@ -164,7 +164,7 @@ def on_a_full_disk(arguments: list[str]) -> int:
     return 7
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_full_disk_costs_the_new_copy_only(tmp_path: Path) -> None:
     make(tmp_path).write(state(1))
     forked = Forked(on_a_full_disk, [str(tmp_path)])
