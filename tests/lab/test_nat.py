@@ -57,10 +57,15 @@ def test_all_six_train_and_average(tmp_path: Path, folder: Path) -> None:
         for host in (*CONE, *SYMMETRIC):
             join = peers[host].last("ready", "join", "")
             assert any(lab.ip(public) in join for public in PUBLIC), "a friend is sent to somebody who can be dialled"
-        digests: dict[tuple[int, int], set[str]] = {}
-        for peer in peers.values():
-            for _, event in peer.of("round"):
-                digests.setdefault((event["fragment"], event["version"]), set()).add(event["digest"])
-        assert len(digests) >= 6 and all(len(values) == 1 for values in digests.values())
+
+        def digests() -> dict[tuple[int, int], set[str]]:
+            found: dict[tuple[int, int], set[str]] = {}
+            for peer in peers.values():
+                for _, event in peer.of("round"):
+                    found.setdefault((event["fragment"], event["version"]), set()).add(event["digest"])
+            return found
+
+        swarm.wait(lambda: len(digests()) >= 6, timeout_s=60, what="six rounds to compare")
+        assert all(len(values) == 1 for values in digests().values())
         assert swarm.finish() == [], "all six leave by themselves"
         assert [peer.process.returncode for peer in peers.values()] == [0] * 6
