@@ -226,7 +226,6 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
     play(scenario())
 
 
-@pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [20, 200])
 def test_idle_peers_keep_nobody_out_of_the_rounds(begin: Begin, count: int) -> None:
