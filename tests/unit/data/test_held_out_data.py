@@ -58,6 +58,7 @@ def test_objective_defaults_to_the_last_phases(run):
     assert 257 in held_out_rows(run, BYTES, vocabulary=320, objective="ul2")["pile"].tokens, "a mode's mark"
 
 
+@pytest.mark.slow
 def test_held_out_rows_are_never_trained_on(run):
     held = {int(sample.prompt.split()[1]) for sample in SampleSource("p3", run.sources["p3"]).held_out()}
     mixture = open_mixture(run, BYTES, vocabulary=320, reader="anna", swarm_tokens=lambda: 10**9)
@@ -82,9 +83,10 @@ def test_questions_are_held_out_examples_with_their_labels(run):
         assert question.labels == ("no", "yes") and question.answer in question.labels
         assert question.prompt.count("Say ") == 1 and question.prompt == question.prompt.rstrip()
     assert found == held_out_questions(run)
-    few = held_out_questions(run, most=5)
-    assert [len(few[name]) for name in few] == [5, 5] if len(found["p3"]) >= 5 else True
-    assert set(few["ni"]).issubset(found["ni"]) or {q.name for q in few["ni"]} <= {q.name for q in found["ni"]}
+    few = held_out_questions(run, most=3)
+    for name in ("p3", "ni"):
+        assert len(few[name]) == 3 < len(found[name])
+        assert {one.name for one in few[name]} < {one.name for one in found[name]}
 
 
 def test_chats_are_measured_by_their_answers_and_not_asked(tmp_path):
