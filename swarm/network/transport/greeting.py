@@ -17,7 +17,7 @@ from swarm.network.wire.maddr import host_of
 from swarm.units import printable
 from swarm.version import VERSION
 
-PROTOCOL_NUMBER = 10
+PROTOCOL_NUMBER = 11
 MUST_UPDATE = "must update swarm"
 """words in each error about a peer with another protocol"""
 MAX_CLOCK_S = 1e12

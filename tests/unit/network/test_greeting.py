@@ -62,7 +62,7 @@ def test_malformed_greeting_is_refused(change):
     ("refusal", "number"),
     [
         ("we speak version 1 of the protocol\n  do:   use the same version of this program", 1),
-        ("not admitted: the peer that you dialled has swarm 0.11.0 (protocol 11). Update swarm", 11),
+        ("not admitted: the peer that you dialled has swarm 9.0.0 (protocol 90). Update swarm", 90),
         (f"that peer is not connected here (protocol {PROTOCOL_NUMBER})", None),
         ("not admitted: this run is only for people who were invited", None),
     ],
