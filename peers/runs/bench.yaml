@@ -20,7 +20,7 @@ model:
 
 tokenizer: bytes
 fragments: 4
-format: 10
+format: 11
 seed: 0
 
 data:

@@ -22,7 +22,7 @@ model:
 
 tokenizer: bytes  # a token is a byte, so nats a token are nats a byte
 fragments: 4  # the model is averaged in this many parts, one block each
-format: 10
+format: 11
 seed: 0  # of the first weights and of the order of the data
 
 data:

@@ -23,7 +23,7 @@ model:
 
 tokenizer: data/gpt-jt-small/tokenizer  # a token is a word of the tasks, or less of any other text
 fragments: 4
-format: 10
+format: 11
 seed: 0
 
 sources:

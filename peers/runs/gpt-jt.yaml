@@ -25,7 +25,7 @@ model:
 
 tokenizer: EleutherAI/gpt-j-6b
 fragments: 28  # one block each
-format: 10
+format: 11
 seed: 0
 
 sources:

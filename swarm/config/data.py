@@ -68,6 +68,7 @@ MARKS = {
     "pdf_hyphens": "the hyphens of compounds at the line ends of a PDF",
     "segments": "the labels of the segments of a row",
     "lost_files": "that most of the data cannot be read, or that the text of a PDF is garbled",
+    "shown_text": "how its program shows a cell or a document, that a page is a scan, and that an answer is data",
 }
 """What `ignored_marks` may list. A mark that a run noticed only midway would put trained text among the held-out."""
 REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"

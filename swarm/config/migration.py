@@ -12,7 +12,7 @@ from swarm.config.reader import need, short_repr
 from swarm.errors import NewerFormat
 from swarm.version import VERSION
 
-FORMAT = 10
+FORMAT = 11
 """The format in which new runs are stored"""
 _FIRST_FORMAT_OF_MARK = {
     "inner_splits": 5,
@@ -24,6 +24,7 @@ _FIRST_FORMAT_OF_MARK = {
     "doc_tags": 8,
     "segments": 10,
     "lost_files": 10,
+    "shown_text": 11,
 }
 
 
@@ -61,15 +62,21 @@ def upgraded(document: dict[str, Any], *, origin: str) -> dict[str, Any]:
 
 def _upgraded_source(source: Any, number: int) -> Any:
     """It holds out the same documents as before, since the run has trained on all others."""
-    if number >= 10 or not isinstance(source, dict):
+    if not isinstance(source, dict) or not isinstance(listed := source.get("ignored_marks", []), list):
         return source
-    implied: dict[str, Any] = {}
-    implied["ignored_marks"] = [mark for mark, first in _FIRST_FORMAT_OF_MARK.items() if number < first]
+    later = [mark for mark, first in _FIRST_FORMAT_OF_MARK.items() if number < first and mark not in listed]
+    implied: dict[str, Any] = {"ignored_marks": [*listed, *later]}
     if number < 6:
         implied["held_out_by"] = "name" if number < 4 else "document"
-    if source.get("format", "text") != "text":
+    if number < 10 and source.get("format", "text") != "text":
         implied["cut_prompts"] = True
     return source | implied
+
+
+def marks_of_cache(ignored: list[str]) -> list[str]:
+    """The marks that a source treats otherwise than format 10 did. They are part of the names of its caches, so a
+    stored run keeps its caches, and a new run does not use them."""
+    return [mark for mark, first in _FIRST_FORMAT_OF_MARK.items() if (mark in ignored) != (first > 10)]
 
 
 def has_todays_rules(commit: dict[str, Any]) -> bool:

@@ -8,7 +8,9 @@ import pytest
 import yaml
 
 from swarm.config import canonical_json, load_run, run_from_json
+from swarm.config.data import MARKS
 from swarm.config.migration import FORMAT, has_todays_rules
+from swarm.data.sources.shards import cache_settings
 from swarm.errors import ConfigError, NewerFormat
 from swarm.host.presets import run_file
 from swarm.host.run_lookup import record_inputs, runs_of_file
@@ -51,12 +53,24 @@ def test_a_stored_run_keeps_its_bytes_and_gets_the_properties_of_its_data(tmp_pa
     assert run.cuts == ("memory" if number < 8 else "work") and run.towers == ("trained" if number < 9 else "extras")
     assert run.invitations_have_key == (number >= 4)
     assert run.data.held_out_by == {1: "name", 2: "name", 3: "name", 4: "document", 5: "document"}.get(number, "size")
-    assert len(run.data.ignored_marks) == {5: 7, 6: 7, 7: 4, 8: 2, 9: 2, 10: 0}.get(number, 9)
+    known = {5: 2, 6: 2, 7: 5, 8: 7, 9: 7, 10: 9, FORMAT: len(MARKS)}.get(number, 0)
+    assert len(run.data.ignored_marks) == len(MARKS) - known
     derived = dataclasses.replace(run, seed=1)
     assert run_from_json(canonical_json(derived)) == derived and json.loads(canonical_json(derived))["format"] == FORMAT
 
 
-@pytest.mark.parametrize(("number", "cuts"), [(3, True), (9, True), (10, False)])
+def test_a_stored_run_keeps_the_marks_that_it_lists(tmp_path):
+    run, _ = stored(tmp_path, 10, data={"files": ["a.txt"], "ignored_marks": ["segments"]})
+    assert run.data.ignored_marks[:2] == ["segments", "shown_text"] and "lost_files" not in run.data.ignored_marks
+
+
+def test_a_stored_run_keeps_its_caches_and_a_new_run_has_others(tmp_path):
+    sources = [stored(tmp_path, number)[0].named_sources()["data"] for number in (9, 10, FORMAT)]
+    marks = [cache_settings(source).get("ignored_marks") for source in sources]
+    assert marks[:2] == [["segments", "lost_files"], None] and "shown_text" in marks[2]
+
+
+@pytest.mark.parametrize(("number", "cuts"), [(3, True), (9, True), (10, False), (FORMAT, False)])
 def test_a_stored_run_goes_on_cutting_its_long_prompts(number, cuts):
     document = FILE | {"format": number, "data": None, "sources": {"a": {"format": "chat", "files": ["a.jsonl"]}}}
     assert run_from_json(json.dumps(document).encode()).sources["a"].cut_prompts == cuts
@@ -141,6 +155,12 @@ def test_the_notice_comes_once_and_earlier_results_are_kept(tmp_path):
     assert not notices(run, store) and store.first_command.read_text() == "peer"
     assert RunStore(store.before_upgrade).validation.read_text() == "curve"
     assert (store.before_upgrade / "best/000001/state").read_text() == "weights"
+
+
+@pytest.mark.parametrize(("number", "is_new"), [(9, True), (10, False)])
+def test_the_notice_names_the_key_of_an_address_only_if_it_is_new(tmp_path, number, is_new):
+    [notice] = notices(*stored(tmp_path, number))
+    assert "must update" in notice and ("has a key" in notice) == is_new
 
 
 def test_a_new_folder_gets_no_notice(tmp_path):

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from swarm.config import SourceConfig
 from swarm.config.data import ConcatenatedSource
+from swarm.config.migration import marks_of_cache
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending
 from swarm.data.files.listing import FileStatus, file_status, real_file, remember
@@ -251,6 +252,7 @@ def _weight_of(file: ShardFile, source: SourceConfig) -> Weight:
 
 def cache_settings(source: SourceConfig) -> dict[str, object]:
     """What the caches of a source depend on. They can be large, so a key that is not in use changes no name."""
+    source = replace(source, ignored_marks=marks_of_cache(source.ignored_marks))
     unused = {key for key in _RARE_KEYS if getattr(source, key) == getattr(SourceConfig(), key)}
     return {key: value for key, value in vars(source).items() if key not in unused} | _CACHE_SALT
 

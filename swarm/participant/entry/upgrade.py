@@ -69,7 +69,7 @@ def _stored_format(run: RunConfig) -> int:
 
 def _changes(run: RunConfig, number: int) -> Iterator[str]:
     yield "All its peers must update swarm"
-    if not run.is_private:
+    if number < 10 and not run.is_private:
         yield "Newcomers need the join command that a peer prints now, which has a key"
     if number < 9:
         yield "Its rounds now follow the rules of this release, so its speed-up and its schedule may change once"

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from swarm.config import SourceConfig
+from swarm.config.migration import upgraded
 from swarm.data.base.sample import Sample
 from swarm.data.files.text_documents import LONGEST_PART
 from swarm.data.sources.held_out_split import HeldOutRule
@@ -93,7 +94,8 @@ def test_nothing_is_held_out_where_the_documents_cannot_be_recognized(tmp_path, 
 
 
 def test_the_names_of_stored_caches_never_change():
-    assert list(cache_settings(SourceConfig(files=["a"])).items()) == [
+    stored = upgraded({"format": 10, "data": {"files": ["a"]}}, origin="test")["data"]
+    assert list(cache_settings(SourceConfig(**stored)).items()) == [
         ("format", "text"), ("stdlib", False), ("files", ["a"]), ("hub", None), ("revision", None), ("subset", None),
         ("split", "train"), ("text_field", "text"), ("prompt_field", None), ("train_on_inputs", False),
         ("streaming", False), ("shots", 4), ("held_out_percent", 1.0), ("all_files", False), ("eval_files", []),
