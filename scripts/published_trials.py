@@ -19,10 +19,10 @@ from swarm.config import ModelConfig, PipelineConfig, RunConfig, SourceConfig
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.evaluation.forgetting import GENERAL_TEXT
+from swarm.host.own_process import environment
 from swarm.model.model_builder import embed_local_config
 from swarm.model.support.extras import composite_prefixes
 from swarm.model.wrappers import renamed
-from swarm.peer.local_swarm import environment
 from swarm.train.holding.held_model import CPU
 from swarm.train.holding.model_details import with_model_details
 from swarm.train.holding.plan.memory_modes import MemoryMode

@@ -8,6 +8,7 @@ from swarm.cli import COMMAND_GROUPS, COMMANDS, MAIN_COMMANDS, command_module
 from swarm.version import VERSION
 lazy from swarm.errors import did_you_mean
 lazy from swarm.host.first_command import COMMAND_VARIABLE
+lazy from swarm.host.own_process import take_arguments
 lazy from swarm.host.program import runnable, start
 
 USAGE = "\n".join([
@@ -20,7 +21,7 @@ _SYNONYMS = {"train": "start", "finetune": "start", "list": "runs", "ls": "runs"
 
 
 def main() -> NoReturn:
-    command, *arguments = sys.argv[1:] or ["--help"]
+    command = sys.argv[1] if sys.argv[1:] else "--help"
     if command in ("-h", "--help", "--version"):
         print(f"swarm {VERSION}" if command == "--version" else USAGE)
         sys.exit(0)
@@ -28,6 +29,7 @@ def main() -> NoReturn:
         hint = did_you_mean(_SYNONYMS.get(command, command), COMMANDS) or runnable("swarm --help lists the commands")
         print(f"swarm: unknown command {command!r}; {hint}", file=sys.stderr)
         sys.exit(2)
+    _, *arguments = take_arguments(f"swarm {command}")
     module = command_module(command)
     if command in ("peer", "start", "join", "follow"):  # a peer handles signals and the output of libraries itself
         os.environ[COMMAND_VARIABLE] = command

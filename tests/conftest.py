@@ -55,7 +55,7 @@ def daemons() -> list[psutil.Process]:
             command, status = child.cmdline(), child.status()
         except psutil.NoSuchProcess:
             continue
-        if status != psutil.STATUS_ZOMBIE and any(os.path.basename(word) in OURS for word in command[:6]):
+        if status != psutil.STATUS_ZOMBIE and any(os.path.basename(word) in OURS for word in command[:7]):
             found.append(child)
     return found
 

@@ -62,11 +62,15 @@ def warm_starts(executable):
     start = subprocess.Popen.__init__
 
     def start_warm(process, args, *more, **options):
-        if args[0] == sys.executable and (args[1] in ("-m", "-c") or str(args[1]).endswith(".py")):
+        if args[0] == sys.executable and is_program(args[2] if args[1] == "-P" else args[1]):
             options["executable"] = executable
         start(process, args, *more, **options)
 
     return mock.patch.object(subprocess.Popen, "__init__", start_warm)
+
+
+def is_program(word):
+    return word in ("-m", "-c") or str(word).endswith(".py")
 
 
 def request_run(address, *arguments):
@@ -133,19 +137,21 @@ def run(executable, arguments, folder, environment):
     sys.modules["numpy"].random.seed()
     sys.path[:0] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
     sys.orig_argv = [sys.executable, *arguments]
+    if is_safe := arguments[0] == "-P":
+        del arguments[0]
     match arguments:
         case ["-m", module, *words]:
             sys.argv = ["-m", *words]
-            sys.path.insert(0, folder)
+            sys.path[:0] = [] if is_safe else [folder]
             runpy.run_module(module, run_name="__main__", alter_sys=True)
         case ["-c", program, *words]:
             sys.argv = ["-c", *words]
-            sys.path.insert(0, folder)
+            sys.path[:0] = [] if is_safe else [folder]
             sys.modules["__main__"] = types.ModuleType("__main__")
             exec(program, vars(sys.modules["__main__"]))
         case [script, *_]:
             sys.argv = arguments
-            sys.path.insert(0, os.path.dirname(os.path.abspath(script)))
+            sys.path[:0] = [] if is_safe else [os.path.dirname(os.path.abspath(script))]
             runpy.run_path(os.path.abspath(script), run_name="__main__")
 
 

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import os
+import shlex
 import subprocess
 import sys
 import threading
@@ -12,6 +13,7 @@ from typing import IO, Any
 from unittest import mock
 
 from simulators.forked import Forked
+from swarm.host.own_process import ARGUMENTS_VARIABLE
 
 
 @contextlib.contextmanager
@@ -22,9 +24,11 @@ def without_new_interpreters(main: Callable[[Sequence[str]], int]) -> Iterator[N
     from swarm.peer.group import follower
     from swarm.peer.supervision import restart
 
-    def fork(command: list[str], *, env: dict[str, str], **_: Any) -> Forked:
+    def fork(*, env: dict[str, str], **_: Any) -> Forked:
         del env[restart.PARENT_VARIABLE]  # its parent is the fork server
-        child = Forked(main, ["peer", *command[3:]], enter=functools.partial(_enter_session, env))
+        child = Forked(
+            main, ["peer", *shlex.split(env.pop(ARGUMENTS_VARIABLE))], enter=functools.partial(_enter_session, env)
+        )
         for streams in ((child.stdout, sys.stdout), (child.stderr, sys.stderr)):
             threading.Thread(target=_copy_lines, args=streams, daemon=True).start()
         return child

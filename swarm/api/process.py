@@ -20,13 +20,12 @@ from pathlib import Path
 
 from tqdm.auto import tqdm
 
-import swarm
 from swarm import errors, events
 from swarm.config import PeerConfig
 from swarm.events import Event, Failed, Ready
 from swarm.host.first_command import COMMAND_VARIABLE
 from swarm.host.processes import OWN_GROUP, TERMINATED
-from swarm.peer.options.peer_options import peer_command, without_settings
+from swarm.peer.options.peer_options import peer_process
 from swarm.peer.supervision.peer_waits import finish_child
 from swarm.peer.supervision.restart import PARENT_VARIABLE, describe_exit
 
@@ -53,8 +52,7 @@ class PeerProcess:
         self._stderr: collections.deque[str] = collections.deque(maxlen=KEPT_STDERR_LINES)
         # a session of its own keeps Ctrl+C and Jupyter's interrupt from reaching the peer
         self._process = subprocess.Popen(
-            peer_command(config),
-            env=_environment(),
+            **peer_process(config, os.environ | {PARENT_VARIABLE: str(os.getpid()), COMMAND_VARIABLE: "python"}),
             start_new_session=True,
             creationflags=OWN_GROUP,
             stdin=subprocess.DEVNULL,
@@ -151,11 +149,3 @@ def _parse_event(line: str) -> Event | None:
         return event_type(**values | {key: math.nan for key in floats if values[key] is None})  # JSON has no NaN
     except ValueError, TypeError, KeyError, AttributeError:
         return None
-
-
-def _environment() -> dict[str, str]:
-    environment = without_settings(os.environ) | {PARENT_VARIABLE: str(os.getpid()), COMMAND_VARIABLE: "python"}
-    root = Path(swarm.__file__).resolve().parent.parent
-    if root.name not in ("site-packages", "dist-packages"):  # a checkout may be on this program's sys.path only
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(root), environment.get("PYTHONPATH")]))
-    return environment

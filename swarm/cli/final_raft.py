@@ -16,6 +16,7 @@ from swarm.config.data import TASK_FORMATS
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.libraries.installation import require
+from swarm.host.own_process import own_process
 from swarm.host.program import print_stderr, start_words
 from swarm.host.run_lookup import runs_of_file
 from swarm.host.saved_run import saved_run
@@ -74,9 +75,9 @@ def checked_raft_source(config: PeerConfig, source: str | None) -> str | None:
 
 def _problem_of(source: str) -> str:
     """Empty if RAFT can be read. Another process tries it, since this one must not start threads before it forks."""
-    command = [sys.executable, "-c", _READ_RAFT, source]
+    reader = own_process("-c", _READ_RAFT, source)
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=READ_S, check=False)
+        done = subprocess.run(**reader, capture_output=True, text=True, timeout=READ_S, check=False)
     except subprocess.TimeoutExpired:
         return "the hub does not answer"
     return done.stderr.strip().rpartition("\n")[2] if done.returncode else ""

@@ -96,7 +96,12 @@ def make_parser() -> argparse.ArgumentParser:
     add_system_option(parser)
     parser.add_argument("--host", default="127.0.0.1", metavar="ADDRESS", help="address to listen on (127.0.0.1)")
     parser.add_argument("--port", type=int, default=8000, metavar="N", help="port to listen on; 0: a free one (8000)")
-    parser.add_argument("--api-key", metavar="KEY", help="accept only requests with this key")
+    parser.add_argument(
+        "--api-key",
+        default=os.environ.get("SWARM_API_KEY") or None,
+        metavar="KEY",
+        help="accept only requests with this key (the variable SWARM_API_KEY)",
+    )
     parser.add_argument(
         "--origin",
         action="append",

@@ -17,14 +17,15 @@ from pathlib import Path
 
 from swarm.errors import ConfigError
 from swarm.host.home import Home
+from swarm.host.own_process import own_process
 from swarm.host.program import CommandParser, guarded, runnable
 from swarm.host.saved_run import saved_run
 from swarm.host.system import refuse_on_windows
 from swarm.peer.options.mdns_choice import with_mdns_choice
-from swarm.peer.options.peer_options import parse_peer_config, peer_command
+from swarm.peer.options.peer_options import parse_peer_config, peer_arguments
 from swarm.peer.rendezvous import is_rendezvous_without_run
 from swarm.peer.supervision.restart import resume_config
-from swarm.peer.supervision.service_files import service_notes, service_of
+from swarm.peer.supervision.service_files import passed_variables, service_notes, service_of
 from swarm.ui.log_file import LOG_FILE
 lazy from swarm.peer.group.following import check_follow_options, load_following
 
@@ -59,8 +60,9 @@ def run(options: argparse.Namespace) -> int:
         Home.open(folder).close()  # raises if a peer is running there, since the service could not start
     waits = "yes" if config.wait_for_owner == "auto" and config.role == "trainer" else config.wait_for_owner
     config = dataclasses.replace(resume_config(config), home=str(folder), wait_for_owner=waits)
-    command = peer_command(with_mdns_choice(config, is_service=True))
-    service.install([command[0], "-m", "swarm", "follow", *command[3:]] if following else command, Path.cwd())
+    arguments = peer_arguments(with_mdns_choice(config, is_service=True))
+    command = "follow" if following else "peer"
+    service.install(own_process("-m", "swarm", command, arguments=arguments, environ=passed_variables()), Path.cwd())
     print(
         runnable(
             f"installed and started {service.file}\nswarm status shows what it does; its log is {folder / LOG_FILE}"

@@ -26,6 +26,7 @@ from swarm.host import operations, system
 from swarm.host.hardware.container import limit_threads
 from swarm.host.libraries.triton_leaks import hide_leak_report
 from swarm.host.output_filter import filter_standard_streams
+from swarm.host.own_process import take_arguments
 from swarm.host.pasted import plain_addresses, plain_arguments
 
 PRIVATE = {
@@ -206,7 +207,7 @@ def start(main: Callable[[Sequence[str]], int], arguments: Sequence[str] | None 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that child processes are cleaned up
     try:
         with operations.reporting(operations.OperationLines(print_stderr)):
-            code = main(sys.argv[1:] if arguments is None else arguments)
+            code = main(take_arguments(sys.argv[0]) if arguments is None else arguments)
         sys.stdout.flush()
     except BrokenPipeError:  # `... | head`: the reader has closed the pipe
         with contextlib.suppress(OSError):

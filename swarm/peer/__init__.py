@@ -9,9 +9,9 @@ to stderr. Exit codes: 0 done, 1 error, 2 wrong usage, 77 not admitted to the ru
 
 import argparse
 import os
-import sys
 from collections.abc import Callable
 
+from swarm.host.own_process import take_arguments
 from swarm.host.pasted import note_altered_line
 from swarm.host.program import guarded
 lazy from swarm.config import PeerConfig
@@ -24,7 +24,7 @@ __all__ = ["main", "make_parser", "run"]
 
 def main(argv: list[str] | None = None) -> int:
     """The command `swarm peer`. Prints errors, and returns the exit code."""
-    return guarded(lambda: _start(sys.argv[1:] if argv is None else argv))
+    return guarded(lambda: _start(take_arguments("swarm peer") if argv is None else argv))
 
 
 def make_parser() -> argparse.ArgumentParser:

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from swarm.host.own_process import own_process
 from swarm.host.program import HelpFormatter
 from swarm.host.saved_run import share_local_paths
 from swarm.network.access.own_peers import own_peers_environment
@@ -124,14 +125,13 @@ class LocalSwarm:
 
     def _launch(self, arguments: list[str]) -> subprocess.Popen[str]:
         return subprocess.Popen(
-            [sys.executable, "-m", "swarm.peer", *arguments],
+            **own_process("-m", "swarm.peer", arguments=arguments, environ=os.environ | self._variables),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
             start_new_session=True,
             preexec_fn=finish_with_parent,
             cwd=self.folder,
-            env=environment() | self._variables,
         )
 
     def pump(self, *, timeout_s: float = 0.2) -> bool:
@@ -199,12 +199,6 @@ class LocalSwarm:
             for line in lines:
                 peer.stderr.append(line)
                 del peer.stderr[:-200]
-
-
-def environment() -> dict[str, str]:
-    """The environment in which `python -m swarm` runs this checkout, from any folder."""
-    paths = [str(Path(__file__).resolve().parents[2]), os.environ.get("PYTHONPATH", "")]
-    return os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
 def summary(swarm: LocalSwarm, seconds: float) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from swarm.errors import NetworkError, SwarmError
 from swarm.host.home import Home
+from swarm.host.own_process import own_process
 from swarm.host.store.run_store import RunStore
 lazy from swarm.averaging.texts.listing import TextPeer
 lazy from swarm.network.wire.keys import Keypair, friendly_name
@@ -49,8 +50,8 @@ class PauseNotice:
         if not is_delivered and time.monotonic() >= self._due_at:
             self.close()
             self._due_at = time.monotonic() + REPEAT_S
-            command = [sys.executable, "-m", __name__, str(self._home.path), self._run_id]
-            self._child = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            delivery = own_process("-m", __name__, str(self._home.path), self._run_id)
+            self._child = subprocess.Popen(**delivery, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
     def withdraw(self) -> None:
         """Tell the others that the pause is over. Call it if the peer ends instead of resuming. The others would wait

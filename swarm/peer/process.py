@@ -120,8 +120,8 @@ def _replace_process(config: PeerConfig) -> NoReturn:
     on_stop_signals(lambda number, frame: os._exit(_code_after_stop()))  # other threads can still receive them
     signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # until the new program can answer them
     config = dataclasses.replace(config, relay=None)  # the home folder has it, or a newer choice
-    command = peer_options.peer_command(restart.resume_config(config))
-    os.execve(command[0], command, peer_options.without_settings(os.environ))
+    waiting = peer_options.peer_process(restart.resume_config(config), os.environ)
+    os.execve(sys.executable, waiting["args"], waiting["env"])
 
 
 def show_preview(config: PeerConfig) -> int:

@@ -13,7 +13,7 @@ import pytest
 from simulators.forked import Forked
 from swarm.cli import invite
 from swarm.cli import run as run_command
-from swarm.peer.local_swarm import environment
+from swarm.host.own_process import environment
 from tests.cheap_peers import cheap_peer
 from tests.lab import lab_support
 from tests.lab.homes import enter

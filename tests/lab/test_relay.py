@@ -13,8 +13,8 @@ from swarm.cli import invite, join, monitor
 from swarm.cli import run as run_command
 from swarm.errors import NobodyAnswers, NotAdmitted
 from swarm.host.address_key import without_key
+from swarm.host.own_process import environment
 from swarm.network.wire.relay_address import is_relayed, through_relay
-from swarm.peer.local_swarm import environment
 from swarm.peer.options.verbs import line_arguments
 from tests.lab import lab_support
 from tests.lab.lab_support import Lab

@@ -85,13 +85,13 @@ from swarm.config import load_run
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.new_run.from_model import write_run_file
-from swarm.peer.options.peer_options import make_parser, parse_peer_config, peer_command
+from swarm.peer.options.peer_options import make_parser, parse_peer_config, peer_arguments
 
 for parser in (make_parser(), start.make_parser()):
     assert "--clip NORM largest norm of a gradient" in " ".join(parser.format_help().split())
 new = "--new-swarm --model model --data rows.jsonl --lora".split()
 config = parse_peer_config([*new, "--clip", "3"], {})
-assert config == parse_peer_config(new, {"SWARM_CLIP": "3"}) == parse_peer_config(peer_command(config)[3:], {})
+assert config == parse_peer_config(new, {"SWARM_CLIP": "3"}) == parse_peer_config(peer_arguments(config), {})
 with pytest.raises(ConfigError, match="^clip must be over 0 and at most 100"):
     swarm.start("model", "rows.jsonl", clip=101)
 with pytest.raises(ConfigError, match="decided by the swarm .train.clip_norm"):

@@ -18,7 +18,7 @@ from swarm.cli import doctor, export, finish, limits, pause, resume, status
 from swarm.config.hours import format_minute, minute_of_day
 from swarm.errors import SwarmError
 from swarm.host.control_socket import ask_peer
-from swarm.peer.options.peer_options import EXAMPLE_PEER, parse_peer_config
+from swarm.peer.options.peer_options import EXAMPLE_PEER, parse_peer_config, peer_arguments
 from swarm.peer.supervision import every_gpu
 from tests.swarm.support import QUICK, Swarm, wait_until, write_run
 
@@ -149,7 +149,7 @@ def test_a_light_installation_trains_on_text_and_says_what_else_needs(tmp_path):
 
 def test_peers_on_several_gpus_share_main_memory_but_not_gpu_memory(monkeypatch, tmp_path):
     def start(config, environ, output):
-        raise StopIteration(parse_peer_config(every_gpu.peer_command(config)[3:], {}))
+        raise StopIteration(parse_peer_config(peer_arguments(config), {}))
 
     monkeypatch.setattr(every_gpu, "_start", start)
     for arguments, gpu_bytes in (["--max-memory", "28GB"], 28 * 10**9), ([], every_gpu.UNLIMITED_BYTES):
@@ -180,7 +180,7 @@ def test_one_command_starts_pauses_and_ends_a_peer_on_each_device(tmp_path):
         both.kill()
 
 
-@pytest.mark.parametrize("moment", ["process.Peer.__exit__", "process.peer_options.peer_command"])
+@pytest.mark.parametrize("moment", ["process.Peer.__exit__", "process.peer_options.peer_process"])
 def test_a_stop_is_not_lost_while_a_peer_goes_into_a_pause(tmp_path, moment):
     program = f"""if True:
         import os, signal, sys, threading, time

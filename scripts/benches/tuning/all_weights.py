@@ -30,8 +30,9 @@ from benches.labpeer import DidNotFinish
 from benches.public_tasks import Task, banking77, task_folder
 from swarm.cli.plan import KNOWN_SHAPES
 from swarm.host.hardware.disk_use import folder_bytes
+from swarm.host.own_process import environment
 from swarm.host.saved_run import saved_runs
-from swarm.peer.local_swarm import LocalPeer, LocalSwarm, environment
+from swarm.peer.local_swarm import LocalPeer, LocalSwarm
 from swarm.peer.supervision.peer_signals import finish_with_parent
 from swarm.train.storage.tensor_file import sha256
 

@@ -8,7 +8,6 @@ import contextlib
 import hashlib
 import json
 import subprocess
-import sys
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
@@ -22,6 +21,7 @@ from swarm.config import PhaseConfig
 from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
 from swarm.data.rewards.answers import reference_problem
 from swarm.errors import ConfigError, SwarmError
+from swarm.host.own_process import own_process
 from swarm.host.processes import OWN_GROUP
 
 REWARD_TIMEOUT_S = 120.0
@@ -122,7 +122,7 @@ class Reward:
             if self._process is not None or self._is_closed:
                 return
             self._process = subprocess.Popen(
-                [sys.executable, str(Path(__file__).with_name("worker.py"))],
+                **own_process(str(Path(__file__).with_name("worker.py"))),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 start_new_session=True,  # Ctrl+C is for the peer, which finishes its round

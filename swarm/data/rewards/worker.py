@@ -23,7 +23,6 @@ Function = Callable[..., Any]
 
 
 def _load_builtin(name: str) -> Function:
-    sys.path[0] = str(Path(__file__).parents[3])
     from swarm.data.rewards.answers import BUILTIN_FUNCTIONS
 
     def score(completions: list[str], answers: list[str]) -> list[float]:
@@ -34,7 +33,8 @@ def _load_builtin(name: str) -> Function:
 
 def _load_file(name: str, path: str, source: str) -> list[Function]:
     """`name` is a function, or a list of functions like TRL's `reward_funcs`."""
-    sys.path[0], stem = os.path.dirname(path), Path(path).stem
+    sys.path.insert(0, os.path.dirname(path))
+    stem = Path(path).stem
     # processes that the function spawns import its module by name
     spec = None if stem in sys.modules or "." in stem else importlib.util.find_spec(stem)
     module = types.ModuleType(stem if spec is not None and spec.origin == path else "reward_file")

@@ -9,12 +9,14 @@ import signal
 import subprocess
 import sys
 import warnings
+from pathlib import Path
 
 import torch
 
 from swarm.errors import ConfigError, one_line
 from swarm.host.hardware.container import available_bytes as available_bytes
 from swarm.host.hardware.sensors import query_gpus
+from swarm.host.own_process import own_process
 
 OUT_OF_MEMORY_WORDS = (
     "DefaultCPUAllocator: not enough memory",
@@ -84,9 +86,10 @@ def rehearse_on_rocm(code: str) -> str:
     returns ""."""
     if not torch.version.hip:
         return ""
-    command = [sys.executable, "-c", f"import sys; sys.path[:] = {list(map(str, sys.path))!r}; import torch; {code}"]
+    folders = [str(folder) for folder in sys.path if Path(folder).absolute() != Path.cwd()]
+    rehearsal = own_process("-c", f"import sys; sys.path[:] = {folders!r}; import torch; {code}")
     try:
-        status = subprocess.run(command, capture_output=True, timeout=REHEARSAL_TIMEOUT_S).returncode
+        status = subprocess.run(**rehearsal, capture_output=True, timeout=REHEARSAL_TIMEOUT_S).returncode
     except subprocess.TimeoutExpired:
         return "ROCm hangs, and may not support this card"
     return f"ROCm crashes ({signal.strsignal(-status)}), and may not support this card" if status < 0 else ""

@@ -7,7 +7,6 @@ llama.cpp's convert_hf_to_gguf.py, which is published only with its source.
 import contextlib
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +19,7 @@ from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.libraries.installation import require
+from swarm.host.own_process import own_process
 from swarm.model.export.export_settings import GENERATION_FILE
 from swarm.model.export.gguf_vocabulary import add_vocabulary, pre_tokenizer_name
 
@@ -36,7 +36,7 @@ _RUN_CONVERTER = """
 import json, os, runpy, sys
 from transformers import PreTrainedConfig
 del sys.argv[0]
-sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
+sys.path.insert(0, os.path.dirname(os.path.abspath(sys.argv[0])))
 with open(os.path.join(sys.argv[1], "config.json"), encoding="utf-8") as file:
     legacy = {key: value for key, value in json.load(file).items() if key.startswith("rotary_")}
 to_dict = PreTrainedConfig.to_dict
@@ -67,8 +67,8 @@ def write_gguf(folder: Path, file: Path, *, name: str, dtype: torch.dtype, conve
     SwarmError if that fails, and OSError."""
     if converter is not None:
         options = ["--outfile", str(file), "--outtype", _TYPES[dtype].lower(), "--model-name", name]
-        command = [sys.executable, "-c", _RUN_CONVERTER, str(converter), str(folder), *options]
-        if (done := subprocess.run(command, capture_output=True, text=True, errors="replace")).returncode:
+        conversion = own_process("-c", _RUN_CONVERTER, str(converter), str(folder), *options)
+        if (done := subprocess.run(**conversion, capture_output=True, text=True, errors="replace")).returncode:
             raise SwarmError(
                 "llama.cpp's converter cannot convert this model",
                 why=done.stderr.strip().rpartition("\n")[2][:500],

@@ -10,7 +10,6 @@ import contextlib
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 import weakref
 from collections.abc import Callable, Iterable
@@ -23,6 +22,7 @@ from hivemind.utils.multiaddr import Multiaddr
 
 from swarm.errors import NetworkError
 from swarm.host.control_socket import can_hold_socket
+from swarm.host.own_process import own_process
 from swarm.network.transport import watchdog
 from swarm.network.transport.hivemind_patches import is_client_reading, patch_client
 from swarm.network.transport.p2pd_limits import CHECK_S, P2pdGuard, limit_arguments, limit_environment
@@ -100,15 +100,14 @@ class P2pd:
         else:
             arguments["noListenAddrs"] = "1"
         program = str(files("hivemind.hivemind_cli") / "p2pd")
+        daemon_words = [str(runtime), program, *(f"-{name}={value}" for name, value in arguments.items())]
         try:
             process = subprocess.Popen(
-                [sys.executable, "-I", "-S", watchdog.__file__, str(runtime), program]
-                + [f"-{name}={value}" for name, value in arguments.items()],
+                **own_process("-I", "-S", watchdog.__file__, *daemon_words, environ=os.environ | limit_environment()),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,
-                env={**os.environ, **limit_environment()},
             )
         except OSError as error:
             shutil.rmtree(runtime, ignore_errors=True)

@@ -43,7 +43,7 @@ from swarm.peer.group.following import (
 )
 from swarm.peer.group.letter_poller import LetterPoller
 from swarm.peer.options.mdns_choice import with_mdns_choice
-from swarm.peer.options.peer_options import peer_command
+from swarm.peer.options.peer_options import peer_process
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.steering import Steering
 from swarm.peer.supervision import restart
@@ -248,8 +248,7 @@ class Follower:
         environment |= {restart.PARENT_VARIABLE: str(os.getpid()), restart.FOLLOWING_VARIABLE: "1"}
         environment.pop(LAUNCHD_VARIABLE, None)  # it would hide the exit code
         return subprocess.Popen(
-            peer_command(config),
-            env=environment,
+            **peer_process(config, environment),
             stdin=subprocess.DEVNULL,
             cwd=self._home / WORK_FOLDER,  # a model's name must not match one of the user's folders
             start_new_session=True,  # so that Ctrl+C reaches the peer once, through this process

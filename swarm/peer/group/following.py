@@ -14,7 +14,6 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.group.letters import Letter
 from swarm.network.wire.records import Maddr, Strict
 from swarm.peer.group.owned_group import read_stored
-from swarm.peer.options.peer_options import without_settings
 from swarm.store.inputs import model_paths, text_paths
 from swarm.units import format_bytes
 
@@ -107,10 +106,9 @@ def with_absolute_paths(config: PeerConfig) -> PeerConfig:
 
 def peer_environment(environ: Mapping[str, str], consent: Consent) -> dict[str, str]:
     """The environment of the peer that takes part in a run."""
-    found = without_settings(environ)
     if consent.use_hub_login:
-        return found
-    found = {name: value for name, value in found.items() if name not in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")}
+        return dict(environ)
+    found = {name: value for name, value in environ.items() if name not in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")}
     return found | {"HF_HUB_DISABLE_IMPLICIT_TOKEN": "1", "HF_TOKEN_PATH": os.devnull}
 
 

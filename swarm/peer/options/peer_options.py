@@ -20,6 +20,7 @@ from swarm.config import PeerConfig
 from swarm.config.peer import LIMITS, OPTIONS
 from swarm.config.reader import BoundedYaml, load_yaml
 from swarm.errors import ConfigError, did_you_mean
+from swarm.host.own_process import OwnProcess, own_process
 from swarm.host.pasted import plain_addresses, plain_arguments, plain_word
 from swarm.host.program import command_name, typos
 from swarm.peer.options.option_checks import EXAMPLE_PEER as EXAMPLE_PEER
@@ -72,9 +73,15 @@ def _variable(key: str) -> str:
     return f"SWARM_{key.upper()}"
 
 
-def peer_command(config: PeerConfig) -> list[str]:
-    """The command that starts a peer with this config, provided that no SWARM_* variable is set."""
-    words = [sys.executable, "-m", "swarm.peer"]
+def peer_process(config: PeerConfig, environ: Mapping[str, str]) -> OwnProcess:
+    """How to start a peer with this config, which no SWARM_* variable of `environ` changes."""
+    others = {name: environ[name] for name in environ.keys() - _settings_in(environ).keys()}
+    return own_process("-m", "swarm.peer", arguments=peer_arguments(config), environ=others)
+
+
+def peer_arguments(config: PeerConfig) -> list[str]:
+    """The options that give this config, provided that no SWARM_* variable is set."""
+    words: list[str] = []
     defaults = PeerConfig(role=_default_role(config))
     for key, value in dataclasses.asdict(config).items():
         if value != getattr(defaults, key) or (key == "role" and value != PeerConfig.role):
@@ -88,11 +95,6 @@ def peer_command(config: PeerConfig) -> list[str]:
 
 def _default_role(config: PeerConfig) -> str:
     return resumed_role(config)
-
-
-def without_settings(environ: Mapping[str, str]) -> dict[str, str]:
-    """The environment for `peer_command`."""
-    return {name: environ[name] for name in environ.keys() - _settings_in(environ).keys()}
 
 
 def make_parser() -> configargparse.ArgumentParser:

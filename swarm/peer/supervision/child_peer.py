@@ -48,11 +48,11 @@ def run_as_child(config: PeerConfig) -> int:
 
 
 def _run_once(config: PeerConfig, ready: Path, stop: Stop) -> int:
-    environment = peer_options.without_settings(os.environ)
+    environment = dict(os.environ)
     environment[READY_VARIABLE] = str(ready)
     environment.setdefault(restart.PARENT_VARIABLE, "")
     environment[restart.PARENT_VARIABLE] += f" {os.getpid()}"
-    with subprocess.Popen(peer_options.peer_command(config), env=environment) as child:
+    with subprocess.Popen(**peer_options.peer_process(config, environment)) as child:
         stop.child = child  # it cannot handle a signal while its main thread waits for a lock
         while child.poll() is None:
             time.sleep(SIGNAL_POLL_S)

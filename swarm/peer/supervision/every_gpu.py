@@ -7,6 +7,7 @@ first. They follow its pauses and limits, share its main memory and upload equal
 import contextlib
 import dataclasses
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -23,7 +24,7 @@ from swarm.host.hardware.container import available_bytes
 from swarm.host.hardware.sensors import query_gpus
 from swarm.host.saved_run import share_local_paths
 from swarm.host.system import refuse_on_windows
-from swarm.peer.options.peer_options import peer_command, without_settings
+from swarm.peer.options.peer_options import peer_process
 from swarm.peer.supervision.peer_signals import finish_with_parent, on_stop_signals
 from swarm.peer.supervision.peer_waits import other_gpu_homes, watch_peer
 from swarm.peer.supervision.restart import resume_config
@@ -55,7 +56,7 @@ def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
         max_gpu_memory=config.max_gpu_memory or config.max_memory or UNLIMITED_BYTES,  # each GPU has its own
     )
     homes = [Path(config.home) / f"gpu-{number}" for number in range(1, len(devices))]
-    environ = without_settings(os.environ) | own_peers_environment([Path(config.home), *homes])
+    environ = os.environ | own_peers_environment([Path(config.home), *homes])
     first, others = _start(config, environ, sys.stdout), list[subprocess.Popen[bytes]]()
     is_stopping = False
 
@@ -120,7 +121,7 @@ def _follower(config: PeerConfig, status: dict[str, Any], home: Path, device: st
         data=status["data"],
         text_through_stages=status["text_through_stages"],
         use_hub_login=status["use_hub_login"],
-        listen=[],
+        listen=[re.sub("/tcp/[0-9]+", "/tcp/0", maddr) for maddr in config.listen],
         announce=[],
         page="off",
         phone=False,
@@ -147,5 +148,5 @@ def _start(config: PeerConfig, environ: dict[str, str], output: Any) -> subproce
         environ["CUDA_VISIBLE_DEVICES"] = str(index) if visible is None else visible[index]
         config = dataclasses.replace(config, device="cuda")
     return subprocess.Popen(
-        peer_command(config), stdout=output, env=environ, start_new_session=True, preexec_fn=finish_with_parent
+        **peer_process(config, environ), stdout=output, start_new_session=True, preexec_fn=finish_with_parent
     )

@@ -13,6 +13,7 @@ from pathlib import Path
 from swarm.errors import SwarmError, one_line
 from swarm.host.hardware.sensors import is_wsl
 from swarm.host.libraries.installation import hf_command
+from swarm.host.own_process import OwnProcess
 from swarm.host.program import FINAL_EXIT_CODES, LAUNCHD_VARIABLE
 
 SERVICE_START_S, SERVICE_RESTART_S = 240, 30
@@ -27,13 +28,13 @@ NETWORK_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_
 @dataclass(frozen=True)
 class Service:
     file: Path
-    render: Callable[[list[str], Path], bytes]
+    render: Callable[[OwnProcess, Path], bytes]
     start: list[list[str]]
     stop: list[str]
 
-    def install(self, command: list[str], folder: Path) -> None:
-        """Run `command` in `folder` from now on. Raises SwarmError, and then leaves no file."""
-        for word in (*command, str(folder), *_environment().values()):
+    def install(self, process: OwnProcess, folder: Path) -> None:
+        """Run `process` in `folder` from now on. Raises SwarmError, and then leaves no file."""
+        for word in (*process["args"], str(folder), *process["env"].values()):
             if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", word):  # a line break would begin another setting
                 raise SwarmError(
                     "the service cannot be installed",
@@ -43,8 +44,8 @@ class Service:
         self.remove()
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
-            self.file.touch(mode=0o600)  # the URL of a proxy can contain a password
-            self.file.write_bytes(self.render(command, folder))
+            self.file.touch(mode=0o600)  # it can hold an invitation, and the password of a proxy
+            self.file.write_bytes(self.render(process, folder))
             for step in self.start:
                 _call(step, timeout_s=SERVICE_START_S)
         except (OSError, subprocess.SubprocessError) as error:
@@ -72,7 +73,7 @@ def service_of(home: Path, platform: str) -> Service:
         file, domain = Path.home() / "Library/LaunchAgents" / f"{name}.plist", f"gui/{os.getuid()}"
         return Service(
             file,
-            lambda command, folder: _launch_agent(name, command, folder),
+            lambda process, folder: _launch_agent(name, process, folder),
             [["launchctl", "bootstrap", domain, str(file)]],
             ["launchctl", "bootout", domain, str(file)],
         )
@@ -104,7 +105,8 @@ def service_notes(platform: str) -> list[str]:
     return notes
 
 
-def _environment() -> dict[str, str]:
+def passed_variables() -> dict[str, str]:
+    """The part of this environment that a service gets."""
     return {
         name: value
         for name, value in os.environ.items()
@@ -112,11 +114,11 @@ def _environment() -> dict[str, str]:
     }
 
 
-def _systemd_unit(command: list[str], folder: Path) -> bytes:
+def _systemd_unit(process: OwnProcess, folder: Path) -> bytes:
     escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "%": "%%", "$": "$$"})
-    words = " ".join(f'"{word.translate(escapes)}"' for word in command)
+    words = " ".join(f'"{word.translate(escapes)}"' for word in process["args"])
     literal = {**escapes, ord("$"): "$"}  # systemd expands no variables in Environment=
-    variables = "".join(f'Environment="{name}={value.translate(literal)}"\n' for name, value in _environment().items())
+    variables = "".join(f'Environment="{name}={value.translate(literal)}"\n' for name, value in process["env"].items())
     # systemd continues a line that ends with a backslash, and strips spaces at its end
     directory = str(folder).replace("%", "%%") + ("/" if str(folder).endswith(("\\", " ")) else "")
     return f"""\
@@ -141,18 +143,18 @@ WantedBy=default.target
 """.encode()
 
 
-def _launch_agent(label: str, command: list[str], folder: Path) -> bytes:
+def _launch_agent(label: str, process: OwnProcess, folder: Path) -> bytes:
     return plistlib.dumps(
         {
             "Label": label,
-            "ProgramArguments": command,
+            "ProgramArguments": process["args"],
             "WorkingDirectory": str(folder),
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
             "ThrottleInterval": SERVICE_RESTART_S,
             "ExitTimeOut": LAUNCHD_STOP_S,
             "ProcessType": "Interactive",  # launchd throttles the processor and the disk of all other types
-            "EnvironmentVariables": {**_environment(), LAUNCHD_VARIABLE: "1"},
+            "EnvironmentVariables": {**process["env"], LAUNCHD_VARIABLE: "1"},
         }
     )
 

@@ -8,6 +8,7 @@ import argparse
 import os
 import sys
 
+from swarm.host.own_process import own_process
 from swarm.testing.gpu.launch import StandIn, why_unavailable
 from swarm.units import parse_bytes
 
@@ -25,7 +26,7 @@ def main() -> None:
     options = parser.parse_args()
     if reason := why_unavailable():
         parser.error(reason)
-    own = {"python": [sys.executable], "swarm": [sys.executable, "-m", "swarm"]}
+    own = {"python": [sys.executable], "swarm": own_process("-m", "swarm")["args"]}
     command = [*own.get(options.program, [options.program]), *options.arguments]
     stand_in = StandIn(options.kind, options.memory, options.capability, options.report)
     os.execvpe(command[0], command, stand_in.environment())

@@ -15,7 +15,7 @@ from swarm.ui.journal import json_line
 def started(monkeypatch, events, then):
     output = "".join(map(json_line, events)) + "not an event"
     program = f"import os, sys, time; print({output!r}, flush=True); {then}"
-    monkeypatch.setattr(process, "peer_command", lambda config: [sys.executable, "-c", program])
+    monkeypatch.setattr(process, "peer_process", lambda config, environ: {"args": [sys.executable, "-c", program]})
     return process.PeerProcess(PeerConfig())
 
 

@@ -5,7 +5,7 @@ import pytest
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.host.store.run_store import RunStore
-from swarm.peer.options.peer_options import parse_peer_config, peer_command
+from swarm.peer.options.peer_options import parse_peer_config, peer_arguments
 from swarm.peer.options.stored_role import store_role
 from tests.unit.cli.test_runs_command import FIRST, SECOND
 
@@ -24,4 +24,4 @@ def test_the_role_belongs_to_the_resumed_run_and_survives_a_restart(tmp_path, wo
         for run, stored in ((FIRST, "rendezvous"), (FIRST, "trainer"), (SECOND, "rendezvous")):
             store_role(RunStore(save_run(run, home)), stored)
     config = parse_peer_config([*words, "--home", str(tmp_path)], {})
-    assert config.role == parse_peer_config(peer_command(config)[3:], {}).role == role
+    assert config.role == parse_peer_config(peer_arguments(config), {}).role == role

@@ -4,7 +4,7 @@ import pytest
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
-from swarm.peer.options.peer_options import parse_peer_config, peer_command
+from swarm.peer.options.peer_options import parse_peer_config, peer_arguments
 from swarm.peer.supervision.restart import resume_config
 from swarm.units import format_ratio
 
@@ -38,7 +38,7 @@ def test_flags_and_variables_mean_the_same_and_a_restart_drops_them():
         )
     )
     assert parse_peer_config(flags.split(), {"SWARM_LEARNING_RATE": "1"}) == config
-    assert parse_peer_config(peer_command(config)[3:], {}) == config
+    assert parse_peer_config(peer_arguments(config), {}) == config
     assert resume_config(config) == PeerConfig()
 
 

@@ -10,7 +10,7 @@ from swarm.config import load_run
 from swarm.errors import ConfigError
 from swarm.new_run.from_model import run_from_model
 from swarm.new_run.overrides import given_settings
-from swarm.peer.options.peer_options import parse_peer_config, peer_command
+from swarm.peer.options.peer_options import parse_peer_config, peer_arguments
 from tests.unit.new_run.test_from_model import edit, start
 
 
@@ -31,7 +31,7 @@ def parse(options):
 )
 def test_options_name_keys_of_the_run(options, given):
     config = parse(options)
-    assert given_settings(config) == given and parse_peer_config(peer_command(config)[3:], {}) == config
+    assert given_settings(config) == given and parse_peer_config(peer_arguments(config), {}) == config
 
 
 @pytest.mark.parametrize(

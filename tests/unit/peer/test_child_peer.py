@@ -24,13 +24,13 @@ def run(monkeypatch, lives, *, num_stops=0, **options):
     """Returns the exit code and the config of each life. `num_stops`: signals that arrive during the first life."""
     configs, stop = [], Stop()
 
-    def command(config):
+    def process(config, environ):
         configs.append(config)
         for _ in range(num_stops):
             stop._on_signal(signal.SIGINT, None)
-        return [sys.executable, "-c", PEER, lives[len(configs) - 1]]
+        return {"args": [sys.executable, "-c", PEER, lives[len(configs) - 1]], "env": environ}
 
-    monkeypatch.setattr(peer_options, "peer_command", command)
+    monkeypatch.setattr(peer_options, "peer_process", process)
     monkeypatch.setattr(stop, "install", lambda: None)
     monkeypatch.setattr(child_peer, "Stop", lambda: stop)
     monkeypatch.setattr(child_peer, "SIGNAL_POLL_S", 0.01)

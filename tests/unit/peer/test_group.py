@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import json
+import shlex
 import subprocess
 import sys
 import time
@@ -15,6 +16,7 @@ from swarm.cli import group as group_command
 from swarm.config import PeerConfig
 from swarm.errors import BadMessage, ConfigError, NotAdmitted, PeerRefused
 from swarm.host.home import Home
+from swarm.host.own_process import ARGUMENTS_VARIABLE
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.access.tickets import Ticket, decode, encode
 from swarm.network.group.board import MAX_GROUPS, ONLINE_S, Board
@@ -26,6 +28,7 @@ from swarm.peer.group.announcer import Announcer
 from swarm.peer.group.following import Consent, load_following, peer_environment
 from swarm.peer.group.letter_poller import LetterPoller
 from swarm.peer.group.owned_group import OwnedGroup, Roster, refusal_of, with_group_rendezvous
+from swarm.peer.options.peer_options import peer_process
 from swarm.peer.options.verbs import line_arguments
 from swarm.peer.supervision import restart
 from tests.swarm.network_support import LOOPBACK
@@ -191,8 +194,8 @@ def test_the_service_of_a_member_follows(invited, tmp_path, monkeypatch):
     unit = SimpleNamespace(file=tmp_path / "unit", install=lambda command, folder: commands.append(command))
     monkeypatch.setattr(service, "service_of", lambda *_: unit)
     assert service.main(["install", *home, "--hours", "1-2"]) == 0
-    config, following = follow.prepare([], commands[0][4:])
-    assert commands[0][1:4] == ["-m", "swarm", "follow"]
+    config, following = follow.prepare([], shlex.split(commands[0]["env"][ARGUMENTS_VARIABLE]))
+    assert commands[0]["args"][1:] == ["-P", "-m", "swarm", "follow"]
     assert (config.hours, following.consent.max_disk) == ("1-2", 10**9)
 
 
@@ -200,7 +203,8 @@ def test_the_service_of_a_member_follows(invited, tmp_path, monkeypatch):
 def test_a_member_has_neither_torch_nor_the_hub_login(tmp_path):
     (tmp_path / "token").write_text("hf_stored")
     environ = {"HF_HOME": str(tmp_path), "HF_TOKEN": "hf_given", "SWARM_REWARD": "mine.py:score"}
-    assert peer_environment(environ, Consent(use_hub_login=True)).keys() == {"HF_HOME", "HF_TOKEN"}
+    allowed = peer_process(PeerConfig(), peer_environment(environ, Consent(use_hub_login=True)))["env"]
+    assert allowed.keys() - {"PYTHONPATH"} == {"HF_HOME", "HF_TOKEN"}
     program = (
         "import sys, swarm.cli.join as join; "
         "join.is_for_group(['x']); import swarm.peer.group.follower, huggingface_hub; "
@@ -219,14 +223,14 @@ class Member:
         for name in ("TICK_S", "CHECK_LIMITS_S", "RETRY_S"):
             monkeypatch.setattr(follower, name, 0.01)
         monkeypatch.setattr(follower, "hub_cache_bytes", lambda: 0)
-        monkeypatch.setattr(follower, "peer_command", self._command)
+        monkeypatch.setattr(follower, "peer_process", self._process)
         monkeypatch.setattr(LetterPoller, "run_forever", lambda *_, **__: asyncio.sleep(3600))
         config, following = follow.prepare(invitation, ["--home", str(home), *options])
         self.follower = follower.Follower(config, following, self.stop, self.events.append, once=False)
 
-    def _command(self, config):
+    def _process(self, config, environ):
         self.started.append(config)
-        return ["sh", "-c", self.script]
+        return {"args": ["sh", "-c", self.script], "env": environ}
 
     def send(self, run_id, *, start=0):
         self.follower._on_letter(Letter(number=1, start=start, run_id=run_id, invitation=WORD))

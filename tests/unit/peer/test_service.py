@@ -10,6 +10,7 @@ from swarm.cli import service
 from swarm.config import PeerConfig, load_run
 from swarm.events import Check
 from swarm.host.home import Home
+from swarm.host.own_process import ARGUMENTS_VARIABLE
 from swarm.host.presets import run_file
 from swarm.host.program import guarded
 from swarm.host.saved_run import save_run
@@ -36,10 +37,12 @@ def test_the_service_resumes_the_run_with_the_options(home, tmp_path, monkeypatc
     [file] = [*tmp_path.rglob("*.service"), *tmp_path.rglob("*.plist")]
     if platform == "linux":
         command = [word % () for word in shlex.split(file.read_text().split("ExecStart=")[1].splitlines()[0])]
+        arguments = file.read_text().split(f"{ARGUMENTS_VARIABLE}=")[1].splitlines()[0].removesuffix('"') % ()
     else:
         command = plistlib.loads(file.read_bytes())["ProgramArguments"]
+        arguments = plistlib.loads(file.read_bytes())["EnvironmentVariables"][ARGUMENTS_VARIABLE]
     expected = PeerConfig(home=home, hours="22-7", phone=True, wait_for_owner="yes", mdns="off")  # see conftest.py
-    assert parse_peer_config(command[3:], {}) == expected
+    assert command[1:] == ["-P", "-m", "swarm", "peer"] and parse_peer_config(shlex.split(arguments), {}) == expected
     assert service.main(["remove", "--home", home]) == 0 and not file.exists()
     assert (tmp_path / "calls").read_text().count(file.name) == 2, "started and stopped"
 
@@ -58,7 +61,7 @@ def test_launchd_neither_throttles_a_peer_nor_restarts_it_after_a_final_error(ho
     ("platform", "setting"), [("linux", b"TimeoutStopSec=infinity"), ("darwin", b"<integer>604800</integer>")]
 )
 def test_a_service_manager_does_not_cut_a_long_stop_short(tmp_path, platform, setting):
-    assert setting in service.service_of(tmp_path, platform).render(["swarm"], tmp_path)
+    assert setting in service.service_of(tmp_path, platform).render({"args": ["swarm"], "env": {}}, tmp_path)
 
 
 def test_failed_installation_leaves_no_unit_file(home, tmp_path, capsys):
