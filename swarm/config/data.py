@@ -68,7 +68,10 @@ MARKS = {
     "pdf_hyphens": "the hyphens of compounds at the line ends of a PDF",
     "segments": "the labels of the segments of a row",
     "lost_files": "that most of the data cannot be read, or that the text of a PDF is garbled",
-    "shown_text": "how its program shows a cell or a document, that a page is a scan, and that an answer is data",
+    "shown_text": "how its program shows a cell or a Word document, and that a page with a stamp is a scan",
+    "rare_encodings": "that an encoding is too rare to be detected",
+    "data_values": "that JSON in a prompt or an answer is data, although it resembles messages",
+    "media": "that a chat is about a picture, a sound or a video outside its text",
 }
 """What `ignored_marks` may list. A mark that a run noticed only midway would put trained text among the held-out."""
 REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"

@@ -2,6 +2,7 @@
 
 import codecs
 import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 
 import chardet
@@ -14,9 +15,19 @@ SEARCHED_BYTES = 2**26
 CONTEXT_BYTES = 512
 """Lines of ASCII tell the language, without which a lone pound sign passes for Greek. More would drown a few lines in
 another script."""
+USUAL_ENCODINGS = (
+    "cp874", "cp932", "cp949", "cp1250", "cp1251", "cp1252", "cp1253", "cp1254", "cp1255", "cp1256", "cp1257", "cp1258",
+    "gb18030", "big5hkscs", "euc_jis_2004", "euc_kr", "shift_jis_2004", "tis-620", "koi8-r", "koi8-u",
+    "iso8859-1", "iso8859-2", "iso8859-5", "iso8859-7", "iso8859-15", "cp850", "cp852", "cp866", "mac-cyrillic",
+    "mac-latin2", "ascii", "utf-8", "utf-16", "utf-16-be", "utf-16-le",
+)  # fmt: skip
+"""Those of Windows and the web, and the others that cost no table of Windows its right reading. With MacRoman, a yen
+sign becomes a bullet. Without ISO 8859-1, chardet takes most single signs for letters of DOS."""
 
 
-def find_encoding(path: Path, given: str = "", *, searched_bytes: int = SEARCHED_BYTES) -> str:
+def find_encoding(
+    path: Path, given: str = "", *, searched_bytes: int = SEARCHED_BYTES, among: Sequence[str] | None = USUAL_ENCODINGS
+) -> str:
     """The `given` or detected encoding. Empty for Unicode, for binary files, and for UTF-8 with stray bytes, whose rows
     the reader reports. Raises ConfigError if it cannot be detected, and the errors of `open_unpacked`."""
     sample = _sample(path, searched_bytes)
@@ -31,7 +42,7 @@ def find_encoding(path: Path, given: str = "", *, searched_bytes: int = SEARCHED
             do="name its encoding, as in --encoding windows-1252, or save it as UTF-8. To have it detected, run: "
             + install_command("chardet>=7"),
         )
-    return (chardet.detect(sample, prefer_superset=True)["encoding"] or "").lower()
+    return (chardet.detect(sample, prefer_superset=True, include_encodings=among)["encoding"] or "").lower()
 
 
 def _sample(path: Path, searched_bytes: int) -> bytes:

@@ -17,11 +17,12 @@ from swarm.data.files.file_content import BLOCK, begins_with, ending, explain
 from swarm.data.files.file_rows import Pick, Row, read_tables
 from swarm.data.files.json_rows import read_json
 from swarm.data.files.listing import file_size
-from swarm.data.files.office import EXTRACTORS, extract_text, read_workbook
+from swarm.data.files.office.documents import EXTRACTORS, extract_text
+from swarm.data.files.office.workbooks import read_workbook
 from swarm.data.files.ranged_file import SmallFile
 from swarm.data.files.task_files import JSON_READERS
 from swarm.data.files.text_documents import CONVERTERS
-from swarm.data.files.text_encoding import SEARCHED_BYTES, find_encoding
+from swarm.data.files.text_encoding import SEARCHED_BYTES, USUAL_ENCODINGS, find_encoding
 from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note, ignore_note
 from swarm.errors import ConfigError
@@ -58,7 +59,7 @@ def read_samples(
         elif kind in ROW_READERS:
             yield from _read_rows(ROW_READERS[kind], path, name, source, note)
         elif source.format == "text" and kind in EXTRACTORS:
-            yield Sample(name, extract_text(path, note, may_be_garbled="lost_files" in source.ignored_marks))
+            yield Sample(name, extract_text(path, note, source.ignored_marks))
         elif source.format == "text":
             yield from read_text(path, name, encoding_of(path, source, note), note, source.ignored_marks)
         else:
@@ -92,7 +93,8 @@ def encoding_of(path: Path, source: SourceConfig, note: Note = ignore_note) -> s
     if ending(path) in BINARY or (isinstance(file, SmallFile) and file.is_utf8()):
         return ""
     searched = BLOCK if source.streaming else SEARCHED_BYTES
-    encoding = find_encoding(path, source.encoding, searched_bytes=searched)
+    among = None if "rare_encodings" in source.ignored_marks else USUAL_ENCODINGS
+    encoding = find_encoding(path, source.encoding, searched_bytes=searched, among=among)
     if encoding and not source.encoding:
         note(f"text that is not UTF-8 is read as {encoding}; if that is wrong, use --encoding")
     return encoding
@@ -138,9 +140,10 @@ def _read_rows(
     read: ReadRows, path: Path, name: str, source: SourceConfig, note: Note
 ) -> Iterator[Sample | ConfigError]:
     about_all_rows: list[str] = []
+    noting = {"note": note} if read is read_workbook else {}  # only of this pass, and not of the reader's searches
     read = _with_options(read, path, source, about_all_rows.append)
     reader = RowReader(source, partial(read, path))
-    rows = reader.with_joined_lines(read(path, reader.pick))
+    rows = reader.with_joined_lines(read(path, reader.pick, **noting))
     for sample in reader.samples(rows, name, note):
         for remark in about_all_rows:  # warnings say how many rows they concern
             note(remark)
@@ -159,4 +162,4 @@ def _with_options(read: ReadRows, path: Path, source: SourceConfig, note: Note) 
         note("columns are named by number, so the table is read without a header")
     if read is read_csv:
         return partial(read_csv, encoding=encoding, is_numbered=is_numbered)
-    return partial(read_workbook, is_numbered=is_numbered)
+    return partial(read_workbook, is_numbered=is_numbered, as_shown="shown_text" not in source.ignored_marks)

@@ -7,11 +7,12 @@ from functools import cached_property
 from itertools import chain, islice
 
 from swarm.config import SourceConfig
-from swarm.data.base.sample import Sample
+from swarm.data.base.sample import CHAT, Sample
 from swarm.data.files.document_ends import SAMPLED_ROWS, Boundary, join_lines, row_boundary
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.listing import remember
 from swarm.data.files.named_splits import is_split_column, split_named
+from swarm.data.sources.media_rows import media_columns, refuse_media
 from swarm.data.text.cell_values import Note, cell_text, is_verdict_column, normalise_key
 from swarm.data.text.chat_columns import POSSIBLE_VERDICTS
 from swarm.data.text.layouts import join_trees
@@ -34,6 +35,7 @@ class RowReader:
         self._is_verdict: dict[str, bool] = {}
         self._columns: Columns | None = None
         self._split_column = ""
+        self._media: list[str] = []
         self._num_fields = 0
         self.boundary: Boundary | None = None
         """Where documents end, if `detect_lines` has found that the rows are their lines"""
@@ -72,7 +74,8 @@ class RowReader:
         if normalise_key(label) in POSSIBLE_VERDICTS and not self._holds_verdicts(label):
             named = {**named, "label": ""}
             self._columns = find()
-        return [*self._columns.names(), *filter(None, [self._split_column])]
+        self._media = media_columns(self._columns.chat, fields) if "media" not in source.ignored_marks else []
+        return list(dict.fromkeys([*self._columns.names(), *filter(None, [self._split_column]), *self._media]))
 
     @cached_property
     def splits(self) -> set[str]:
@@ -122,6 +125,8 @@ class RowReader:
             sample: Sample | ConfigError
             try:
                 sample = to_sample(self._columns, row, where, name=f"{name}#{number}", task=name, note=note)
+                if sample.kind == CHAT and "media" not in self._source.ignored_marks:
+                    refuse_media(row, self._media, sample.text, where)
             except ConfigError as error:
                 sample = error
             yield sample if isinstance(sample, ConfigError) or self._is_wanted(row, note) else Sample(sample.name, "")

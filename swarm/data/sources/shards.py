@@ -29,7 +29,7 @@ from swarm.data.files.named_splits import (
     doubtful_files,
     split_named,
 )
-from swarm.data.files.office import EXTRACTORS
+from swarm.data.files.office.documents import EXTRACTORS
 from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.saved_datasets import keep_data_files
 from swarm.data.files.stdlib import standard_library

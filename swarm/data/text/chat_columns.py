@@ -73,6 +73,8 @@ class ChatColumns:
     """Whether `answer` takes the place of an answer with which `messages` ends."""
     default_system: str = ""
     """The system message of rows that have none."""
+    ignored_marks: tuple[str, ...] = ()
+    """Those of the source."""
 
     def names(self) -> list[str]:
         parts = (self.answer, self.prompt, self.messages, *self.contexts, self.choices, self.reasoning, self.system)

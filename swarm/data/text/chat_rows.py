@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable
 from itertools import groupby
 from operator import itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from swarm.data.text.cell_values import (
     MAX_ROW_DEPTH,
@@ -24,12 +24,14 @@ from swarm.data.text.cell_values import (
     parse_cell,
     parse_verdict,
 )
-from swarm.data.text.chat_columns import CLAUDE_MESSAGES, ChatColumns
+from swarm.data.text.chat_columns import CHOSEN, CLAUDE_MESSAGES, ChatColumns
+from swarm.data.text.json_values import is_chat_answer, is_chat_prompt, is_data_list, with_data_as_text
 from swarm.data.text.layouts import rank_answers
 from swarm.data.text.messages import (
     REASONING,
     SYSTEM_ROLES,
     Message,
+    is_media_part,
     is_message,
     read_messages,
     read_segments,
@@ -43,6 +45,7 @@ MAX_MESSAGES = 10_000
 MIN_REPEATED_CHARS = 8
 """A shorter context may occur in the question by chance."""
 NO_ANSWER = "rows without a question or an answer are left out"
+_SEVERAL_ANSWERS = ("answers", "completions", "responses")
 _NOT_TEXT = "pictures, files, reasoning summaries and tool use of exported conversations are left out"
 
 
@@ -107,9 +110,9 @@ def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[st
     if not (columns.prompt or columns.messages) and (segments := read_segments(row.get(columns.answer))):
         return _join_segments(segments, note)
     row = {**row, columns.answer: _best_answer(columns.answer, row.get(columns.answer), note)}
-    asked, answer = (_as_messages(row.get(name), note) for name in (columns.prompt, columns.answer))
+    asked, answer = _prompt_and_answer(columns, row, note)
     if columns.is_completion and asked is None and answer is None:
-        prompt, completion = _lines(row[columns.prompt]), _answer_text(columns.answer, row[columns.answer], note)
+        prompt, completion = _lines(row[columns.prompt]), _answer_text(columns, row[columns.answer], note)
         if completion:
             return {"prompt": prompt, "completion": completion}
     messages = _all_messages(columns, row, asked, answer, note)
@@ -123,6 +126,24 @@ def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[st
     request = parse_cell(row.get(columns.prompt)) if asked else None  # OpenAI's preference pairs have tools there
     tools = read_tools(request.get("tools") if isinstance(request, dict) else row.get(columns.tools))
     return {"messages": messages, "tools": tools} if tools else {"messages": messages}
+
+
+def _prompt_and_answer(
+    columns: ChatColumns, row: dict[str, Any], note: Note
+) -> tuple[list[Message] | None, list[Message] | None]:
+    """The messages of each; None for plain content or data."""
+    prompt, reply = row.get(columns.prompt), row.get(columns.answer)
+    if "data_values" in columns.ignored_marks:
+        return _as_messages(columns, prompt, note), _as_messages(columns, reply, note)
+    is_of_pair = bool(columns.rejected) or normalise_key(columns.answer) in CHOSEN
+    asked = _as_messages(columns, prompt, note) if is_chat_prompt(prompt) else None
+    if not is_chat_answer(reply, is_of_pair=is_of_pair):
+        return asked, None
+    answer = _as_messages(columns, reply, note) or []
+    # A whole chat replaces the prompt. If it does not repeat that, the prompt has asked for a dialog.
+    question = asked[-1]["content"] if asked else _lines(prompt)
+    is_dialog = len(answer) > 1 and answer[0]["role"] != "assistant" and question.strip() not in _text_of(answer)
+    return asked, None if is_dialog and not is_of_pair else answer
 
 
 def _join_segments(segments: list[tuple[str, bool]], note: Note) -> dict[str, Any] | None:
@@ -145,7 +166,7 @@ def _all_messages(
     if columns.messages:
         asked = _conversation(columns, row, note)
     if answer is None:
-        text = _answer_text(columns.answer, row.get(columns.answer), note)
+        text = _answer_text(columns, row.get(columns.answer), note)
         answer = _said("assistant", text) if columns.prompt or columns.messages else _transcript(columns.answer, text)
     if answer and (reasoning := _lines(row.get(columns.reasoning))):
         answer[-1].setdefault(REASONING, reasoning)
@@ -171,7 +192,7 @@ def _all_messages(
     system = _said("system", _system_text(row.get(columns.system)))
     if system and own_system and own_system[0]["content"] != system[0]["content"]:
         note(f"the column {columns.system!r} is ignored in chats that have their own system message")
-    turns = _history(row.get(columns.history), note) + messages[len(own_system) :]
+    turns = _history(columns, row.get(columns.history), note) + messages[len(own_system) :]
     has_rules = bool(turns) and turns[0]["role"] in SYSTEM_ROLES
     return (own_system or system or _said("system", "" if has_rules else columns.default_system)) + turns
 
@@ -189,23 +210,24 @@ def _text_of(messages: list[Message]) -> str:
 
 def _best_answer(column: str, value: object, note: Note) -> object:
     """The cell, or the answers in it if it has a structure of scored or reference answers."""
-    if normalise_key(column) in ("answers", "completions", "responses") and (ranked := rank_answers(value)):
+    if normalise_key(column) in _SEVERAL_ANSWERS and (ranked := rank_answers(value)):
         if len(ranked) > 1:
             note(f"of several answers in {column!r}, only the best is learnt")
         return ranked[0][1]
     answers = reference_answers(column, value)
-    return value if answers is None else answers
+    return value if answers is None else answers or ""
 
 
 def _conversation(columns: ChatColumns, row: dict[str, Any], note: Note) -> list[Message]:
     value = parse_cell(row[columns.messages])
+    ends_at_picture = "media" not in columns.ignored_marks
     if columns.leaf:
-        return read_chatgpt_tree(value, row[columns.leaf], note)
+        return _join_turns(_chatgpt_turns(value, row[columns.leaf], note), ends_at_picture, note)
     if normalise_key(columns.messages) == CLAUDE_MESSAGES and not _has_roles(value):
-        return read_claude_messages(value, note)
+        return _join_turns(_claude_turns(value, note), ends_at_picture, note)
     if isinstance(value, list):
-        return read_messages([parse_cell(item) for item in value], note)
-    return _as_messages(value, note) or _transcript(columns.messages, cell_text(value))
+        return _read_messages(columns, [parse_cell(item) for item in value], note)
+    return _as_messages(columns, value, note) or _transcript(columns.messages, cell_text(value))
 
 
 def _has_roles(value: object) -> bool:
@@ -223,15 +245,19 @@ def _transcript(column: str, text: str) -> list[Message]:
     return messages
 
 
-def _as_messages(value: object, note: Note) -> list[Message] | None:
+def _as_messages(columns: ChatColumns, value: object, note: Note) -> list[Message] | None:
     """The messages that a prompt or an answer consists of; None if it is plain content."""
     parsed = parse_cell(value)
     if isinstance(parsed, dict):
         parsed = parsed.get("messages", [parsed])
-    return read_messages(parsed, note) if isinstance(parsed, list) and any(map(is_message, parsed)) else None
+    return _read_messages(columns, parsed, note) if isinstance(parsed, list) and any(map(is_message, parsed)) else None
 
 
-def _history(value: object, note: Note) -> list[Message]:
+def _read_messages(columns: ChatColumns, items: list[Any], note: Note) -> list[Message]:
+    return read_messages(items if "data_values" in columns.ignored_marks else [*map(with_data_as_text, items)], note)
+
+
+def _history(columns: ChatColumns, value: object, note: Note) -> list[Message]:
     """Earlier turns: messages, or pairs of question and answer."""
     items = parse_cell(value) if cell_text(value).strip() else []
     if not isinstance(items, list):
@@ -242,7 +268,7 @@ def _history(value: object, note: Note) -> list[Message]:
             turns += [{"role": "user", "content": item[0]}, {"role": "assistant", "content": item[1]}]
         else:
             turns.append(item)
-    return read_messages(turns, note)
+    return _read_messages(columns, turns, note)
 
 
 def _context(columns: ChatColumns, row: dict[str, Any], asked: str) -> str:
@@ -271,7 +297,11 @@ def _choices(choices: object, answer: object) -> str:
     return "\n".join(texts)
 
 
-def _answer_text(column: str, value: object, note: Note) -> str:
+def _answer_text(columns: ChatColumns, value: object, note: Note) -> str:
+    column = columns.answer
+    is_missing = not value and (columns.rejected or normalise_key(column) in (*_SEVERAL_ANSWERS, "completion", *CHOSEN))
+    if is_data_list(value) and not is_missing and "data_values" not in columns.ignored_marks:
+        return cell_text(value)
     if normalise_key(column) == "completions":  # the steps of one answer
         return _lines(parse_cell(value))
     if normalise_key(column) == "answers" and isinstance(spans := parse_cell(value), dict):  # as in SQuAD
@@ -304,7 +334,15 @@ def _said(role: str, text: str) -> list[Message]:
     return [{"role": role, "content": text}] if text else []
 
 
-def read_chatgpt_tree(nodes: Any, leaf: Any, note: Note) -> list[Message]:
+class _Turn(NamedTuple):
+    """A message of an exported conversation."""
+
+    role: str
+    text: str
+    has_picture: bool
+
+
+def _chatgpt_turns(nodes: Any, leaf: Any, note: Note) -> Iterable[_Turn]:
     """The branch that ends at `leaf`. The others are answers that were regenerated, or questions that were edited."""
     said, seen = [], set()
     try:
@@ -318,13 +356,14 @@ def read_chatgpt_tree(nodes: Any, leaf: Any, note: Note) -> list[Message]:
             texts = [part for part in parts if isinstance(part, str) and is_shown]
             if len(texts) < len(parts):
                 note(_NOT_TEXT)
-            said.append((role, "\n".join(texts)))
+            has_picture = any(isinstance(part, dict) and "image" in part.get("content_type", "") for part in parts)
+            said.append(_Turn(role, "\n".join(texts), has_picture))
     except (LookupError, TypeError, AttributeError) as error:
         raise _damaged("ChatGPT", error) from None
-    return _join_turns(reversed(said))
+    return reversed(said)
 
 
-def read_claude_messages(items: Any, note: Note) -> list[Message]:
+def _claude_turns(items: Any, note: Note) -> Iterable[_Turn]:
     said = []
     try:
         for item in items:
@@ -334,16 +373,20 @@ def read_claude_messages(items: Any, note: Note) -> list[Message]:
             if len(texts) < len(parts) or item.get("files"):
                 note(_NOT_TEXT)
             role = "user" if item["sender"] == "human" else "assistant"
-            said.append((role, "\n\n".join(filter(None, [*attached, *texts]))))
+            has_picture = any(map(is_media_part, parts)) or len(item.get("files") or ()) > len(attached)
+            said.append(_Turn(role, "\n\n".join(filter(None, [*attached, *texts])), has_picture))
     except (LookupError, TypeError, AttributeError) as error:
         raise _damaged("Claude", error) from None
-    return _join_turns(said)
+    return said
 
 
-def _join_turns(said: Iterable[tuple[str, str]]) -> list[Message]:
+def _join_turns(said: Iterable[_Turn], ends_at_picture: bool, note: Note) -> list[Message]:
     """A service splits one answer around its use of tools, while many templates require alternating roles."""
     messages: list[Message] = []
-    for role, text in said:
+    for role, text, has_picture in said:
+        if has_picture and role == "user" and ends_at_picture:
+            note("an exported conversation is learnt only up to its first picture, since only text is trained")
+            break
         if text and messages and messages[-1]["role"] == role:
             messages[-1]["content"] += f"\n\n{text}"
         elif text:

@@ -32,7 +32,11 @@ ROLE_KEYS = ("role", "from", "sender", "speaker", "author")
 CONTENT_KEYS = ("content", "value", "text", "parts", "output", "refusal")
 WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "trainable", "loss", "loss_mask", "step_loss_mask")
 _MASK_KEYS = ("masked", "mask")
-_TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
+MARK_KEYS = (*WEIGHT_KEYS, "label", *_MASK_KEYS)
+REASONING_KEYS = (REASONING, "reasoning", "thinking")
+CALL_PARTS = ("tool_call", "tool_use", "tooluse", _CALL, "functioncall")
+_MEDIA_PART = re.compile(r"(input_|output_)?(image|audio|video|file|document)(_url|_file)?|(inline|file)_?data")
+TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
 _SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant|USER|ASSISTANT|SYSTEM|FUNCTION RESPONSE): ")
 SYSTEM_ROLES = ("system", "developer")
 _WHOLE = "a message is learnt whole"
@@ -43,9 +47,22 @@ def is_message(value: object) -> bool:
     """Whether a value has a known role and says something, unlike other JSON that an answer may consist of."""
     if not isinstance(value, dict):
         return False
-    keys = _by_key(value)
-    says = not keys.keys().isdisjoint((*CONTENT_KEYS, "tool_calls", _CALL, "arguments"))
-    return says and normalise_key(_pop(keys, *ROLE_KEYS, "type")) in _ROLES
+    says = not by_key(value).keys().isdisjoint((*CONTENT_KEYS, "tool_calls", _CALL, "arguments"))
+    return says and role_of(value) is not None
+
+
+def role_of(item: dict[str, Any]) -> str | None:
+    """The usual spelling of a message's role, if it has a known one."""
+    return _ROLES.get(normalise_key(_pop(by_key(item), *ROLE_KEYS, "type")))
+
+
+def part_kind(keys: dict[str, Any]) -> Any:
+    """What a part of a message is, by its type or else by its key."""
+    return keys.get("type", "text" if keys.keys() & {"text", "value"} else next(iter(keys), "text"))
+
+
+def is_media_part(part: object) -> bool:
+    return isinstance(part, dict) and _MEDIA_PART.fullmatch(str(part_kind(by_key(part)))) is not None
 
 
 def is_plain(item: object) -> bool:
@@ -70,7 +87,7 @@ def read_segments(value: object) -> list[tuple[str, bool]] | None:
     items = parse_cell(value)
     if not isinstance(items, list) or not all(isinstance(item, dict) and not is_message(item) for item in items):
         return None
-    segments = [(keys.get("text", ""), pop_mark(keys)) for keys in map(_by_key, items)]
+    segments = [(keys.get("text", ""), pop_mark(keys)) for keys in map(by_key, items)]
     if all(mark is None for _, mark in segments) or not any(text for text, _ in segments):
         return None
     return [(cell_text(text), mark is not False) for text, mark in segments]
@@ -88,7 +105,7 @@ def read_messages(items: Sequence[object], note: Note) -> list[Message]:
         if is_plain(item):
             messages.append({"role": item["role"], "content": item["content"]})
             continue
-        keys = _by_key(item)
+        keys = by_key(item)
         role = _role(_pop(keys, *ROLE_KEYS, "type"))
         new = _read_message(role, keys, note)
         if role == _CALL and messages and messages[-1]["role"] == "assistant":  # several calls of one turn
@@ -119,7 +136,7 @@ def read_tools(value: object) -> list[Any]:
 
 def _unwrapped_tools(entry: dict[str, Any]) -> list[dict[str, Any]]:
     """Gemini and Bedrock wrap their tools in further objects."""
-    keys = _by_key(entry)
+    keys = by_key(entry)
     if inner := _pop(keys, "functiondeclarations", "function_declarations", "tools"):
         return [tool for one in _dictionaries(inner, "the list of tools") for tool in _unwrapped_tools(one)]
     if not isinstance(spec := keys.get("toolspec"), dict):
@@ -141,7 +158,7 @@ def _read_message(role: str, keys: dict[str, Any], note: Note) -> list[Message]:
         thought, end, calls = cell_text(content).rpartition("</think>")
         message["content"], keys["tool_calls"] = thought + end, re.sub(r"</?tool_call>", "", calls)
     elif isinstance(content, list) and content and all(_is_part(part, role) for part in content):
-        marks = {pop_mark(_by_key(part)) is False for part in content if isinstance(part, dict)}
+        marks = {pop_mark(by_key(part)) is False for part in content if isinstance(part, dict)}
         if role == "assistant" and len(marks) > 1:
             raise ConfigError("a part of a message is not to be learnt", why=_WHOLE, do=_USE_SEGMENTS)
         if marks == {True}:
@@ -150,7 +167,7 @@ def _read_message(role: str, keys: dict[str, Any], note: Note) -> list[Message]:
             _add_part(part, message, results)
     else:
         message["content"] = cell_text(content)
-    if reasoning := cell_text(_pop(keys, REASONING, "reasoning", "thinking")):
+    if reasoning := cell_text(_pop(keys, *REASONING_KEYS)):
         message[REASONING] = reasoning
     for call in _dictionaries(_pop(keys, "tool_calls", _CALL), "a tool call"):
         message.setdefault("tool_calls", []).append(_read_call(call))
@@ -168,34 +185,35 @@ def _read_message(role: str, keys: dict[str, Any], note: Note) -> list[Message]:
 def _is_part(part: object, role: str) -> bool:
     """The result of a tool may be any list, and is then kept as JSON."""
     if role == "tool":
-        return isinstance(part, dict) and part.get("type") in _TEXT_PARTS
+        return isinstance(part, dict) and part.get("type") in TEXT_PARTS
     return isinstance(part, (str, dict))
 
 
 def _add_part(part: str | dict[str, Any], message: Message, results: list[Message]) -> None:
-    keys = {"text": part} if isinstance(part, str) else _by_key(part)
-    kind = keys.pop("type", "text" if keys.keys() & {"text", "value"} else next(iter(keys), "text"))
-    if kind in _TEXT_PARTS and keys.get("thought") is True:  # Gemini
+    keys = {"text": part} if isinstance(part, str) else by_key(part)
+    kind = part_kind(keys)
+    keys.pop("type", None)
+    if kind in TEXT_PARTS and keys.get("thought") is True:  # Gemini
         kind = "thinking"
-    if kind in _TEXT_PARTS:
+    if kind in TEXT_PARTS:
         message["content"] += cell_text(_pop(keys, "text", "value", "content", "refusal"))
     elif kind in ("reasoning", "thinking"):
         message[REASONING] = message.get(REASONING, "") + cell_text(_pop(keys, kind, "text", "value"))
     elif kind == "reasoningcontent":  # Bedrock: {"reasoningText": {"text": ..}}
         thought = keys.get(kind)
         while isinstance(thought, dict):
-            thought = _pop(_by_key(thought), "reasoningtext", "text")
+            thought = _pop(by_key(thought), "reasoningtext", "text")
         message[REASONING] = message.get(REASONING, "") + cell_text(thought)
     elif kind == "toolresult" and isinstance(found := keys.get(kind), dict):
-        texts = (_pop(_by_key(one), "text", "json") for one in _dictionaries(found.get("content"), "a result"))
+        texts = (_pop(by_key(one), "text", "json") for one in _dictionaries(found.get("content"), "a result"))
         result = {"content": "".join(map(cell_text, texts)), "tool_call_id": found.get("toolUseId")}
-        results += _read_message("tool", _by_key(result), lambda remark: None)
-    elif kind in ("tool_call", "tool_use", "tooluse", _CALL, "functioncall"):
+        results += _read_message("tool", by_key(result), lambda remark: None)
+    elif kind in CALL_PARTS:
         calls = _dictionaries(_pop(keys, kind, "value") or keys, "a tool call")
         message.setdefault("tool_calls", []).extend(map(_read_call, calls))
     elif kind in ("tool_result", "functionresponse"):
         result = {"content": _pop(keys, "content", "value", kind), "tool_call_id": keys.get("tool_use_id")}
-        results += _read_message("tool", _by_key(result), lambda remark: None)
+        results += _read_message("tool", by_key(result), lambda remark: None)
     else:
         raise ConfigError(
             "a part of the chat is not text",
@@ -205,9 +223,9 @@ def _add_part(part: str | dict[str, Any], message: Message, results: list[Messag
 
 
 def _read_call(call: dict[str, Any]) -> dict[str, Any]:
-    keys = _by_key(call)
+    keys = by_key(call)
     function = parse_cell(keys.get("function"))
-    function = _by_key(function) if isinstance(function, dict) else keys
+    function = by_key(function) if isinstance(function, dict) else keys
     if not isinstance(name := function.get("name"), str):
         raise ConfigError("a tool call has no name", do='write it as {"name": "...", "arguments": {...}}')
     arguments = parse_cell(_pop(function, "arguments", "parameters", "args", "input")) or {}
@@ -236,7 +254,7 @@ def _role(spelling: object) -> str:
     return role
 
 
-def _by_key(item: dict[str, Any]) -> dict[str, Any]:
+def by_key(item: dict[str, Any]) -> dict[str, Any]:
     return {normalise_key(key): value for key, value in item.items() if value is not None}
 
 

@@ -163,7 +163,7 @@ def find_columns(
             format_name, fields, where, text_field, prompt_field, named or {}, ignored_marks
         )
     if columns.chat is not None:
-        chat = replace(columns.chat, default_system=system_prompt)
+        chat = replace(columns.chat, default_system=system_prompt, ignored_marks=tuple(ignored_marks))
         columns = replace(columns, chat=chat, kept=tuple(fields) if format_name == "prompts" else ())
     used = columns.names()
     ignored = [name for name in fields if name not in used and f"{name}_pretokenized" not in used]

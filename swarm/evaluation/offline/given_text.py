@@ -33,6 +33,7 @@ from swarm.new_run.chosen_text import choose_text
 OPENING_CHARS = 2_000
 MAX_SEARCHED_ROWS = 200_000
 """Of each training source, for copies of the given rows"""
+_MARKS_OF_WORDING = ("shown_text", "data_values")
 
 
 @dataclass(frozen=True)
@@ -134,6 +135,8 @@ def read_given_text(
         prompt_field=prompt_field,
         text_field=text_field or SourceConfig.text_field,
         encoding=encoding,
+        # a model that has learnt 0.15 for a cell is not asked for 15%
+        ignored_marks=[mark for mark in _MARKS_OF_WORDING if any(mark in own.ignored_marks for own in own_sources)],
     )
     model = ModelConfig(source="any/model")
     (found,) = with_found_formats(RunConfig("given", model, sources={"given": plain})).sources.values()

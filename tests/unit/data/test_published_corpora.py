@@ -264,7 +264,9 @@ def test_a_list_that_is_damaged_near_its_start_is_refused(tmp_path):
 
 
 def test_a_garbled_pdf_is_left_out(tmp_path, monkeypatch):
-    monkeypatch.setattr("swarm.data.files.office.pdfium_pages", lambda path: ["thetrainleavesateight" * 10])
+    monkeypatch.setattr(
+        "swarm.data.files.office.documents.pdfium_pages", lambda path, without_scans: ["thetrainleavesateight" * 10]
+    )
     (tmp_path / "a.pdf").write_bytes(b"%PDF-")
     (tmp_path / "b.txt").write_text("A note.")
     source, warnings = SourceConfig(files=[str(tmp_path)]), []

@@ -4,7 +4,7 @@ import pytest
 
 from swarm.config import SourceConfig
 from swarm.data.files import corpus_text, file_content
-from swarm.data.files.office import restore_hyphens
+from swarm.data.files.office.documents import restore_hyphens
 from swarm.data.files.text_encoding import find_encoding
 from swarm.data.sources.shards import find_eval_shards, find_shards
 from swarm.data.stream.row_source import SampleSource

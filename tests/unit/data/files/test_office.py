@@ -7,7 +7,7 @@ import zipfile
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.data.files import office
+from swarm.data.files.office import documents
 from swarm.data.sources.file_samples import read_samples
 from swarm.errors import ConfigError
 
@@ -48,7 +48,7 @@ def test_a_notebook_is_the_sources_of_its_cells(tmp_path):
 
 def test_a_word_document_is_its_paragraphs(tmp_path, monkeypatch):
     assert text_of(write_docx(tmp_path / "a.docx")) == "One.\n\nCaf\u00e9."
-    monkeypatch.setattr(office, "MAX_DOCX_XML_BYTES", 100)
+    monkeypatch.setattr(documents, "MAX_DOCX_XML_BYTES", 100)
     with pytest.raises(ConfigError, match="larger than the limit"):
         text_of(write_docx(tmp_path / "b.docx"))
 
@@ -71,13 +71,13 @@ def test_formulas_and_footnotes_are_text_and_the_rest_is_reported(tmp_path):
         archive.writestr("word/footnotes.xml", f"<w:footnotes {spaces}>{note}</w:footnotes>")
         archive.writestr("word/media/image1.png", b"")
     notes = []
-    assert office.extract_text(path, notes.append) == "It is (x^2+1)/(sqrt(y)).\n\nA note."
+    assert documents.extract_text(path, notes.append) == "It is (x^2+1)/(sqrt(y)).\n\nA note."
     assert notes == ["the pictures, charts and embedded objects of Word documents are left out"]
 
 
 def test_a_line_break_within_a_paragraph_separates_words(tmp_path):
     path = write_docx(tmp_path / "a.docx", texts=["Dear Zoe,</w:t><w:br/><w:t>thanks</w:t><w:cr/><w:t>Ada"])
-    assert office.extract_text(path) == "Dear Zoe,\nthanks\nAda"
+    assert documents.extract_text(path) == "Dear Zoe,\nthanks\nAda"
 
 
 def test_a_pdf_is_its_text_and_a_scan_is_named(tmp_path):

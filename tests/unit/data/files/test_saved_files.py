@@ -10,7 +10,7 @@ import pytest
 from swarm.config import DataConfig, ModelConfig, RunConfig, SourceConfig, TrainConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.member_files import MemberFiles
-from swarm.data.files.office import why_implausible
+from swarm.data.files.office.documents import why_implausible
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.sources.found_format import with_found_formats, with_mixed_files
@@ -91,6 +91,26 @@ ENGLISH = [
 def test_one_sign_in_an_english_table_from_excel_is_read_as_written(tmp_path, row, place):
     rows = [*ENGLISH[:place], row, *ENGLISH[place:]]
     assert read(write_table(tmp_path / "a.csv", [["text"], *zip(rows)], "cp1252"))[0] == rows
+
+
+@pytest.mark.parametrize("sign", ["Is Visa\u00ae taken?", "I paid \u00a5500.", "\u00a9 Acme.", "It has 5 m\u00b3."])
+def test_a_frequent_sign_from_excel_is_read_as_written(tmp_path, sign):
+    rows = [f"{sign} {row}" if number % 5 == 0 else row for number, row in enumerate(ENGLISH[:500])]
+    assert read(write_table(tmp_path / "a.csv", [["text"], *zip(rows)], "cp1252"))[0] == rows
+
+
+@pytest.mark.parametrize(
+    ("encoding", "row"),
+    [
+        ("cp850", ROWS["cp1252"]),
+        ("iso8859-2", ["Gdzie jest książka, którą wczoraj położyłaś na stole?", "Śpieszę się, więc weź ją sama."]),
+        ("mac_roman", ROWS["cp1252"]),
+    ],
+)
+def test_only_a_stored_run_still_detects_the_encoding_of_the_old_macintosh(tmp_path, encoding, row):
+    path = write_table(tmp_path / "a.csv", [["text"], *zip(row)], encoding)
+    assert (read(path)[0] == row) == (encoding != "mac_roman")
+    assert read(path, ignored_marks=["rare_encodings"])[0] == row
 
 
 @pytest.mark.parametrize("streaming", [False, True])

@@ -1,15 +1,11 @@
 """Files in the layouts of trainers, tuning services and public data sets, read as a new run reads them."""
 
 import csv
-import json
 import random
 
-import pyarrow.parquet
 import pytest
 
-from swarm.config import ModelConfig, RunConfig, SourceConfig
-from swarm.data.sources.found_format import holds_pairs, with_found_formats
-from swarm.data.sources.shards import find_shards
+from swarm.data.sources.found_format import holds_pairs
 from swarm.errors import ConfigError
 
 SYSTEM, Q, A, B = (
@@ -17,27 +13,6 @@ SYSTEM, Q, A, B = (
     for role, text in (("system", "S"), ("user", "Which one?"), ("assistant", "A"), ("assistant", "B"))
 )
 ASKED = Q["content"]
-
-
-@pytest.fixture
-def read(tmp_path):
-    """`read(rows)` returns the records; `read.source` and `read.warnings` are those of the last call."""
-
-    def read(rows, format_name="text", *, name="a.jsonl", **keys):
-        path = tmp_path / name
-        if isinstance(rows, str):
-            path.write_text(rows)
-        elif path.suffix == ".parquet":
-            pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
-        else:
-            path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-        sources = {"a": SourceConfig(format_name, files=[str(path)], **keys)}
-        run = with_found_formats(RunConfig("a", ModelConfig(source="a/b"), sources=sources))
-        read.source, read.warnings = run.named_sources()["a"], []
-        texts = [one.text for shard in find_shards(read.source, warn=read.warnings.append) for one in shard.samples()]
-        return [text if read.source.format == "text" else json.loads(text) for text in texts if text]
-
-    return read
 
 
 def said(record):

@@ -1,25 +1,22 @@
-"""Files that are not plain text: spreadsheets, Word documents, PDFs and notebooks."""
+"""The text of Word documents, PDFs and notebooks."""
 
 import contextlib
-import datetime
 import functools
 import json
 import re
 import threading
-import warnings
 import zipfile
-from collections.abc import Callable, Iterator
-from io import BytesIO
-from itertools import chain, islice
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from swarm.data.files.file_content import MAX_WHOLE_BYTES, ending, explain, open_utf8, read_whole, too_large
-from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header, numbered_header
+from swarm.data.files.file_content import ending, open_utf8, read_whole
+from swarm.data.files.office.containers import library_errors, read_zip
+from swarm.data.files.office.scans import scanned_pages
+from swarm.data.files.office.shown_runs import ShownRuns
+from swarm.data.files.office.word_parts import note_texts, parts_left_out, with_plain_runs
 from swarm.data.files.text_cache import stamp_of
-from swarm.data.files.word_parts import note_texts, parts_left_out, with_breaks_and_formulas
-from swarm.data.text.cell_values import Note, cell_text, ignore_note
-from swarm.data.text.row_formats import OtherFormat
+from swarm.data.text.cell_values import Note, ignore_note
 from swarm.errors import ConfigError
 from swarm.host.libraries.installation import require
 
@@ -42,53 +39,10 @@ _BROKEN_WORD = re.compile(r"\b(\w+)\ufffe(?=(\w+))")
 _COMPOUND_STARTS = ("well", "self", "half", "cross")
 _SUFFIXES = ("ness", "less", "ing", "ings", "ish", "ed", "es", "way")
 SHORTEST_COMPOUND_PART = 4
+_OCR = "ocrmypdf --redo-ocr"
+"""Without the option, it refuses a page that has a stamp."""
 _PDFIUM_LOCK = threading.Lock()
 """PDFium is not thread-safe, even for different documents."""
-
-
-def read_workbook(path: Path, pick: Pick, *, is_numbered: bool = False) -> Iterator[Row]:
-    """The rows of every sheet. A sheet without the wanted columns is one bad row."""
-    require("openpyxl", path.name)
-    import openpyxl
-
-    number, problems = 0, []
-    with _library_errors(path):
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about styles and extensions, which do not matter here
-            book = openpyxl.load_workbook(_read_zip(path, MAX_WHOLE_BYTES), read_only=True, data_only=True)
-        for sheet in book.worksheets:
-            sheet.reset_dimensions()  # some programs write wrong ones
-            try:
-                for where, row in _sheet_rows(sheet, pick, f"{path}, sheet {sheet.title!r}", is_numbered):
-                    yield where, number, row
-                    number += 1
-            except ConfigError as error:
-                problems.append(error)
-    if problems and not number:
-        raise next((error for error in problems if isinstance(error, OtherFormat)), problems[0])
-    yield from ((str(path), number, error) for error in problems)
-
-
-def _sheet_rows(sheet: Any, pick: Pick, where: str, is_numbered: bool) -> Iterator[tuple[str, dict[str, Any]]]:
-    lines = enumerate(([_spreadsheet_text(cell) for cell in cells] for cells in sheet.values), 1)
-    filled = ((line, cells) for line, cells in lines if any(map(str.strip, cells)))
-    first = list(islice(filled, HEADER_LINES))
-    if not first:
-        return
-    candidates = [[name.strip() for name in cells] for _, cells in first]
-    if is_numbered:
-        start, header = numbered_header(candidates)
-    else:
-        start = find_header(candidates, pick, where) + 1
-        header = candidates[start - 1]
-    wanted = column_indices(header, pick, where)
-    for line, cells in chain(first[start:], filled):
-        yield f"{where}, row {line}", {name: cells[i] if i < len(cells) else "" for name, i in wanted.items()}
-
-
-def _spreadsheet_text(cell: object) -> str:
-    is_date = isinstance(cell, datetime.datetime) and cell.time() == datetime.time()
-    return str(cell).partition(" ")[0] if is_date else cell_text(cell)
 
 
 class Extracted(NamedTuple):
@@ -99,13 +53,13 @@ class Extracted(NamedTuple):
     """Why the text is not language, if it is not."""
 
 
-def extract_text(path: Path, note: Note = ignore_note, *, may_be_garbled: bool = False) -> str:
+def extract_text(path: Path, note: Note = ignore_note, ignored_marks: Sequence[str] = ()) -> str:
     """The text of a file whose type is in `EXTRACTORS`. Raises ConfigError and OSError."""
-    text, left_out, defect = _extract(path, stamp_of(path))
+    text, left_out, defect = _extract(path, stamp_of(path), "shown_text" not in ignored_marks)
     if defect:
         do = "use its source, or try ocrmypdf --force-ocr"
         error = ConfigError(f"the text of {path.name} looks wrong", why=defect, do=do)
-        if not may_be_garbled:
+        if "lost_files" not in ignored_marks:
             raise error
         note(f"{error.summary}: {do}")
     for remark in left_out:
@@ -114,14 +68,14 @@ def extract_text(path: Path, note: Note = ignore_note, *, may_be_garbled: bool =
 
 
 @functools.lru_cache(CACHED_DOCUMENTS)
-def _extract(path: Path, stamp: str) -> Extracted:
+def _extract(path: Path, stamp: str, as_shown: bool) -> Extracted:
     """Cached, because a start reads its files several times and a PDF can take seconds."""
-    with _library_errors(path):
-        found = EXTRACTORS[ending(path)](path)
+    with library_errors(path):
+        found = EXTRACTORS[ending(path)](path, as_shown)
         return found._replace(text=found.text.encode("utf-8", "replace").decode().replace("\0", ""))
 
 
-def _notebook_text(path: Path) -> Extracted:
+def _notebook_text(path: Path, as_shown: bool) -> Extracted:
     notebook = json.loads(read_whole(path, open_utf8))
     cells = notebook["cells"] if "cells" in notebook else notebook["worksheets"][0]["cells"]
     sources = ("".join(cell.get("source", cell.get("input", ""))).strip("\n") for cell in cells)
@@ -129,50 +83,40 @@ def _notebook_text(path: Path) -> Extracted:
     return Extracted("\n\n".join(filter(None, sources)), ("the outputs of notebooks are left out",) * has_outputs)
 
 
-def _docx_text(path: Path) -> Extracted:
+def _docx_text(path: Path, as_shown: bool) -> Extracted:
     require("mammoth", path.name)
     import mammoth
 
-    content = _read_zip(path, MAX_DOCX_XML_BYTES)
-    with zipfile.ZipFile(content) as archive:
-        kinds = parts_left_out(archive)
-        notes = note_texts(archive)
-        text = mammoth.extract_raw_text(with_breaks_and_formulas(archive) or content).value
-    return Extracted(f"{text}{notes}".strip(), tuple(f"the {kind} of Word documents are left out" for kind in kinds))
+    with zipfile.ZipFile(read_zip(path, MAX_DOCX_XML_BYTES)) as archive:
+        runs = ShownRuns(archive)
+        rewrite = runs.rewrite if as_shown else lambda part: part
+        text = mammoth.extract_raw_text(with_plain_runs(archive, rewrite)).value + note_texts(archive, rewrite)
+        remarks = [f"the {kind} of Word documents are left out" for kind in parts_left_out(archive)]
+    if runs.has_hidden_text:
+        remarks.append(f"the hidden text of {path.name} is left out")
+    return Extracted(text.strip(), tuple(remarks))
 
 
-def _pdf_text(path: Path) -> Extracted:
-    pages = pdfium_pages(path)
+def _pdf_text(path: Path, as_shown: bool) -> Extracted:
+    pages = pdfium_pages(path, without_scans=as_shown)
     if not any(pages):
-        raise ConfigError(f"{path} has no text", why="its pages may be scans", do="add it, for example with ocrmypdf")
+        raise ConfigError(f"{path} has no text", why="its pages may be scans", do=f"add it, for example with {_OCR}")
     text = "\n\n".join(pages).strip()
-    remarks = [] if all(pages) else ["pages of PDFs that have no text, such as scans, are left out"]
+    remarks = (
+        [] if all(pages) else [f"pages of PDFs that are scans or have no text are left out; {_OCR} adds their text"]
+    )
     return Extracted(text, tuple(remarks), why_implausible(text))
 
 
-EXTRACTORS: dict[str, Callable[[Path], Extracted]] = {".ipynb": _notebook_text, ".docx": _docx_text, ".pdf": _pdf_text}
+EXTRACTORS: dict[str, Callable[[Path, bool], Extracted]] = {
+    ".ipynb": _notebook_text,
+    ".docx": _docx_text,
+    ".pdf": _pdf_text,
+}
+"""Each gets the path, and whether the source acts on the mark `shown_text`."""
 
 
-def _read_zip(path: Path, limit: int) -> BytesIO:
-    """Raises ConfigError if the parts other than pictures unpack to more than `limit` bytes."""
-    content = BytesIO(read_whole(path))
-    with zipfile.ZipFile(content) as archive:
-        if sum(part.file_size for part in archive.infolist() if "/media/" not in part.filename) > limit:
-            raise too_large(f"the unpacked text of {path}", limit, do="split it, or save it as .txt or .csv")
-    return content
-
-
-@contextlib.contextmanager
-def _library_errors(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except ConfigError:
-        raise
-    except Exception as error:  # parsers of these formats raise every type of error for a damaged file
-        raise explain(path, error) from None
-
-
-def pdfium_pages(path: Path) -> list[str]:
+def pdfium_pages(path: Path, *, without_scans: bool) -> list[str]:
     require("pypdfium2", path.name)
     import pypdfium2
 
@@ -188,6 +132,8 @@ def pdfium_pages(path: Path) -> list[str]:
             for page in document:
                 with contextlib.closing(page), contextlib.closing(page.get_textpage()) as text:
                     pages.append(text.get_text_range())
+            for number in scanned_pages(document, pages) if without_scans else ():
+                pages[number] = ""
     return [page.replace("\r\n", "\n").replace("\ufffe", "").strip() for page in restore_hyphens(pages)]
 
 

@@ -1,0 +1,90 @@
+"""The rows of an xlsx workbook."""
+
+import datetime
+import warnings
+from collections.abc import Iterator
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any
+
+from swarm.data.files.file_content import MAX_WHOLE_BYTES
+from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header, numbered_header
+from swarm.data.files.office.containers import library_errors, read_zip
+from swarm.data.text.cell_values import Note, cell_text, ignore_note
+from swarm.data.text.row_formats import OtherFormat
+from swarm.errors import ConfigError
+from swarm.host.libraries.installation import require
+lazy from swarm.data.files.office.shown_cells import shown_lines
+
+Lines = Iterator[tuple[int, list[str]]]
+
+
+def read_workbook(
+    path: Path, pick: Pick, *, is_numbered: bool = False, as_shown: bool = True, note: Note = ignore_note
+) -> Iterator[Row]:
+    """The rows of every sheet. A sheet without the wanted columns is one bad row. `as_shown`: whether the source acts
+    on the mark `shown_text`. `note` receives what is hidden."""
+    require("openpyxl", path.name)
+    import openpyxl
+
+    number, problems, hidden = 0, [], dict[str, None]()
+
+    def note_hidden(remark: str) -> None:
+        hidden[remark] = None
+        note(remark)
+
+    with library_errors(path):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about styles and extensions, which do not matter here
+            content = read_zip(path, MAX_WHOLE_BYTES)
+            book = openpyxl.load_workbook(content, read_only=True, data_only=True, rich_text=as_shown)
+        for sheet in book.worksheets:
+            name = f"sheet {sheet.title!r} of {path.name}"
+            if as_shown and sheet.sheet_state != "visible":
+                note_hidden(f"the hidden {name} is left out")
+                continue
+            lines = shown_lines(sheet, name, note_hidden) if as_shown else _stored_lines(sheet)
+            try:
+                for where, row in _sheet_rows(lines, pick, f"{path}, sheet {sheet.title!r}", is_numbered):
+                    yield where, number, row
+                    number += 1
+            except ConfigError as error:
+                problems.append(error)
+    if not number and (problems or hidden):
+        raise _no_rows(path, problems, list(hidden))
+    yield from ((str(path), number, error) for error in problems)
+
+
+def _no_rows(path: Path, problems: list[ConfigError], hidden: list[str]) -> ConfigError:
+    """Changes the error, since its type tells the detection of formats what the file may be."""
+    problems = problems or [ConfigError(f"{path} has no visible rows", do="unhide what is to be learnt")]
+    error = next((error for error in problems if isinstance(error, OtherFormat)), problems[0])
+    error.why = "; ".join(filter(None, [error.why, *hidden[:3]]))
+    return error
+
+
+def _sheet_rows(lines: Lines, pick: Pick, where: str, is_numbered: bool) -> Iterator[tuple[str, dict[str, Any]]]:
+    filled = ((line, cells) for line, cells in lines if any(map(str.strip, cells)))
+    first = list(islice(filled, HEADER_LINES))
+    if not first:
+        return
+    candidates = [[name.strip() for name in cells] for _, cells in first]
+    if is_numbered:
+        start, header = numbered_header(candidates)
+    else:
+        start = find_header(candidates, pick, where) + 1
+        header = candidates[start - 1]
+    wanted = column_indices(header, pick, where)
+    for line, cells in chain(first[start:], filled):
+        yield f"{where}, row {line}", {name: cells[i] if i < len(cells) else "" for name, i in wanted.items()}
+
+
+def _stored_lines(sheet: Any) -> Lines:
+    """The values of all cells, whatever their formats."""
+    sheet.reset_dimensions()  # some programs write wrong ones
+    return enumerate(([_stored_text(cell) for cell in cells] for cells in sheet.values), 1)
+
+
+def _stored_text(cell: object) -> str:
+    is_date = isinstance(cell, datetime.datetime) and cell.time() == datetime.time()
+    return str(cell).partition(" ")[0] if is_date else cell_text(cell)
