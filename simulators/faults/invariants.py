@@ -400,7 +400,7 @@ class InvariantChecker:
             wanted += offer.contribution.all_values()[:]
             if offer.held_back is not None:
                 wanted -= offer.held_back
-        learnt = peer.learns[fragment] * peer.steps[fragment]
+        learnt = peer.learnt[fragment]
         off = float((wanted - learnt).abs().max())
         if off > CLOSE:
             raise Broken(

@@ -133,6 +133,8 @@ class Peer(Endpoint):
         """its drift is right only up to a quantisation error, as after a pause in the middle of a round"""
         self.steps = dict.fromkeys(holds, 0)
         self.learns = {index: self._learns(index) for index in holds}
+        self.learnt = {index: torch.zeros_like(step, dtype=torch.float64) for index, step in self.learns.items()}
+        """What its steps have changed. In fp32, equal steps round the same way each time, which adds up"""
         self._status_listeners: list[Callable[[str, Status], None]] = []
         self._end_listeners: list[Callable[[str], None]] = []
         self.training = True
@@ -180,7 +182,7 @@ class Peer(Endpoint):
             spool=self.disk.spool,
             saved=SimulatedStates(self.disk.spool, self.disk.files, self.disk.in_checkpoints),
             nonce=lambda: f"{around.rng.getrandbits(64):016x}",
-            trusted=self.disk.trusted,
+            trusted=sorted(self.disk.trusted),
             chance=random.Random(self.id),
         )
         self.averager = Averager(
@@ -200,7 +202,7 @@ class Peer(Endpoint):
 
     def _resume(self, before: Peer, unfinished: dict[int, UnfinishedWork]) -> None:
         self.account, self.learns = before.account, before.learns
-        self.trained_in, self.steps = before.trained_in, before.steps
+        self.trained_in, self.steps, self.learnt = before.trained_in, before.steps, before.learnt
         self.has_estimated_drift = before.has_estimated_drift or any(w.open_contributions for w in unfinished.values())
         for index, ledger in self.averager.ledgers().items():
             ledger.resume(unfinished[index])
@@ -253,7 +255,9 @@ class Peer(Endpoint):
         return held.issuperset(range(self.around.run.fragments))
 
     def _train(self, fragment: int) -> None:
+        before = self._weights[fragment].clone()
         self._weights[fragment].sub_(self.learns[fragment])
+        self.learnt[fragment] += before - self._weights[fragment]
         self.trained_in[fragment] += self._tokens
         self.steps[fragment] += 1
         self.averager.trained_fragment(fragment, self._tokens)

@@ -20,7 +20,7 @@ from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import is_owner
 from swarm.network.discovery.peer_table import ALIVE_S
-from swarm.network.wire.records import MAX_COMPANY, Status, Tip
+from swarm.network.wire.records import MAX_COMPANY, Status
 from swarm.units import format_names
 
 GONE_S = 0.5
@@ -168,13 +168,16 @@ class Company:
         return bool(status.held()) and not self._lacks_work_of(status)
 
     def _lacks_work_of(self, status: Status) -> bool:
-        tips = status.held()
-        states = [state for state in self._averager.states() if state.fragment in tips]
-        return any(self._is_behind(state, tips[state.fragment]) for state in states)
+        return any(self._is_behind(state, status) for state in self._averager.states())
 
-    def _is_behind(self, state: GlobalState, tip: Tip) -> bool:
-        """A peer that still has a vote must lack nothing, or its next round could undo the commits that it lacks."""
-        if self._me in recent_contributors(state.contributor_history, state.version):
+    def _is_behind(self, state: GlobalState, status: Status) -> bool:
+        """If this peer still has a vote, or the other one abstains, its next round could undo any commit that it lacks.
+        Otherwise it only has to be close enough for its work to count."""
+        tip = status.tip(state.fragment)
+        if tip is None:
+            return False
+        has_vote = self._me in recent_contributors(state.contributor_history, state.version)
+        if has_vote or state.fragment in status.abstains:
             return tip.tokens > state.tokens
         return staleness.is_stale(self._context.run, Position.of(state), Position(tip.version, tip.tokens))
 
@@ -211,12 +214,14 @@ class Company:
             for peer_id, status in trainers.items()
             if not status.is_returning and (peer_id in known or self._context.run.is_private)
         ]
-        absent_holders = {peer_id: name for peer_id, name in holders.items() if peer_id in absent}
+        is_fetching = any(map(self._averager.synchroniser.is_switching_history, self._averager.held()))
+        absent_holders = {peer_id: name for peer_id, name in holders.items() if peer_id in absent and not is_fetching}
         self.absent = strangers or absent_holders or ({} if coming else absent)
         self._wait_for(self.absent.values() or coming or unready)
 
     def _later_holders(self, statuses: Mapping[str, Status]) -> list[str]:
-        """Those that held this peer's layers after it, and have left no copy. Other stages cannot stand in for them."""
+        """Those that held this peer's layers after it, unless it has their work from a spare copy. Other stages cannot
+        stand in for them."""
         uncopied = {
             state.fragment
             for state in self._averager.states()
@@ -234,7 +239,7 @@ class Company:
             for state in self._averager.states()
             if sources.has_only_unknown_holders(state.fragment)
             for peer_id, status in trainers.items()
-            if (tip := status.tip(state.fragment)) is not None and self._is_behind(state, tip)
+            if self._is_behind(state, status)
         }
 
     def _needed_peers(self, statuses: Mapping[str, Status]) -> Names:
@@ -268,8 +273,10 @@ class Company:
 
 
 def _is_copied(state: GlobalState, statuses: Mapping[str, Status]) -> bool:
-    copies = [status.spare(state.fragment) for status in statuses.values()]
-    return any(copy is not None and copy.tokens >= state.tokens for copy in copies)
+    """Whether this state is as far as the newest spare copy, and that copy has what its holder left with."""
+    copies = [copy.tokens for status in statuses.values() if (copy := status.spare(state.fragment)) is not None]
+    vacancies = [one for status in statuses.values() for one in status.vacancies if state.fragment in one.fragments]
+    return max(copies, default=None) == state.tokens and not any(one.is_ahead for one in vacancies)
 
 
 def _is_trainer(status: Status) -> bool:

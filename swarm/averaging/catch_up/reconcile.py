@@ -13,7 +13,7 @@ failure, links come back one by one, and often to a newcomer first. And if the d
 there is no use in switching to it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from swarm.averaging.catch_up.replay import fetch_commits_leading_to
 from swarm.averaging.catch_up.tips import MAX_TIP_QUERIES, peers_with_tip
@@ -78,7 +78,12 @@ async def reconcile_with(
         common=version if is_related else None,
         commits=since,
         unattested=await _unattested_signers(context, applier, tip, since, donors=donors),
+        is_vouched_for=context.run.is_private or bool(_known_among(applier, donors)),
     )
+
+
+def _known_among(applier: Applier, peers: Iterable[str]) -> frozenset[str]:
+    return frozenset(peer_id for peer_id in peers if peer_id in applier.known or peer_id in applier.context.colleagues)
 
 
 async def _unattested_signers(
@@ -89,11 +94,7 @@ async def _unattested_signers(
     A signature covers the base of a commit and not the state that it makes, so anybody can present real commits with
     an invented state. Over authenticated links, most live signers must therefore say that they have had this state.
     If all of them are gone, the word of one known peer is enough."""
-
-    def is_known(peer_id: str) -> bool:
-        return peer_id in applier.known or peer_id in context.colleagues
-
-    signers = frozenset(peer_id for commit in commits for peer_id in commit.signers if is_known(peer_id))
+    signers = _known_among(applier, (peer_id for commit in commits for peer_id in commit.signers))
     if not signers or any(map(context.run.trusts, donors)):
         return frozenset()
     witnesses = [
@@ -108,7 +109,7 @@ async def _unattested_signers(
     if 2 * len(missing) >= len(witnesses):
         knowing = await peers_with_tip(context.endpoint, missing, fragment=applier.fragment, tip=tip)
         missing = [peer_id for peer_id in missing if peer_id not in knowing]
-    is_attested = 2 * len(missing) < len(witnesses) if witnesses else any(map(is_known, donors))
+    is_attested = 2 * len(missing) < len(witnesses) if witnesses else bool(_known_among(applier, donors))
     return frozenset() if is_attested else signers
 
 

@@ -72,7 +72,7 @@ class ForkView:
     remembers_voters: bool = True
     """the peer still has the commits that name those voters"""
     has_votes: bool = True
-    """False for a peer that is still joining, and for a fragment that was just rebuilt"""
+    """False for a peer that is still joining or returning, and for a fragment that was just rebuilt"""
     is_invite_only: bool = False
     is_owner_there: bool = False
     is_final: bool = False

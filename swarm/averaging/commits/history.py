@@ -87,6 +87,8 @@ class Reconciliation:
     """commits of the new history, from the common version (or as far back as is known) up to its tip"""
     unattested: frozenset[str] = frozenset()
     """signers of those commits that do not count for the tip, because too few of them confirm its digest"""
+    is_vouched_for: bool = False
+    """a peer that this one knows has the tip, or a spare copy of it. In a private run, all peers are known"""
 
 
 class _Packed:

@@ -86,6 +86,8 @@ class RoundProposal(Hashed):
     """bits of a value on the wire; see `policy.round_bits`"""
     crowded: bool = False
     """the fragment has more holders than a round has places, so they take turns"""
+    is_slow: bool = False
+    """the opener has found its own line busy, so any other opener's round goes first"""
     amendment: Amendment | None = None
     """holds from the version that the round makes"""
     seating: Seating | None = None

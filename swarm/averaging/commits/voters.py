@@ -171,6 +171,8 @@ class Voters:
             versions = range(common + 1, min(state.version, common + long_forks.SHORT_FORK_VERSIONS) + 1)
             ours = {self._me, *here}.union(*(commit.signers for number in versions if (commit := own.commit(number))))
         is_rebuilt = common is None and state.tokens > 0 and not state.contributor_history
+        # A returning peer has trained nothing yet, so it chooses as it would have if that peer had been there first.
+        is_joining = self.is_newcomer or (bool(self._context.awaited_company) and found.is_vouched_for)
         changes = self._context.amendments.newest_changes([state])
         return ForkView(
             own=self._branch(Manifest.of(state), changes, ours),
@@ -179,7 +181,7 @@ class Voters:
             sides=self._sides(own, state, other, found),
             weights=self._weights(voters),
             remembers_voters=bool(voters) or not common,
-            has_votes=not (self.is_newcomer or is_rebuilt),
+            has_votes=not (is_joining or is_rebuilt),
             is_invite_only=run.is_private,
             is_owner_there=run.access is not None and run.access.owner in there,
             is_final=finality.is_final(run, state, self._context.amendments.newest),

@@ -1,7 +1,7 @@
 """A member of a round contributes its drift part by part, and receives the results (see protocol.py).
 
-A peer is in one round of a fragment at a time. Of two openers every peer prefers the same, the better-ranked one, so
-that there is one whole round and not two halves.
+A peer is in one round of a fragment at a time. Of two openers every peer prefers the same, so that there is one whole
+round and not two halves.
 """
 
 import asyncio
@@ -111,19 +111,26 @@ class Member:
         self._context.amendments.check_proposal(proposal, state)
         if self._is_final(proposal):
             return "the run is complete"
+        if self._context.awaited_company:  # its signature could outvote commits that it lacks
+            return "this peer waits for a newer model"
         if proposal.opener != self._me:
             reason = self._distrusts(proposal)
             if reason is not None:
                 return reason
-        is_busy = self._current is not None and self.in_round()
-        current = self._current.proposal.opener if self._current and is_busy else proposal.opener
         if proposal.opener != self._me and not self._context.has_room_for(self._fragment):
             return f"{BUSY_REASON} with the round of another fragment: no memory for both"
-        order = admission.opener_order(state, [current, proposal.opener])
-        # a straggler's proposal arrives late, and must not displace a round that is under way
-        stragglers = self.stragglers.among(proposal.members)
-        order.sort(key=lambda peer_id: peer_id in stragglers)
-        return None if order[0] == proposal.opener else f"{BUSY_REASON} with the round of {current[-6:]}"
+        current = self.proposal
+        if current is not None and self.in_round() and self._goes_first(current, proposal):
+            return f"{BUSY_REASON} with the round of {current.opener[-6:]}"
+        return None
+
+    def _goes_first(self, one: RoundProposal, other: RoundProposal) -> bool:
+        """Only the two proposals and the state decide. Peers measure different delays, and two openers that went by
+        their own measurements would refuse each other for as long as a line is busy."""
+        if one.opener == other.opener:
+            return False
+        order = admission.opener_order(self._applier.ledger.state, [one.opener, other.opener])
+        return (one.is_slow, order.index(one.opener)) < (other.is_slow, order.index(other.opener))
 
     def _is_final(self, proposal: RoundProposal) -> bool:
         return finality.is_final(self._context.run, self._applier.ledger.state, proposal.amendment)

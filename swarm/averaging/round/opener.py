@@ -124,6 +124,7 @@ class Opener:
             push_s=min(push_s + extra_s, policy.MAX_WAIT_S),
             bits=policy.round_bits(run, state.tokens, alone=not members),
             crowded=self._crowded,
+            is_slow=self._context.delays.is_own_line_busy(members),
             amendment=self._context.amendments.next_for(state),
             seating=seating_for(self._context, state),
         )

@@ -36,6 +36,8 @@ COPY_RETRY_S = 30.0
 class Holder(NamedTuple):
     peer_id: str
     name: str
+    left_with: int = 0
+    """The fewest tokens of the fragment that its disk has had since its last clean stop; 0 without one"""
 
 
 UNKNOWN_HOLDER = Holder("", "their last holder")
@@ -72,9 +74,15 @@ class LastHolders:
         self._others_tokens: dict[int, int] = {}
 
     async def poll_forever(self) -> None:
+        self._context.directory.subscribe(on_status=self._on_status)
         while True:
             self.poll()
             await asyncio.sleep(HOLDERS_POLL_S)
+
+    def _on_status(self, peer_id: str, status: Status) -> None:
+        """A holder's stop is noted at once, so that the record which takes it out of the company has it too."""
+        if status.leaving and any(holder.peer_id == peer_id for holder in self.known.values()):
+            self.poll()
 
     def poll(self) -> None:
         statuses = {peer_id: one for peer_id, one in self._context.directory.alive().items() if not one.is_dormant}
@@ -112,7 +120,7 @@ class LastHolders:
             holders = {p: tip.tokens for p, status in statuses.items() if (tip := status.tip(index)) is not None}
             returning = {peer_id for peer_id in holders if statuses[peer_id].is_returning}
             if holder := self._successor(index, holders, returning, 0 if self._is_asked(statuses) else trained):
-                known[index] = Holder(holder, statuses[holder].name)
+                known[index] = self._updated_holder(index, holder, statuses[holder])
             elif trained or index in self.known:
                 known[index] = self.known.get(index, UNKNOWN_HOLDER)
                 vacant.append(index)
@@ -125,10 +133,18 @@ class LastHolders:
         if is_whole:  # the consent does not cover layers that are lost later
             self.rebuilds = False
         self.known = known
-        self.vacancies = self._announce(vacant, own.values())
+        self.vacancies = self._announce(vacant, own.values(), statuses)
         self.vacant_since = {index: self.vacant_since.get(index, asyncio.get_running_loop().time()) for index in vacant}
         self.awaited = {index: known[index] for index in unusable if not self._may_be_lost(index, statuses)}
         self.must_pause = not held.isdisjoint(self.awaited)
+
+    def _updated_holder(self, index: int, peer_id: str, status: Status) -> Holder:
+        """What a holder has once left with stays on its disk, even if its next turn ends with a crash."""
+        if status.leaving:
+            has_last_round = any(status.pending[index : index + 1])  # it adds at least one token
+            return Holder(peer_id, status.name, status.held()[index].tokens + has_last_round)
+        before = self.known.get(index, UNKNOWN_HOLDER)
+        return Holder(peer_id, status.name, before.left_with if before.peer_id == peer_id else 0)
 
     def _successor(self, index: int, holders: Mapping[str, int], returning: set[str], trained: int) -> str | None:
         """The live holder to remember. One that has begun with the initial weights does not replace a trained one, and
@@ -145,7 +161,7 @@ class LastHolders:
         """What a peer does while it joins: it must not bring unusable weights into the swarm."""
         me = self._context.keypair.peer_id
         self._others_tokens |= attested_tokens(statuses.values())  # those peers may restart while this one waits
-        self.vacancies = self._announce([index for index in self.known if index in own], own.values())
+        self.vacancies = self._announce([index for index in self.known if index in own], own.values(), statuses)
         awaited = {}
         for index, state in own.items():
             trained = [tokens for other, tokens in self._others_tokens.items() if other != index]
@@ -172,13 +188,17 @@ class LastHolders:
         copies.append(self._keeper.copies.tip(index) if self._keeper is not None else None)
         return [tip.tokens for tip in copies if tip is not None]
 
-    def _announce(self, vacant: Iterable[int], own: Collection[GlobalState]) -> list[Vacancy]:
-        grouped: defaultdict[tuple[Holder, bool], list[int]] = defaultdict(list)
+    def _announce(
+        self, vacant: Iterable[int], own: Collection[GlobalState], statuses: Mapping[str, Status]
+    ) -> list[Vacancy]:
+        grouped: defaultdict[tuple[str, str, bool, bool], list[int]] = defaultdict(list)
         for index in vacant:
-            grouped[self.known[index], self._is_young(index, own)].append(index)
+            holder = self.known[index]
+            is_ahead = holder.left_with > max(self._copied_tokens(index, statuses), default=0)
+            grouped[holder.peer_id, holder.name, self._is_young(index, own), is_ahead].append(index)
         vacancies = [
-            Vacancy(peer_id=holder.peer_id, name=holder.name, fragments=fragments, is_young=is_young)
-            for (holder, is_young), fragments in grouped.items()
+            Vacancy(peer_id=peer_id, name=name, fragments=fragments, is_young=is_young, is_ahead=is_ahead)
+            for (peer_id, name, is_young, is_ahead), fragments in grouped.items()
         ]
         return vacancies[:MAX_VACANCIES]
 

@@ -129,6 +129,8 @@ class Vacancy(Strict):
     fragments: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)]
     is_young: bool = False
     """The run has just begun, and no copy of them could be made yet"""
+    is_ahead: bool = False
+    """That holder has stopped cleanly, with work on its disk that no copy has"""
 
 
 MAX_TEXT_READINGS, MAX_READ_RANGES = 16, 32

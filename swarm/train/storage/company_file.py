@@ -16,6 +16,7 @@ class _StoredCompany(Strict):
     peers: Annotated[dict[PeerIdText, PeerName], Field(max_length=MAX_COMPANY)] | None = None
     missed: dict[PeerIdText, PeerName] = {}
     holders: dict[int, tuple[Annotated[str, Field(max_length=80)], PeerName]] = {}
+    left_with: dict[int, int] = {}
 
 
 def _read(store: RunStore) -> _StoredCompany:
@@ -28,13 +29,16 @@ def load_company(store: RunStore) -> CompanyRecord:
 
 
 def load_holders(store: RunStore) -> dict[int, Holder]:
-    return {index: Holder(*holder) for index, holder in _read(store).holders.items()}
+    stored = _read(store)
+    return {index: Holder(*holder, stored.left_with.get(index, 0)) for index, holder in stored.holders.items()}
 
 
 def save_company(store: RunStore, record: CompanyRecord, holders: Mapping[int, Holder]) -> None:
     """Store a peer's company and the last holders of the fragments. Raises HomeError."""
     pairs = {index: (holder.peer_id, holder.name) for index, holder in holders.items()}
-    store.company.write(_StoredCompany(peers=record.peers, missed=record.missed, holders=pairs).model_dump_json())
+    left_with = {index: holder.left_with for index, holder in holders.items()}
+    stored = _StoredCompany(peers=record.peers, missed=record.missed, holders=pairs, left_with=left_with)
+    store.company.write(stored.model_dump_json())
 
 
 def missed_end_note(store: RunStore, *, is_running: bool = False) -> str:

@@ -117,6 +117,34 @@ def test_training_pauses_while_rounds_fail_and_the_member_is_named(swarm_of):
     play(scenario())
 
 
+@pytest.mark.parametrize("is_slow", [(False, False), (True, False), (False, True), (True, True)])
+def test_all_peers_prefer_the_same_of_two_openers_whatever_they_have_measured(swarm_of, is_slow):
+    async def scenario():
+        peers = await swarm_of(3)
+        rounds = [peer.averager._fragments[0].rounds for peer in peers]
+        ids = [peer.id for peer in peers]
+        first, second = (
+            rounds[index]
+            .opener._make_proposal(ids[:index] + ids[index + 1 :], ids)
+            .model_copy(update={"is_slow": slow})
+            for index, slow in enumerate(is_slow)
+        )
+        for peer, late in zip(peers, ([ids[1]], [ids[0]], []), strict=True):
+            peer.averager.context.delays.slow_peers = lambda late=late, **_: dict.fromkeys(late, 8.0)
+        [(first_wins, second_wins)] = {
+            (one.member._goes_first(first, second), one.member._goes_first(second, first)) for one in rounds
+        }
+        assert first_wins != second_wins
+        assert is_slow[0] == is_slow[1] or first_wins == is_slow[1]
+
+    play(scenario())
+
+
+@pytest.mark.slow
+def test_a_slow_opener_and_another_one_do_not_refuse_each_other():
+    assert not outcome_of(with_busy_line(draw(38))).problem
+
+
 def test_a_slow_line_causes_no_pause_however_many_tokens_its_rounds_have():
     lead = LeadLimit(first_interval_s=50.0, now=0.0)
     for now in range(1, 10):

@@ -112,7 +112,10 @@ class Person:
             states=lambda: [self._state()],
             held=lambda: [0],
             rebuilt=[],
-            synchroniser=SimpleNamespace(sources=SimpleNamespace(has_only_unknown_holders=lambda index: False)),
+            synchroniser=SimpleNamespace(
+                sources=SimpleNamespace(has_only_unknown_holders=lambda index: False),
+                is_switching_history=lambda index: False,
+            ),
             swarm_tokens=lambda: self._state().tokens,
             total_tokens=lambda: TOTAL_TOKENS,
         )
@@ -404,6 +407,17 @@ def test_peer_that_still_has_a_vote_must_not_lack_even_one_round(monkeypatch, ha
     assert room.people["ada"].trains != has_vote
 
 
+@pytest.mark.parametrize("abstains", [[], [0]])
+def test_peer_without_a_vote_must_not_lack_a_round_of_one_that_abstains(abstains):
+    room = evening("owner", "ada")
+    room.stop("ada")
+    room.train(1)
+    ada = room.people["ada"]
+    ada.start()
+    ada.poll({IDS["owner"]: room.people["owner"].status().model_copy(update={"abstains": abstains})})
+    assert ada.trains == (not abstains)
+
+
 def test_peer_names_a_stranger_who_has_taken_its_layers_over():
     room = evening("owner", "ada")
     room.kill("owner", "ada")
@@ -465,16 +479,24 @@ def test_peer_that_catches_up_with_one_friend_does_not_count_another_as_absent()
 
 
 @pytest.mark.parametrize(
-    ("holder", "copied_rounds", "awaited"), [("bob", 0, "bob"), ("bob", 1, "bob"), ("bob", 2, ""), ("ada", 0, "")]
+    ("holder", "copied_rounds", "is_ahead", "awaited"),
+    [
+        ("bob", 0, False, "bob"),
+        ("bob", 1, False, "bob"),
+        ("bob", 2, False, ""),
+        ("bob", 2, True, "bob"),
+        ("bob", 3, False, "bob"),
+        ("ada", 0, False, ""),
+    ],
 )
-def test_other_stage_ends_the_wait_only_if_no_later_holder_is_missing(holder, copied_rounds, awaited):
+def test_other_stage_ends_the_wait_only_if_no_later_holder_is_missing(holder, copied_rounds, is_ahead, awaited):
     room = evening("owner", "ada", "bob")
     room.stop("ada")
     ada, owner = room.people["ada"], room.people["owner"].status()
     copy = Tip(version=copied_rounds, digest="0" * 64, tokens=copied_rounds * ROUND_TOKENS)
     stage = {
         "tips": [None, *owner.tips],
-        "vacancies": [Vacancy(peer_id=IDS[holder], name=holder, fragments=[0])],
+        "vacancies": [Vacancy(peer_id=IDS[holder], name=holder, fragments=[0], is_ahead=is_ahead)],
         "spares": [Spare(fragment=0, tip=copy)] if copied_rounds else [],
     }
     ada.start()

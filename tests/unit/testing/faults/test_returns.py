@@ -18,12 +18,16 @@ def problem_of(seed):
 @pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "seed",
-    [68, 164, 183, 48],
+    [68, 164, 183, 48, 7044, 7152, 7185, 7222],
     ids=[
         "two return long before the last",
         "a stranger has taken over",
         "a peer without a vote is behind",
         "a twin left later",
+        "a copy lacks the last round",
+        "a stage joins through its successor",
+        "three return before the last",
+        "a killed stage meets a newer copy",
     ],
 )
 def test_invariants_hold(seed):

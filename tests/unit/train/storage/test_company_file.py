@@ -15,7 +15,7 @@ ADA = Keypair(bytes(32)).peer_id
 
 @pytest.mark.parametrize("record", [CompanyRecord(), CompanyRecord({}), CompanyRecord({ADA: "ada"}, {ADA: "ada"})])
 def test_record_is_read_as_it_was_written(tmp_path, record):
-    holders = {1: Holder(ADA, "ada"), 2: UNKNOWN_HOLDER}
+    holders = {1: Holder(ADA, "ada", left_with=4096), 2: UNKNOWN_HOLDER}
     save_company(RunStore(tmp_path), record, holders)
     assert (load_company(RunStore(tmp_path)), load_holders(RunStore(tmp_path))) == (record, holders)
 
