@@ -17,9 +17,11 @@ from swarm.averaging.commits.voters import ASLEEP_S
 from swarm.averaging.decisions import staleness
 from swarm.averaging.decisions.staleness import Position
 from swarm.averaging.state.contributor_history import recent_contributors
+from swarm.averaging.state.credit import OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import is_owner
 from swarm.network.discovery.peer_table import ALIVE_S
+from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import MAX_COMPANY, Status
 from swarm.units import format_names
 
@@ -31,6 +33,8 @@ THE_OWNER = "the run's owner"
 
 Names = dict[str, str]
 """Peer id -> name"""
+UNKNOWN_FRIENDS: Names = {"1" * 20: "whoever came while its disk was full"}
+"""The company of a peer that has had one, but could not store who was in it. No peer has this id"""
 
 
 @dataclass(frozen=True)
@@ -39,6 +43,8 @@ class CompanyRecord:
     """The peers that may have trained on without this one. None if it is unknown who left last"""
     missed: Names = field(default_factory=dict)
     """Those that this peer has gone on without, because it was asleep or cut off, or was told to train alone"""
+    is_lost: bool = False
+    """Whether the stored record is damaged or was emptied. Anyone who has trained in the run may then be further"""
 
 
 class Company:
@@ -46,12 +52,18 @@ class Company:
 
     Create it once the averager has its states, and before it starts."""
 
-    def __init__(self, averager: Averager, record: CompanyRecord, is_removed: Callable[[str], bool]) -> None:
+    def __init__(
+        self, averager: Averager, record: CompanyRecord, is_removed: Callable[[str], bool], names: Names | None = None
+    ) -> None:
+        """`names`: of the peers that this one has met in the run."""
         self._averager = averager
         self._context = averager.context
         self._me = self._context.keypair.peer_id
         self._is_removed = is_removed
         self.peers = self._presumed_peers() if record.peers is None else record.peers
+        self._is_lost = record.is_lost
+        self._names = names or {}
+        self._add_contributors()
         self.missed = record.missed
         """Both are replaced and never changed, so any thread may read them"""
         self.absent: Names = {}
@@ -191,7 +203,20 @@ class Company:
         names = {first: THE_OWNER if access is not None else "the peer that began the run"} | holders
         return dict(list(names.items())[:MAX_COMPANY])
 
+    def _add_contributors(self) -> None:
+        """In place of a lost record. Catching up with another returning peer can show further contributors."""
+        if not self._is_lost:
+            return
+        credited = [peer_id for state in self._averager.states() for peer_id in state.credit if peer_id != OTHERS]
+        found = [*reversed(list(self._context.colleagues)), *credited]
+        others = [peer_id for peer_id in found if peer_id != self._me and not self._is_removed(peer_id)]
+        names = {peer_id: self._names.get(peer_id) or friendly_name(peer_id) for peer_id in others}
+        if names:
+            peers = [one for one in (self.peers | names).items() if one[0] not in UNKNOWN_FRIENDS]
+            self.peers = dict(peers[:MAX_COMPANY])
+
     def _poll_return(self, statuses: Mapping[str, Status]) -> None:
+        self._add_contributors()
         needed = self._needed_peers(statuses)
         absent = {peer_id: name for peer_id, name in needed.items() if peer_id not in statuses}
         trainers = {peer_id: status for peer_id, status in statuses.items() if _is_trainer(status)}

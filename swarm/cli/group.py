@@ -14,7 +14,7 @@ import json
 from collections.abc import Sequence
 
 from swarm.cli import remove
-from swarm.errors import ConfigError, NetworkError, SwarmError
+from swarm.errors import ConfigError, DiskFull, NetworkError, SwarmError
 from swarm.host.control_socket import NotRunning, ask_peer, status_in_run, text_states
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, print_stderr
@@ -86,9 +86,16 @@ def _remove(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair:
     try:
         ask_peer(home.path, "status")  # a running peer applies it to its run
     except NotRunning:
-        with contextlib.suppress(SwarmError):  # the last run may be someone else's
-            remove.remove_from_run(home, saved_run(home), key, timeout_s=options.join_timeout_s)
+        _remove_from_last_run(home, key, options.join_timeout_s)
     return 0
+
+
+def _remove_from_last_run(home: Home, member: str, timeout_s: float) -> None:
+    with contextlib.suppress(SwarmError):  # it may be someone else's
+        try:
+            remove.remove_from_run(home, saved_run(home), member, timeout_s=timeout_s)
+        except DiskFull as error:
+            print_stderr(f"warning: the peers of your last run hear of it only when your peer runs: {error.why}")
 
 
 def _state_cost_in_running_run(home: Home, member: str) -> None:

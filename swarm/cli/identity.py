@@ -22,7 +22,7 @@ lazy from swarm.host.saved_run import stored_run_ids
 lazy from swarm.host.store.run_store import RunStore
 lazy from swarm.network.access.tickets import Ticket, decode
 lazy from swarm.network.wire.keys import Keypair
-lazy from swarm.participant.contacts.access_file import load_access, save_ticket
+lazy from swarm.participant.contacts.access_file import load_access, ticket_file
 
 IDENTITY_VERSION = 1
 MAX_IDENTITY_BYTES = 1_000_000
@@ -65,11 +65,8 @@ def import_identity(options: argparse.Namespace) -> int:
                 why="it would be lost",
                 do="save it with swarm identity export, then use --force; or choose another folder: --home DIR",
             )
-        home.replace_key(key)
-        for ticket in tickets:
-            save_ticket(home, ticket)
-        if last_run_id in [ticket.run_id for ticket in tickets]:
-            home.remember_run(last_run_id)
+        files = {path: content for ticket in tickets for path, content in ticket_file(home, ticket).items()}
+        home.replace_key(key, files, last_run_id if last_run_id in [one.run_id for one in tickets] else None)
         print(f"{home.path} now has the identity {peer_id}")
     print(ADVICE, file=sys.stderr)
     return 0

@@ -12,6 +12,7 @@ it. The command then states the cost, and keeps a copy of the present model.
 """
 
 import argparse
+import functools
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,6 +20,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from swarm.errors import ConfigError, HomeError, SwarmError, did_you_mean
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable
+from swarm.host.store.run_store import RunStore
 lazy from swarm.config import RunConfig
 lazy from swarm.network.access.membership import Membership
 lazy from swarm.network.wire.keys import Keypair, friendly_name
@@ -64,16 +66,15 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
             return
         members = observer.network.membership if observer else Membership()
         members.enter(config, memory)
+        keep = functools.partial(_keep_notice, store, members)
         if observer is None:
-            members.remove(keypair, key)
+            members.remove(keypair, key, keep)
             print(f"{key} is removed, but no peer of the run answers now: your peer notifies them when it runs")
         else:
             if config.is_private and not survey.is_running:
                 _fetch_last_copy(observer, key, home)
-            told = observer.network.run(observer.network.notices.remove(keypair, key))
+            told = observer.network.run(observer.network.notices.remove(keypair, key, keep))
             print(f"{key} is removed; notified {told} peer{'' if told == 1 else 's'}, which will notify the others")
-        if not (survey.is_running and observer):  # otherwise the owner's peer has received the notice
-            keep(home, config, members)
         if survey.mailbox is not None:
             survey.mailbox.network.membership.take(members.signed_notice)
             survey.mailbox.deposit_changes(print)
@@ -127,13 +128,12 @@ def check_other(key: str, keypair: Keypair) -> None:
         raise ConfigError("that is your own peer", why="the owner cannot be removed", do="stop your peer to leave")
 
 
-def keep(home: Home, config: RunConfig, members: Membership) -> None:
-    """Save the notice for the next start of this run."""
+def _keep_notice(store: RunStore, members: Membership, signed: bytes) -> None:
+    """Save the notice before anybody hears of it. The owner needs no ticket. Raises HomeError."""
     try:
-        memory = members.memory.model_copy(update={"ticket": ""})  # the owner needs none
-        save_access(home.run_store(config.run_id), memory)
+        save_access(store, members.memory.model_copy(update={"ticket": "", "notice": signed.decode()}))
     except HomeError as error:
-        print(error, file=sys.stderr)
+        raise type(error)("nobody was removed", why=error.summary, do=error.do) from None
 
 
 def make_parser() -> argparse.ArgumentParser:

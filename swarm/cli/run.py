@@ -22,6 +22,7 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 from swarm.errors import ConfigError, did_you_mean
@@ -128,11 +129,12 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     plan = TextPlan(before.texts if before else [], total_tokens(config, changes))
     tokens = survey.furthest_tokens(store, config)
     is_stopped = False if length or options.action == "add-text" else None
+    records: dict[Path, bytes] = {}
     if options.action == "add-text":
         if (added := _add_text(options, config, store, changes, plan, tokens=tokens)) is None:
             print("Nothing was changed; without --check the text is added")
             return 0
-        added_text, (texts, length) = added
+        added_text, (texts, length), records = added
     elif options.action in TEXT_ACTIONS:
         (texts, length), description = limit_text(config, plan, options.path, options.limit or 0, tokens=tokens)
         print(runnable(description))
@@ -160,13 +162,14 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
         print(f"Nothing was changed; without --check: {planned.describe(changes)}")
         return 0
     replaced = keep_checkpoint(store, kept[-1].path) if rollback is not None else None
+    # With these on record, the owner does not sign an earlier model, even if the checkpoints get lost.
+    stopped_tokens = 0 if rollback is not None else survey.tokens_at_stop(store, config)
     with amendment_lock(store):
         before = load_amendment(store)  # the owner's peer may have signed another one meanwhile
         amendment = amend(before)
-        save_amendment(store, amendment)
-    stopped_tokens = survey.certain_tokens(store, config) if amendment.changes.is_stopped else 0
-    if stopped_tokens:  # so that the owner does not sign an earlier model, even if the checkpoints get lost
-        store.save_stopped_tokens(stopped_tokens)
+        if amendment.changes.is_stopped and stopped_tokens:
+            records |= store.stopped_file(amendment.changes.number, stopped_tokens)
+        save_amendment(store, amendment, records)
     print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
     if replaced is not None:
         print(f"The model after {kept[-1].tokens:,} tokens is kept: {runnable(export_command(replaced))}")
@@ -178,7 +181,6 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     elif rollback is None and survey.observer and (told := tell_peers(survey.observer, amendment)):
         print(f"Notified {told} peer{'s' * (told != 1)}; the change takes effect with the next round")
         if amendment.changes.is_stopped:
-            store.save_stopped_tokens(max(stopped_tokens, survey.live_tokens))
             print(f"They have trained about {survey.live_tokens:,} tokens. To fetch that model, run: {resume}")
     else:
         print(f"It takes effect when you start your peer: {resume}")
@@ -236,9 +238,9 @@ def _offer_decay(
 
 def _add_text(
     options: argparse.Namespace, config: RunConfig, store: RunStore, before: Changes, listed: TextPlan, *, tokens: int
-) -> tuple[AddedText, TextPlan] | None:
-    """Read the files of `add-text` and print what will happen. Returns the text and the run's new plan, or None with
-    --check. `tokens`: the run's progress."""
+) -> tuple[AddedText, TextPlan, dict[Path, bytes]] | None:
+    """Read the files of `add-text` and print what will happen. Returns the text, the run's new plan and the records
+    of the files, or None with --check. `tokens`: the run's progress."""
     warn = functools.cache(lambda text: print(f"warning: {text}", file=sys.stderr))
     earlier, share = before.added_text, next((text.share for text in listed.texts if text.is_shared), 1.0)
     if options.total_tokens is not None and options.total_tokens <= tokens:
@@ -269,7 +271,8 @@ def _add_text(
             return None
         size = (earlier.size if earlier else 0) + found.text.train_bytes
         texts = with_added_text(config, listed.texts, share=plan.share, left=length - tokens)
-        return AddedText(digest=addition.publish(), size=size, restart_tokens=tokens), TextPlan(texts, length)
+        added = AddedText(digest=addition.publish(), size=size, restart_tokens=tokens)
+        return added, TextPlan(texts, length), addition.records()
 
 
 def _left_out(found: NewText) -> str:

@@ -21,9 +21,10 @@ from typing import Any
 
 from swarm.config import RunConfig
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
-from swarm.errors import ConfigError, HomeError, SwarmError, one_line
+from swarm.errors import ConfigError, DiskFull, HomeError, SwarmError, one_line
 from swarm.events import Validation
 from swarm.host.control_socket import NotRunning, ask_peer
+from swarm.host.files import remove_folder
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, guarded, print_stderr, print_wrapped, runnable, start_words
@@ -31,6 +32,7 @@ from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_
 from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
 from swarm.new_run.unused_models import freed_with_run
+from swarm.store.adapter_base import PLAIN_BASES, base_paths, keep_only_base, kept_store
 from swarm.store.models import stored_progress
 from swarm.train.storage.validation_record import change_of, read_validations
 from swarm.ui.journal import json_safe
@@ -39,6 +41,7 @@ from swarm.ui.stored_run import stored_ending
 from swarm.units import format_bytes, printable
 lazy from swarm.network.wire.keys import Keypair
 lazy from swarm.new_run.run_files import given_epochs
+lazy from swarm.participant.entry.run_folder import is_only_copy_of_base
 lazy from swarm.peer.group.owner_boards import withdraw_from_group
 lazy from swarm.peer.management.run_survey import survey_run
 lazy from swarm.train.storage.result_file import load_result
@@ -108,7 +111,11 @@ def list_runs(home: Path, chosen: Sequence[str] = ()) -> list[dict[str, Any]]:
 
 
 def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
-    size = format_bytes(folder_bytes([*_run_folders(home, run_id), *freed_with_run(home, run_id)[0]], exclusive=True))
+    store, based = RunStore.of(home, run_id), _run_whose_base_stays(home, run_id)
+    plain_base = home / PLAIN_BASES / run_id
+    kept = base_paths(store, based) if based else []
+    deleted = [*_run_folders(home, run_id), plain_base, *freed_with_run(home, run_id)[0]]
+    size = format_bytes(max(0, folder_bytes(deleted, exclusive=True) - folder_bytes(kept, exclusive=True)))
     _refuse_if_running(home, run_id)
     if not (is_confirmed or sys.stdin.isatty()):
         raise ConfigError(f"{run_id} was not deleted", why="there is no terminal to ask on", do="add --yes")
@@ -132,14 +139,37 @@ def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
             models, run_files = freed_with_run(home, run_id)
             for file in run_files:
                 file.unlink()
-            for folder in [*_run_folders(home, run_id), *models]:
+            remove_folder(plain_base)
+            if based:
+                keep_only_base(store, based)
+            for folder in filter(Path.exists, [*_run_folders(home, run_id), *models]):
                 shutil.rmtree(folder)
         except OSError as error:
             raise HomeError(f"cannot delete all of {run_id}", why=one_line(error), do="check permissions") from None
         if locked is not None and locked.last_run_id == run_id:
-            locked.remember_run(next((other.run_id for other in saved_runs(home)), None))
+            _choose_last_run(locked)
     print(f"deleted {run_id}, and freed {size}")
+    if based:
+        folder = kept_store(home, run_id).folder
+        print(f"Its frozen base stays, since an exported adapter may need it. If you have none, delete {folder}")
     return 0
+
+
+def _run_whose_base_stays(home: Path, run_id: str) -> RunConfig | None:
+    """The run, if an adapter may have been exported, and nothing else has its base."""
+    store = RunStore.of(home, run_id)
+    with contextlib.suppress(SwarmError):  # a base cannot be loaded without the config
+        run = saved_run(Home.open(home, exclusive=False), run_id)
+        if run.shares_base and not store.no_adapter_export.exists() and is_only_copy_of_base(run, store):
+            return run
+    return None
+
+
+def _choose_last_run(home: Home) -> None:
+    try:
+        home.remember_run(next((other.run_id for other in saved_runs(home.path)), None))
+    except DiskFull as error:
+        print_stderr(f"warning: name the run with --run-id at your next start: {error.summary}")
 
 
 def _withdraw(home: Home, run_id: str, agrees: Callable[[str], bool]) -> bool:

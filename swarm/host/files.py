@@ -14,7 +14,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Literal
 
@@ -30,6 +30,9 @@ TENSOR_BACKEND: Literal["pread", "mmap"] = "pread" if system.IS_WINDOWS else "mm
 """How safetensors reads files that are replaced or deleted while their tensors live, which a mapping would prevent"""
 _position_lock = threading.Lock()
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+
+type Content = bytes | Iterable[bytes | memoryview]
+"""A large file can come in parts"""
 
 
 def when_not_in_use[T](operation: Callable[[], T]) -> T:
@@ -141,31 +144,49 @@ def others_may_read(path: Path) -> bool:
     return not system.IS_WINDOWS and bool(stat.S_IMODE(path.stat().st_mode) & 0o077)
 
 
-def atomic_write(path: Path, content: bytes | Iterable[bytes | memoryview], *, mode: int = 0o600) -> None:
+def atomic_write(path: Path, content: Content, *, mode: int = 0o600) -> None:
     """Write a file with this mode. A crash, a kill or a full disk leaves either the old file or the new one, whole.
 
-    Large `content` can come in parts. Raises HomeError; the old file is then unchanged, and no other one is left."""
-    temporary = None
+    Raises HomeError; the old file is then unchanged, and no other one is left."""
+    write_together({path: content}, mode=mode)
+
+
+def write_together(files: Mapping[Path, Content], *, mode: int = 0o600) -> None:
+    """Write each file as `atomic_write` does, such that a full disk leaves all as they were."""
+    temporaries: dict[Path, Path] = {}
+    created: list[Path] = []
     try:
-        descriptor, temporary = create_temporary(path.parent, prefix=f".{path.name}.", mode=mode)
-        with os.fdopen(descriptor, "wb") as file:
-            file.writelines([content] if isinstance(content, bytes) else content)
-            file.flush()
-            os.fsync(file.fileno())
-        replace_path(temporary, path)
-        temporary = None
-        sync_folder(path.parent)
+        for path, content in files.items():
+            descriptor, temporaries[path] = create_temporary(path.parent, prefix=f".{path.name}.", mode=mode)
+            with os.fdopen(descriptor, "wb") as file:
+                file.writelines([content] if isinstance(content, bytes) else content)
+                file.flush()
+                os.fsync(file.fileno())
+        for path in [one for one in files if not os.path.lexists(one)]:  # first, since only a new name needs space
+            replace_path(temporaries[path], path)
+            del temporaries[path]
+            created.append(path)
+        for path in list(temporaries):
+            replace_path(temporaries[path], path)
+            del temporaries[path]
+        created.clear()
+        for path in files:
+            sync_folder(path.parent)
     except OSError as error:
         raise explain_os_error(error, f"cannot write {path}") from None
     finally:
-        if temporary is not None:
-            with contextlib.suppress(PermissionError):  # the next start deletes it
-                remove_file(temporary)
+        for leftover in [*temporaries.values(), *created]:
+            with contextlib.suppress(PermissionError):  # the next start deletes a temporary file
+                remove_file(leftover)
+
+
+def is_disk_full(error: OSError) -> bool:
+    return error.errno in _FULL
 
 
 def explain_os_error(error: OSError, what: str) -> HomeError:
-    if error.errno in _FULL:
-        return DiskFull(f"{what}: the disk is full", why=str(error.strerror), do="free space, then start again")
+    if is_disk_full(error):
+        return DiskFull(f"{what}: the disk is full", why=str(error.strerror), do="free space, then try again")
     if system.IS_WINDOWS and error.errno == errno.EACCES:
         why = "another program has the file open, or its permissions forbid it"
         return HomeError(what, why=why, do="close that program, or choose another folder: --home DIR")

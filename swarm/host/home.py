@@ -15,7 +15,7 @@ import os
 import re
 import secrets
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,7 @@ from filelock import BaseFileLock, FileLock, Timeout
 
 from swarm.errors import DiskFull, HomeError
 from swarm.host import system
-from swarm.host.files import atomic_write, explain_os_error, others_may_read
+from swarm.host.files import atomic_write, explain_os_error, others_may_read, write_together
 from swarm.host.store.run_store import RUNS_FOLDER, RunStore
 from swarm.units import is_peer_name
 
@@ -124,10 +124,13 @@ class Home:
         if note not in self.notes:
             self.notes.append(note)
 
-    def replace_key(self, key: bytes) -> None:
-        """Give this folder another identity."""
+    def replace_key(self, key: bytes, tickets: Mapping[Path, bytes] | None = None, run_id: str | None = None) -> None:
+        """Give this folder another identity, with the files that have its `tickets`, and with its last run. Raises
+        HomeError, and then changes nothing."""
         assert self._lock_file is not None, "only the peer that holds the lock writes"
-        atomic_write(self.path / "identity.key", key)
+        state = self._state | {"last_run_id": run_id or self.last_run_id}
+        write_together({self.path / "identity.key": key, **(tickets or {}), self.path / "state.json": _json(state)})
+        self._state = state
 
     @property
     def address_book(self) -> list[str]:
@@ -241,8 +244,12 @@ class Home:
         if self._state[key] != value or self._unwritten:
             self._state = {**self._state, key: value}
             self._unwritten = True  # if the disk is full, the next call tries again
-            atomic_write(self.path / "state.json", json.dumps(self._state, indent=1).encode())
+            atomic_write(self.path / "state.json", _json(self._state))
             self._unwritten = False
+
+
+def _json(state: Mapping[str, Any]) -> bytes:
+    return json.dumps(state, indent=1).encode()
 
 
 def _check_path_length(folder: Path) -> None:

@@ -23,6 +23,7 @@ from typing import Any, NoReturn, TextIO
 
 from swarm.errors import SwarmError, did_you_mean
 from swarm.host import operations, system
+from swarm.host.files import explain_os_error, is_disk_full
 from swarm.host.hardware.container import limit_threads
 from swarm.host.libraries.triton_leaks import hide_leak_report
 from swarm.host.output_filter import filter_standard_streams
@@ -191,6 +192,11 @@ def guarded(work: Callable[[], int]) -> int:
             raise
         do = "check the owner and permissions of its folders, or choose another folder; sudo may have created them"
         print_error(SwarmError(f"cannot access {error.filename}", why="permission denied", do=do))
+        code = SwarmError.exit_code
+    except OSError as error:
+        if not is_disk_full(error):
+            raise
+        print_error(explain_os_error(error, f"cannot write {error.filename or 'a file'}"))
         code = SwarmError.exit_code
     except SwarmError as error:
         print_error(error)

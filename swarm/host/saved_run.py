@@ -19,6 +19,8 @@ def save_run(run: RunConfig, home: Home) -> Path:
     store, public = RunStore(home.run_folder(run.run_id)), run_from_json(canonical_json(run))
     if (run.tokenizer, run.data, run.sources) != (public.tokenizer, public.data, public.sources):
         store.local_config.write(canonical_json(dataclasses.replace(run)))  # `replace` drops the published JSON
+    if run.shares_base and not store.config.exists():
+        store.no_adapter_export.write(b"")
     store.config.write(canonical_json(run))
     home.remember_run(run.run_id)
     return store.folder

@@ -102,6 +102,8 @@ class GlobalWeights:
     """of the model that the run started from"""
     store: RunStore | None = None
     """the run's folder, unless the weights are from a live swarm"""
+    home: Path | None = None
+    """The home folder of a command that has fetched them from a live swarm"""
     harm: str = ""
     """The score by which the original model is clearly better than these weights; empty if there is none"""
     is_rolled_back: bool = False
@@ -278,6 +280,7 @@ def from_swarm(
             is_complete=bool(best) or progress.is_complete,
             provenance=provenance or Provenance(),
             harm=_harm_in(card),
+            home=home,
         )
 
 

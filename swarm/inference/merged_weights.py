@@ -4,23 +4,17 @@ Trained weights are read in slices, and adapters are merged into their base a fr
 less memory than the whole model.
 """
 
-import itertools
-from collections.abc import Iterator
 from pathlib import Path
 
 import torch
 
 from swarm.inference.global_weights import GlobalWeights
 from swarm.model.architecture import architecture, from_values, read_config
-from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.export.plain_weights import PlainWeights
-from swarm.model.fragments import block_of_each
-from swarm.model.lora import merged_tensor
 from swarm.model.model_builder import CausalModel
-from swarm.model.skeleton import skeleton_from_config
-from swarm.model.tensors import named_tensors
 from swarm.store.inputs import is_received
 from swarm.train.holding.held_model import load_states
+from swarm.train.holding.plain_base import merged_weights
 from swarm.train.holding.state_weights import state_reader
 
 MAX_EXACT_PARAMETERS = 1_000_000_000
@@ -39,26 +33,7 @@ def plain_weights(found: GlobalWeights, *, with_adapters: bool = True) -> PlainW
         load_states(held, [found.states[index] if with_adapters else held.states[index]])
         return held.model
 
-    skeleton, last = skeleton_from_config(architecture(run)).model, run.fragments - 1
-    # the headers of the files depend on whether the head is tied, so both ends are read first
-    ends = {index: build(index) for index in sorted({0, last})}
-    names = table_names(skeleton) if skeleton._tied_weights_keys else None
-    is_tied = names is not None and all(  # merging trained rows copies a table, so the frozen ones are compared first
-        have_equal_values(read(ends[0], names[0]), read(ends[last], names[1]))
-        for read in (torch.nn.Module.get_parameter, merged_tensor)
-    )
-
-    block_of, stored = block_of_each(skeleton), skeleton.state_dict()
-
-    def of_fragment(index: int) -> Iterator[tuple[str, torch.Tensor]]:
-        model, blocks = ends.pop(index) if index in ends else build(index), range(*found.held.fragments[index].blocks)
-        held = dict(named_tensors(model))  # buffers outside of the blocks belong to no fragment in particular
-        for name in stored:
-            if block_of[name] in blocks if name in block_of else name in held:
-                yield name, merged_tensor(model, name)
-
-    order = [*ends, *range(1, last)]
-    return PlainWeights(skeleton, itertools.chain.from_iterable(map(of_fragment, order)), is_tied)
+    return merged_weights(run, build)
 
 
 def default_dtype(found: GlobalWeights, num_parameters: int) -> torch.dtype:

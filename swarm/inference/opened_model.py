@@ -40,7 +40,6 @@ from swarm.inference.trained_template import with_trained_template
 from swarm.model.adapters.peft_folder import PeftAdapter, find_adapter
 from swarm.model.architecture import architecture, hub_error, max_positions
 from swarm.model.export.exported_run import (
-    base_of_export,
     run_id_of_export,
     run_of_export,
     run_of_model,
@@ -49,6 +48,7 @@ from swarm.model.export.exported_run import (
 from swarm.model.export.peft_adapter import CONFIG_FILE
 from swarm.model.fragments import embedding_rows
 from swarm.model.weights.pretrained import load_pretrained
+from swarm.new_run.from_adapter import base_of_export
 from swarm.observer import Observer
 from swarm.participant.entry.run_folder import is_unchanged, noted_files
 from swarm.train.holding.checks.device_check import choose_checked_device
@@ -164,7 +164,7 @@ def open_model(
     check_target(path)
     place = _placer(device, say, folder if (folder / "runs").is_dir() else None)
     is_checkpoint = not is_on_hub and not _is_model_folder(folder)
-    adapter = find_adapter(path.as_posix(), base=base, trained_on=base_of_export(folder, home), say=say)
+    adapter = find_adapter(path.as_posix(), base=base, trained_on=base or base_of_export(folder, home, say), say=say)
     if base is not None and not is_checkpoint and adapter is None:
         raise ConfigError(
             "--base is for a home folder or a checkpoint, or for an adapter",

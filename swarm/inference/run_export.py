@@ -15,7 +15,9 @@ from swarm.averaging.state.credit import mean_credit
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer import BYTES, trained_tokenizer
 from swarm.host import operations
+from swarm.host.program import default_home
 from swarm.host.saved_run import DISPOSABLE_MARKER
+from swarm.host.store.run_store import RunStore
 from swarm.inference import exported_tokenizer
 from swarm.inference.export_privacy import is_private_model, may_quote_rows
 from swarm.inference.global_weights import GlobalWeights, Say
@@ -36,7 +38,6 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.support.extras import open_extras
 from swarm.model.weights.new_rows import further_token_tables
 from swarm.model.wrappers import is_multimodal, lacks_causal_class
-from swarm.store.inputs import is_received
 from swarm.train.storage.scorecard import Scorecard, exported_scores
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import scorecard_markdown
@@ -115,9 +116,7 @@ def export_adapter(
         found, found.held.model, trained_tokenizer(run, base=found.base), is_adapter=True, card_samples=card_samples
     )
     if run.model.source is None:
-        if found.base is not None and not is_received(found.base):
-            with contextlib.suppress(OSError):
-                Path(found.base, DISPOSABLE_MARKER).expanduser().unlink()
+        _keep_base_after_run(found)
         say(
             "the base model is not on the hub, so adapter_config.json has no base_model_name_or_path. Give PEFT a copy"
             " of that model, as the model card shows, or export without --adapter"
@@ -133,6 +132,15 @@ def export_adapter(
         export_settings.for_use(folder, tokenizer, {})
         for name, content in files.items():
             (folder / name).write_bytes(content)
+
+
+def _keep_base_after_run(found: GlobalWeights) -> None:
+    """Delete the markers that would let `swarm runs delete` take the base. That needs no room on the disk."""
+    store = found.store or RunStore.of((found.home or default_home()).expanduser(), found.run.run_id)
+    in_base = [Path(found.base, DISPOSABLE_MARKER).expanduser()] if found.base is not None else []
+    for marker in store.no_adapter_export.path, *in_base:
+        with contextlib.suppress(OSError):  # nothing else can be deleted there either
+            marker.unlink()
 
 
 def _new_frozen_rows(found: GlobalWeights) -> dict[str, torch.Tensor]:

@@ -8,14 +8,20 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from swarm.config import run_from_json
 from swarm.host.saved_run import DISPOSABLE_MARKER
+from swarm.host.store.run_store import RunStore
 from swarm.model.weights.weight_files import has_weights
 from swarm.new_run.chosen_text import with_tilde
+from swarm.store.adapter_base import PLAIN_BASES, kept_store
 lazy from swarm.host.hardware.device import available_bytes
 lazy from swarm.model.adapters.peft_folder import find_adapter
-lazy from swarm.model.export.exported_run import RUN_ID_FILE, base_of_export
+lazy from swarm.model.export.exported_run import RUN_ID_FILE, run_id_of_export
 lazy from swarm.model.export.hf_folder import MARKER, RUN_FILE, new_folder
+lazy from swarm.model.export.peft_adapter import CONFIG_FILE
 lazy from swarm.model.export.provenance import CARD_FILE
+lazy from swarm.participant.entry.run_folder import is_only_copy_of_base
+lazy from swarm.train.holding.plain_base import write_plain_base
 
 MERGED_MODELS = "models"
 """Folder in the home folder."""
@@ -40,9 +46,28 @@ def _files_digest(folder: Path) -> str:
     return digest.hexdigest()[:12]
 
 
+def base_of_export(folder: Path, home: Path, say: Callable[[str], object]) -> str | None:
+    """The folder of the model on which an exported adapter was trained, if the home folder knows it. A base that is
+    only among the objects of a run is written to the cache. Raises SwarmError."""
+    run_id = run_id_of_export(folder) if (folder / CONFIG_FILE).is_file() else None
+    if run_id is None:
+        return None
+    home = home.expanduser().absolute()
+    stores = [store for store in (RunStore.of(home, run_id), kept_store(home, run_id)) if store.config.exists()]
+    for store in stores:
+        run = run_from_json(store.config.path.read_bytes())
+        if is_only_copy_of_base(run, store):
+            plain = home / PLAIN_BASES / run_id
+            if not (plain / MARKER).is_file():
+                say(f"writing the adapter's base to {plain}")
+                write_plain_base(run, store.objects, plain)
+            return str(plain)
+    return stores[0].base.read_path() if stores else None
+
+
 def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -> str | None:
     """The folder with the adapter `source` merged into its base; None if `source` is no adapter. Raises SwarmError."""
-    adapter = find_adapter(source, trained_on=base_of_export(Path(source).expanduser(), home), say=say)
+    adapter = find_adapter(source, trained_on=base_of_export(Path(source).expanduser(), home, say), say=say)
     if adapter is None:
         return None
     folder = home.expanduser().absolute() / MERGED_MODELS / f"adapted-{_files_digest(adapter.folder)}"

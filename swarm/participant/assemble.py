@@ -1,7 +1,7 @@
 """Builds a peer's part of the model, and the mover of a pipeline stage."""
 
-import contextlib
 import dataclasses
+import functools
 import time
 from collections.abc import Callable, Iterable, Mapping
 
@@ -12,7 +12,6 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.state_store import StateStore
 from swarm.config import PeerConfig, RunConfig
-from swarm.errors import HomeError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
 from swarm.model.fragments import fragments_of
@@ -26,6 +25,7 @@ from swarm.participant.entry.run_folder import RunChoice
 from swarm.participant.mover import Mover, MoverContext
 from swarm.participant.reports.layer_exchange import serve_blocks
 from swarm.participant.reports.report import no_work_warning
+from swarm.participant.spare_bases import SpareBases
 from swarm.participant.text.long_rows import describe_cut, example_sources, longest_example, plan_long_rows
 from swarm.participant.text.own_text import NOT_READ, has_own_text
 from swarm.participant.text.text_consent import check_login_allowed, text_needs
@@ -145,8 +145,7 @@ class PartBuilder:
         text = f"{plan.description}; {plan.memory_summary}\n{plan.memory_plan.table()}"
         self._emit(Check("memory", text, round(time.monotonic() - self._began, 1)))
         if plan.memory_plan.fits:
-            with contextlib.suppress(HomeError):  # a full disk is reported with the weights
-                entry.store.fitted_version.write(VERSION)
+            entry.store.fitted_version.write_soon(VERSION)
         else:
             self._emit(Warning(PLAN_HAS_GROWN.format(plan.memory_plan.summary)))
         if plan.planner.memory_mode.has_panels and plan.planner.base.panel_bytes > SLOW_PANEL_BYTES:
@@ -176,7 +175,13 @@ class PartBuilder:
         self._emit(Check("model", text, 0.0))
 
     def build_mover(
-        self, averager: Averager, trainer: Trainer, held: HeldModel, plan: HoldingPlan, text: LazyText
+        self,
+        averager: Averager,
+        trainer: Trainer,
+        held: HeldModel,
+        plan: HoldingPlan,
+        text: LazyText,
+        bases: SpareBases | None,
     ) -> Mover:
         """Build the mover of a stage. `held` has all fragments of the plan, or one of them. The caller should not keep
         it, so that the mover can free fragments."""
@@ -193,7 +198,7 @@ class PartBuilder:
             trainer,
             network.directory,
             text.open_async,
-            self.fetch_base,
+            self.fetch_base if bases is None else functools.partial(bases.fetch_to_load, self.fetch_base),
             self._emit,
             [one.blocks for one in held.all_fragments],
         )

@@ -17,7 +17,7 @@ import statistics
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -38,13 +38,14 @@ from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
 from swarm.host.hardware.device import available_bytes
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.host.home import Home
+from swarm.host.store.unwritten import RecordWatch
 from swarm.model.specs import FragmentSpec
 from swarm.network.discovery import join
 from swarm.network.network import Network
 from swarm.network.progress_exchange import serve_progress
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.records import Status
-from swarm.participant import leave
+from swarm.participant import leave, succession
 from swarm.participant.contacts.access_file import save_changes
 from swarm.participant.contacts.join_command import JoinCommand
 from swarm.participant.control.amendment_keeper import AmendmentKeeper
@@ -64,14 +65,13 @@ from swarm.participant.result.retirement import Retirement
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.storage.amendment_file import save_if_newer
-from swarm.train.storage.autosave import Autosave, save_position
+from swarm.train.storage.autosave import Autosave
 from swarm.train.storage.saver import Saver
 from swarm.units import format_bytes
 from swarm.version import VERSION
 
 PROGRESS_S, REACHABILITY_CHECK_S = 1.0, 15.0
 MAX_OWN_MADDRS = 8
-SAFE = "it is safe to switch off"
 
 log = logging.getLogger(__name__)
 
@@ -108,6 +108,7 @@ class BaseParticipant(ABC):
         self._amendments: AmendmentKeeper | None = None
         self._reporter = ProgressReporter(config.fragment_span)
         self._late_members = LateMemberWarning()
+        self._records = RecordWatch(home.path)
         self._has_saved_last_round = False
         self._closing = threading.Lock()
 
@@ -323,6 +324,8 @@ class BaseParticipant(ABC):
         """Why it is time to leave, or None. Raises SwarmError if libp2p's daemon has ended or this peer was removed."""
         if not self.network.daemon_alive():
             raise self.network.daemon_error()
+        if self.company is not None and self.company.error is not None:
+            raise self.company.error
         is_alone = not self.network.directory.alive()
         if reason := self.network.membership.reason_to_leave(self.network.peer_id, is_alone=is_alone):
             raise join.not_admitted(reason)
@@ -375,11 +378,15 @@ class BaseParticipant(ABC):
                 log.exception("cannot apply the owner's changes or report progress")
             self._contributors.note_names(self.alive_statuses)
             self.network.submit(self._contributors.refresh(self.run_view))
-            await asyncio.to_thread(save_changes, self.entry.store, self.network.membership)
+            await asyncio.to_thread(self._save_records, self._records.poll)
+
+    def _save_records(self, retry: Callable[[], list[Warning]]) -> None:
+        save_changes(self.entry.store, self.network.membership)
+        for warning in retry():
+            self.bus.emit(warning)
 
     async def _save_regularly(self) -> None:
         """This is a task of its own, since a large checkpoint takes minutes."""
-        noted: list[str] = []
         while True:
             await asyncio.sleep(PROGRESS_S)
             if self.phase is not PeerPhase.ACTIVE:
@@ -392,21 +399,9 @@ class BaseParticipant(ABC):
                 autosave = self._saver.autosave
                 if await asyncio.to_thread(autosave.lacks_room, self.entry.store, averager.states()):
                     await asyncio.to_thread(self.try_checkpoint)  # it fails at once, and warns
-                averager.awaits_disk = autosave.keeps_failing() and not self._others_keep(averager.held())
-                noted = await asyncio.to_thread(self._save_position, averager, noted)
-
-    def _others_keep(self, fragments: Iterable[int]) -> bool:
-        """Whether each of these fragments has another live holder, or a spare copy."""
-        others = [status for status in self.network.directory.alive().values() if not status.is_dormant]
-        return all(any(status.tip(index) or status.spare(index) for status in others) for index in fragments)
-
-    def _save_position(self, averager: Averager, noted: list[str]) -> list[str]:
-        """Takes and returns the digests of the states for which it is saved."""
-        states = averager.states()
-        digests = [state.digest for state in states]
-        if digests != noted and any(state.num_replayed_steps for state in states):
-            save_position(self.entry.store, states, self._data_position())
-        return digests
+                is_kept = succession.others_keep(self.network.directory.alive().values(), averager.held())
+                averager.awaits_disk = autosave.keeps_failing() and not is_kept
+                await asyncio.to_thread(self._saver.save_position, averager.states())
 
     async def _tick(self) -> None:
         if self._amendments is not None:
@@ -494,10 +489,12 @@ class BaseParticipant(ABC):
             self.averager.leaving |= bool(self.network.directory.alive()) and not self._is_cut_off()
             self.try_checkpoint()
 
-    def announce_saved(self) -> None:
-        """Tell the user that the rest of leaving may be cut short."""
-        self.bus.emit(Check("saved", f"this peer's work is on disk, so {SAFE}", 0.0))
-        self.bus.emit(Activity("leaving", f"after its last round; {SAFE}"))
+    def announce_saved(self, *, has_handed_over: bool = False) -> bool:
+        """Tell the user whether the rest of leaving may be cut short, and return that."""
+        stranded = succession.stranded_fragments(self.status(), self.network.directory.alive().values())
+        for event in succession.saved_events(stranded, self.blocks, has_handed_over=has_handed_over):
+            self.bus.emit(event)
+        return not stranded
 
     def leave(self) -> None:
         """Stop and save. Then the last contribution goes into a round, and others get what they lack."""
@@ -585,7 +582,7 @@ class BaseParticipant(ABC):
                 self.averager = self._result_server = None
             self.network.stop()
             self._advance(PeerPhase.CLOSED)
-            save_changes(self.entry.store, self.network.membership)
+            self._save_records(self._records.close)
 
     def _stop_training(self) -> None:
         """When it returns, no more steps are taken."""

@@ -2,14 +2,17 @@
 peers that leave together end with the same weights."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits import result_fetcher
-from swarm.events import Activity, Check
+from swarm.events import Activity, Check, Event
+from swarm.host import operations
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Status, Tip
+from swarm.participant.succession import bases_only_here
 from swarm.units import format_count
+lazy from swarm.participant.spare_bases import SpareBases
 
 FINAL_ROUND_S = 30.0
 """how long to wait for a round with the last contribution, in addition to the time that its bytes may take"""
@@ -19,6 +22,10 @@ LINGER_S = 1.0
 """how long to stay at least: other peers notice the end of the run a moment later"""
 HANDOVER_POLL_S = 0.3
 LAST_DONOR = "once another peer has the newest weights, which only this one can give; Ctrl+C again quits now"
+ONLY_BASE = (
+    "once another peer has the frozen model's layers that only this one can give; Ctrl+C again quits now, and the"
+    " others then wait for this peer"
+)
 COST = "the others then lack {} tokens of training until this peer returns"
 
 
@@ -62,6 +69,35 @@ async def hand_over(averager: Averager, directory: PeerDirectory, *, stays: bool
         text = f"no other peer has taken the newest weights; {COST.format(format_count(missing))}"
         averager.context.emit(Check("hand-over", text, 0.0))
     return max(averager.pending(), default=0)
+
+
+async def hand_over_base(
+    bases: SpareBases, own_status: Callable[[], Status], directory: PeerDirectory, emit: Callable[[Event], None]
+) -> None:
+    """Serve the parts of the frozen base that only this peer has, while a peer with room for one can be expected to
+    ask, and then for as long as the transfer advances."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + HAND_OVER_S
+    latest = deadline + sum(bases.sizes) / result_fetcher.SLOW_BYTES_PER_S  # or a stranger could keep it for ever
+    has_told = False
+    while loop.time() < min(deadline, latest):
+        statuses = directory.alive()
+        lacking = bases_only_here(own_status(), statuses.values())
+        if not any(_may_keep(status, bases.sizes[index]) for status in statuses.values() for index in lacking):
+            return
+        if bases.is_sending():
+            deadline = loop.time() + HAND_OVER_S
+        if not has_told:
+            has_told = True
+            emit(Activity("leaving", ONLY_BASE))
+        operations.advance()  # this wait has limits of its own
+        await asyncio.sleep(HANDOVER_POLL_S)
+        await notify_alive_peers(directory)
+
+
+def _may_keep(status: Status, size: int) -> bool:
+    """A trainer that is still joining has not said yet how much room it has."""
+    return status.role == "trainer" and not status.leaving and (status.bases is None or status.bases.room_bytes >= size)
 
 
 def tokens_only_here(statuses: Iterable[Status], tips: list[Tip | None]) -> int:

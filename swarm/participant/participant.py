@@ -34,7 +34,7 @@ from swarm.host.home import Home
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.records import MAX_DEVICE_CHARS
-from swarm.participant import post_training
+from swarm.participant import leave, post_training
 from swarm.participant.assemble import PartBuilder
 from swarm.participant.base import BaseParticipant
 from swarm.participant.collector import Collector, is_needed_owner
@@ -59,6 +59,7 @@ from swarm.participant.roles import (
     ServingResult,
     Training,
 )
+from swarm.participant.spare_bases import SpareBases
 from swarm.participant.text.deleted_rows import DeletedRows
 from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_balance import TextBalance
@@ -94,6 +95,7 @@ class Participant(BaseParticipant):
         super().__init__(config, home, bus, on_run=on_run, waits=waits)
         self.role: Role = Joining()
         self._collector: Collector | None = None
+        self._bases: SpareBases | None = None
         self.offers_text = False
         """Whether it declares its text without training, because it has joined a complete run"""
         self._training_tasks: list[concurrent.futures.Future[None]] = []
@@ -239,6 +241,8 @@ class Participant(BaseParticipant):
             cache=builder.base_cache,
         )
         entry.server.share(MODEL, shelf)
+        if entry.run.shares_base and entry.run.model.source is None:
+            self._bases = SpareBases(entry, self.network, self.home.path, shelf, self.status)
 
     def _plan(self, builder: PartBuilder, choice: RunChoice, device: torch.device, role: Joining) -> HoldingPlan | None:
         try:
@@ -310,6 +314,8 @@ class Participant(BaseParticipant):
         role = self.role
         if self.averager is not None and isinstance(role, Providing):
             self._balance_texts(self.averager, role.inputs)
+            if self._bases is not None:
+                self._training_tasks.append(self.network.submit(self._bases.keep_forever(self.averager)))
             if not self.run.averaging.method.is_exact:
                 self._recovery = Recovery(self.averager, self.entry.folder, role.inputs.text.own_key())
         if isinstance(role, Ready):
@@ -373,7 +379,7 @@ class Participant(BaseParticipant):
         )
         if trainer.is_whole_model:
             return trainer, Training(role.inputs, role.plan, role.held_tensors, role.stream, None)
-        mover = role.builder.build_mover(averager, trainer, role.held, role.plan, role.stream)
+        mover = role.builder.build_mover(averager, trainer, role.held, role.plan, role.stream, self._bases)
         mover.on_loaded = self._keep_initial_stage
         if role.inputs.balance is not None:
             mover.text_share = role.inputs.balance.sole_share
@@ -408,6 +414,8 @@ class Participant(BaseParticipant):
             fields["serving"] = span
         elif self.handover is not None and self.handover.answerer is not None:
             fields["serving"] = self.handover.answerer.span
+        if self._bases is not None:
+            fields["bases"] = self._bases.copies
         if self._recovery is not None:
             fields["health"] = self._recovery.health
         text = self._peer_text()
@@ -467,6 +475,8 @@ class Participant(BaseParticipant):
 
     def leave(self) -> None:
         super().leave()
+        if self._bases is not None and not (self.is_pausing or self.is_complete() or self._is_cut_off()):
+            self.network.run(leave.hand_over_base(self._bases, self.status, self.network.directory, self.bus.emit))
         if self._collector is not None and self.averager is self._collector.averager:
             try:
                 self._collector.write_checkpoint()

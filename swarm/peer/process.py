@@ -507,20 +507,19 @@ class Peer:
         self._shut_down(participant, participant.leave)
         save_last_checkpoint(participant, participant.config, self._bus, self._stop)
         if not is_announced:
-            self._announce_if_saved(participant)
+            self._announce_if_saved(participant, has_handed_over=True)
 
     def _stop_and_save(self, participant: Participant) -> None:
         if participant.trainer is not None and (self._stop.asked or not participant.network.daemon_alive()):
             participant.trainer.hurry()
         self._shut_down(participant, participant.stop_and_save)
 
-    def _announce_if_saved(self, participant: Participant) -> bool:
+    def _announce_if_saved(self, participant: Participant, *, has_handed_over: bool = False) -> bool:
         is_wanted = self._stop.asked or self._steering.pause_reason()
         if not (is_wanted and participant.is_saved) or participant.is_complete():
             return False
-        if is_safe := every_gpu.await_others_saved(self._home.path):
-            participant.announce_saved()
-        return is_safe
+        is_saved = every_gpu.await_others_saved(self._home.path)
+        return is_saved and participant.announce_saved(has_handed_over=has_handed_over)
 
     def _validate_final_weights(self, participant: Participant, validator: Validator, members: ScoreExchange) -> None:
         with contextlib.suppress(Interrupted), self._stop.at_once():

@@ -16,10 +16,11 @@ from typing import Any
 
 from swarm.config import PeerConfig
 from swarm.config.hours import format_clock_time, format_minute, minute_of_day, parse_hours
-from swarm.errors import ConfigError, HomeError
+from swarm.errors import ConfigError
 from swarm.host.files import atomic_write
 from swarm.host.hardware import sensors
 from swarm.host.home import Home
+from swarm.host.store.unwritten import write_soon
 from swarm.peer.options.peer_options import LIMITS_HELP, parse_peer_config
 from swarm.ui.ending import home_option
 
@@ -28,6 +29,9 @@ NO_LIMIT = "off"
 SENSORS_EVERY_S = 15.0
 COOL_DOWN_S = 300.0
 """duration of a pause for heat or for another program, so that the peer does not leave and join constantly"""
+
+type LimitChanges = dict[str, dict[str, Any]]
+"""option -> the value with which the peer was started, and the one that replaces it"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -46,14 +50,15 @@ class Steering:
         self._file, self._clock, self._lock = home / STEERING_FILE, clock, threading.RLock()
         self._home_option = home_option(Home.open(home, exclusive=False))
         self._pause: PauseRequest | None = None
-        self._changes: dict[str, dict[str, Any]] = {}
+        self._changes: LimitChanges = {}
         self._is_on_battery = False
         self._closed = threading.Event()
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError, ConfigError):
             saved = json.loads(self._file.read_bytes())
             if pause := saved["pause"]:
                 self._pause = PauseRequest(str(pause["why"]), pause["until"] and float(pause["until"]))
-            self._apply({key: one["to"] for key, one in saved["limits"].items() if one["from"] == getattr(config, key)})
+            limits = {key: one["to"] for key, one in saved["limits"].items() if one["from"] == getattr(config, key)}
+            self.config, self._changes = self._with_limits(limits)
 
     def start(self) -> None:
         """Watch the machine's sensors until `close`."""
@@ -69,21 +74,19 @@ class Steering:
         self._closed.set()
 
     def pause(self, seconds: float | None = None, *, why: str = "you asked for it") -> None:
+        """Raises HomeError, and then changes nothing. So does `resume`."""
         with self._lock:
-            self._pause = PauseRequest(why, None if seconds is None else self._clock() + seconds)
-            self._save()
+            self._change(PauseRequest(why, None if seconds is None else self._clock() + seconds), {})
 
     def resume(self) -> None:
         with self._lock:
-            self._pause = None
-            self._save()
+            self._change(None, {})
 
     def set_limits(self, changes: Mapping[str, str]) -> None:
-        """Change and store the peer's limits. `changes`: values as on the command line, or "off". Raises ConfigError,
-        and then changes nothing."""
+        """Change and store the peer's limits. `changes`: values as on the command line, or "off". Raises ConfigError
+        or HomeError, and then changes nothing."""
         with self._lock:
-            self._apply(changes)
-            self._save()
+            self._change(self._pause, changes)
         self.read_sensors()
 
     def execute(self, request: Mapping[str, Any], **others: Callable[[], object]) -> None:
@@ -130,18 +133,27 @@ class Steering:
             why = f"the temperature reached {celsius:.0f} C"
         elif config.on_busy_gpu == "pause" and (program := sensors.other_gpu_user(config.device)):
             why = f"{program} uses the GPU"
-        with self._lock, contextlib.suppress(HomeError):
+        with self._lock:
             pause = self._pause
             if why and (pause is None or (pause.until is not None and pause.until < self._clock() + COOL_DOWN_S / 2)):
-                self.pause(COOL_DOWN_S, why=why)
+                self._pause = PauseRequest(why, self._clock() + COOL_DOWN_S)  # even on a full disk
+                write_soon(self._file, _json(self._pause, self._changes))
 
-    def _apply(self, changes: Mapping[str, str]) -> None:
-        if unknown := changes.keys() - LIMITS_HELP.keys():
+    def _change(self, pause: PauseRequest | None, limits: Mapping[str, str]) -> None:
+        """A request takes effect only once it is stored, since a pause replaces the process."""
+        config, changes = self._with_limits(limits)
+        atomic_write(self._file, _json(pause, changes))
+        self._pause, self.config, self._changes = pause, config, changes
+
+    def _with_limits(self, limits: Mapping[str, str]) -> tuple[PeerConfig, LimitChanges]:
+        if unknown := limits.keys() - LIMITS_HELP.keys():
             raise ConfigError(f"{min(unknown)} is not a limit that can change while a peer runs")
-        parsed = parse_peer_config([f"--{key}={text}" for key, text in changes.items() if text != NO_LIMIT], {})
-        self.config = dataclasses.replace(self.config, **{key: getattr(parsed, key) for key in changes})
-        self._changes |= {key: {"from": getattr(self._started_with, key), "to": text} for key, text in changes.items()}
+        parsed = parse_peer_config([f"--{key}={text}" for key, text in limits.items() if text != NO_LIMIT], {})
+        changes = {key: {"from": getattr(self._started_with, key), "to": text} for key, text in limits.items()}
+        return dataclasses.replace(
+            self.config, **{key: getattr(parsed, key) for key in limits}
+        ), self._changes | changes
 
-    def _save(self) -> None:
-        pause = self._pause and dataclasses.asdict(self._pause)
-        atomic_write(self._file, json.dumps({"pause": pause, "limits": self._changes}, indent=1).encode())
+
+def _json(pause: PauseRequest | None, changes: LimitChanges) -> bytes:
+    return json.dumps({"pause": pause and dataclasses.asdict(pause), "limits": changes}, indent=1).encode()

@@ -6,7 +6,6 @@ other sources, and moves only what is missing. pull.py downloads with it, and ma
 
 import asyncio
 import contextlib
-import errno
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -14,6 +13,7 @@ from contextlib import AbstractAsyncContextManager
 
 from swarm.errors import BadMessage, NetworkError, PeerGone, StateError
 from swarm.host import operations
+from swarm.host.files import is_disk_full
 from swarm.network.wire.background_tasks import cancel_and_wait
 
 SOURCE_RETRY_S = 2.0
@@ -177,7 +177,3 @@ class ChunkTransfer(ABC):
                     with contextlib.suppress(OSError):
                         return await self.keep(index, data)
         await self.keep(index, data)
-
-
-def is_disk_full(error: OSError) -> bool:
-    return error.errno in (errno.ENOSPC, errno.EDQUOT)

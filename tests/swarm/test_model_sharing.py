@@ -11,10 +11,12 @@ from swarm.errors import ConfigError, PeerGone, PeerRefused
 from swarm.events import Check
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.model.lora import frozen_tensors
+from swarm.network.wire.records import BaseCopies
 from swarm.store import chunks, garbage, pull, server
 from swarm.store.inputs import base_file, model_paths
 from swarm.train.holding import kept_model, model_sharing
 from swarm.train.holding.held_model import build_held_model
+from tests.full_disk import FullDisk
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.unit.inference.support import adapted
 
@@ -55,6 +57,34 @@ def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base
     wait_until(lambda: friend.participant.trainer.tokens > 0, timeout_s=60, what="a step")
     assert export.main([str(folder / "out"), "--initial-peers", *friend.maddrs]) == 0
     assert (folder / "out" / "tokenizer.json").is_file()
+
+
+@pytest.mark.slow
+def test_a_stage_keeps_all_that_it_needs_to_replace_the_starter(make, folder):
+    first = start(make, folder, fragments="0:1")
+    first.participant.start_training()
+    shutil.rmtree(folder / "model")
+    friend = make(folder / "friend", initial_peers=first.maddrs, fragments="1:2")
+    friend.join()
+    wait_until(first.participant.network.directory.alive, timeout_s=60, what="the friend's status")
+    assert not first.participant.announce_saved()
+    friend.participant.start()
+    first.participant.leave()
+    assert first.participant.announce_saved(has_handed_over=True)
+    first.close()
+    assert build_held_model(friend.participant.run, weights_from=friend.participant.entry.base_folder).base_digests
+
+
+@pytest.mark.nightly
+def test_a_stage_without_room_for_a_spare_base_says_so_and_offers_none(make, folder):
+    first = start(make, folder, fragments="0:1")
+    friend = make(folder / "friend", initial_peers=first.maddrs, fragments="1:2")
+    friend.join()
+    peer = friend.participant
+    with FullDisk(peer.entry.store.objects):
+        peer.start()
+        wait_until(lambda: "part 1 of the frozen model" in str(friend.events[-20:]), timeout_s=60, what="a warning")
+        wait_until(lambda: peer.status().bases == BaseCopies(stored=[1]), timeout_s=60, what="its status")
 
 
 @pytest.mark.nightly

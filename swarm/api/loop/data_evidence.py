@@ -24,7 +24,7 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.hooks import RemovableHandle
 
-from swarm.errors import ConfigError, HomeError
+from swarm.errors import ConfigError
 from swarm.host.store.run_store import RunStore
 
 MAX_HASHED_BYTES, ROWS_AT_ONCE = 2**28, 256
@@ -218,8 +218,7 @@ class DataEvidence:
             "position": torch.tensor(position),
             "draws_again": torch.tensor(has_drawn or bool(self._stored.get("draws_again", False))),
         }
-        with contextlib.suppress(HomeError):  # the checkpoint reports a full disk
-            self._file.write(safetensors.torch.save({name: one.contiguous() for name, one in values.items()}))
+        self._file.write_soon(safetensors.torch.save({name: one.contiguous() for name, one in values.items()}))
 
     def close(self) -> None:
         """Remove the hooks from the model."""

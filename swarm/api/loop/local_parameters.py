@@ -12,10 +12,11 @@ import safetensors.torch
 from torch import nn
 
 from swarm.api.loop.shared_tensors import SharedTensors
-from swarm.errors import ConfigError, HomeError, NetworkError, StateError
+from swarm.errors import ConfigError, NetworkError, StateError
 from swarm.events import Bus, Warning
-from swarm.host.files import TENSOR_BACKEND, atomic_write
+from swarm.host.files import TENSOR_BACKEND
 from swarm.host.store.run_store import RunStore
+from swarm.host.store.unwritten import write_soon
 from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.call_rates import CallRate
@@ -66,11 +67,8 @@ class LocalParameters:
 
     def save(self) -> None:
         values = {name: one.detach().to("cpu", copy=True).contiguous() for name, one in self._changed.items()}
-        try:
-            if values:
-                atomic_write(self.file, safetensors.torch.save(values, {"trained": self._trained}))
-        except HomeError as error:
-            self._bus.emit(Warning(f"the changed frozen parameters were not stored: {error.summary}"))
+        if values:
+            write_soon(self.file, safetensors.torch.save(values, {"trained": self._trained}))
 
     def load(self, *, keep_values: bool) -> None:
         """Restore the stored parameters. `keep_values`: the script has restored newer ones itself."""

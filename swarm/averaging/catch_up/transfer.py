@@ -20,12 +20,13 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
 from swarm.events import Check, Warning
+from swarm.host.files import is_disk_full
 from swarm.host.spool import scratch_name
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import Tip
 from swarm.store.objects import digest_in, partial_name
 from swarm.store.pull import InFile
-from swarm.store.transfer import OnProgress, is_disk_full
+from swarm.store.transfer import OnProgress
 from swarm.units import format_bytes
 
 SPOOL_POLL_S = 1.0

@@ -211,7 +211,8 @@ class Applier:
                 results = {result.hash: data for result, data in zip(commit.results, encoded, strict=True)}
                 await self.results.log.keep_for_absent_peers(commit, results)
                 if state.num_replayed_steps:
-                    await self.results.log.store_commit(commit, state.digest)
+                    with self.context.using_disk():  # the record of who left last counts this round as saved
+                        await self.results.log.store_commit(commit, state.digest)
                 kept = await self._install(commit, state, shift, replaces=replaces)
             if replaces:
                 self.voters.on_history_switched()

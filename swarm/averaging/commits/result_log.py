@@ -121,7 +121,7 @@ class ResultLog:
         return part
 
     async def store_commit(self, commit: Commit, digest: str) -> None:
-        """Write a commit whose results were appended, with the digest of the state that it makes."""
+        """Write a commit whose results were appended, with the digest of the state that it makes. Raises OSError."""
         version = commit.proposal.version
         name = f"{self._commit_prefix}{version}"
         content = json.dumps({"commit": commit.document, "digest": digest}, separators=(",", ":")).encode()
@@ -131,8 +131,7 @@ class ResultLog:
             self._spool.write(name, content)
 
         self._commit_versions.add(version)
-        with contextlib.suppress(OSError):  # only a replay after a kill needs it
-            await self._spool.run(write)
+        await self._spool.run(write)
 
     def num_commits_after(self, version: int) -> int:
         return sum(stored > version for stored in self._commit_versions)

@@ -137,6 +137,7 @@ class SpareKeeper:
         now = asyncio.get_running_loop().time()
         self._budget = self._budget or WriteBudget.for_spares(now)
         self.copies.close_idle()
+        self.copies.is_disk_full = now < self._full_until
         wanted = await self._wanted()
         self._note_kept(wanted, now)
         vacant = self._store.tips().keys() - self._held_elsewhere() - set(self._held())
@@ -178,7 +179,7 @@ class SpareKeeper:
             self._candidates[peer_id] = SpareCandidate(frozenset(status.held()), room), now
         self._candidates = {p: (peer, at) for p, (peer, at) in self._candidates.items() if now - at < GONE_S}
         peers = {p: peer for p, (peer, _) in self._candidates.items()}
-        peers[self._context.keypair.peer_id] = SpareCandidate(frozenset(self._held()), self._store.room_bytes)
+        peers[self._context.keypair.peer_id] = SpareCandidate(frozenset(self._held()), self.copies.room_bytes)
         return peers
 
     def _is_due(self, index: int, now: float) -> bool:
@@ -220,6 +221,7 @@ class SpareKeeper:
                     write_s = budget.interval_s(self._store.size_bytes(index), began, all_bytes=all_bytes)
             except HomeError as error:
                 self._full_until = loop.time() + DISK_RETRY_S
+                self.copies.is_disk_full = True
                 what = f"a spare copy of fragment {index} ({format_bytes(self._store.size_bytes(index))})"
                 self._context.emit(Warning(f"{what} was not written; training continues: {error.summary}"))
             if index not in self._held():

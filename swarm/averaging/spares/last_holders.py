@@ -124,11 +124,11 @@ class LastHolders:
             elif trained or index in self.known:
                 known[index] = self.known.get(index, UNKNOWN_HOLDER)
                 vacant.append(index)
-                if _is_outdated(max(holders.values() or self._copied_tokens(index, statuses), default=0), trained):
+                if is_outdated(max(holders.values() or self._copied_tokens(index, statuses), default=0), trained):
                     unusable.append(index)
             if holders:
                 held.add(index)
-            if not holders or _is_outdated(max(holders.values()), trained):
+            if not holders or is_outdated(max(holders.values()), trained):
                 is_whole = False
         if is_whole:  # the consent does not cover layers that are lost later
             self.rebuilds = False
@@ -155,7 +155,7 @@ class LastHolders:
         furthest = max(holders, key=holders.__getitem__, default=None)
         if furthest is None or last is None or (last == UNKNOWN_HOLDER and holders[furthest]):
             return furthest
-        return None if _is_outdated(holders[furthest], trained) or holders.keys() <= returning else furthest
+        return None if is_outdated(holders[furthest], trained) or holders.keys() <= returning else furthest
 
     def _check_own(self, own: Mapping[int, GlobalState], statuses: Mapping[str, Status]) -> None:
         """What a peer does while it joins: it must not bring unusable weights into the swarm."""
@@ -174,7 +174,7 @@ class LastHolders:
                 continue
             if holder is not None and holder.peer_id in (me, "") and state.tokens:
                 continue  # its own checkpoint is the best that is left, as after a crash
-            if _is_outdated(best, min(trained, default=0)) and not self._may_be_lost(index, statuses):
+            if is_outdated(best, min(trained, default=0)) and not self._may_be_lost(index, statuses):
                 awaited[index] = holder or UNKNOWN_HOLDER
         self.awaited = awaited
 
@@ -221,7 +221,8 @@ class LastHolders:
         return self.rebuilds or any(run.access is None or is_owner(run, peer_id) for peer_id in asking)
 
 
-def _is_outdated(tokens: int, trained: int) -> bool:
+def is_outdated(tokens: int, trained: int) -> bool:
+    """Whether a state with these tokens is of no use beside fragments that have `trained` tokens."""
     return OUTDATED_RATIO * tokens < trained
 
 

@@ -65,10 +65,16 @@ class SpareCopies:
         self._histories: dict[int, CommitHistory] = {}
         self._open: dict[int, _Open] = {}
         self._opening = asyncio.Lock()
+        self.is_disk_full = False
+        """While it is, this peer offers no room, so that others keep the copies in its place"""
 
     @property
     def room_bytes(self) -> int:
-        return min(self._store.room_bytes, MAX_ROOM_BYTES)
+        return 0 if self.is_disk_full else min(self._store.room_bytes, MAX_ROOM_BYTES)
+
+    @property
+    def unused_bytes(self) -> int:
+        return max(0, self.room_bytes - sum(map(self._store.size_bytes, self._store.tips())))
 
     def announced(self) -> list[Spare]:
         """The copies that this peer's status names."""

@@ -1,12 +1,11 @@
 """Members with a text of their own send their validation totals to the owner of a private run."""
 
 import asyncio
-import contextlib
 import math
 import time
 from typing import Any
 
-from swarm.errors import HomeError, NetworkError
+from swarm.errors import NetworkError
 from swarm.events import Activity, Bus, Check, Event, MemberScore, Validation
 from swarm.host import operations
 from swarm.network.network import Network
@@ -138,8 +137,7 @@ class ScoreExchange:
     async def _save(self, peer_id: str, scores: MemberScores) -> None:
         async with self._writing:
             members = {**self._members, peer_id: scores}
-            with contextlib.suppress(HomeError):  # a full disk is reported with the weights
-                await asyncio.to_thread(write_member_scores, self._store, members)
+            await asyncio.to_thread(write_member_scores, self._store, members)
             self._members = members
 
     def _show(self, peer_id: str, scores: MemberScores) -> None:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from swarm.errors import HomeError, NetworkError, SwarmError, one_line
+from swarm.errors import NetworkError, SwarmError, one_line
 from swarm.evaluation.few_shot import WORSE_AT_UNSEEN_TASKS
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.measured_peer import ScoringPeer
@@ -140,8 +140,7 @@ class SharedScorecard:
 
     def _keep(self, card: Scorecard) -> None:
         self.card = card
-        with contextlib.suppress(HomeError):  # a full disk is reported with the weights
-            write_scorecard(self._peer.entry.store, card)
+        write_scorecard(self._peer.entry.store, card)
 
     def _partners(self) -> list[str]:
         return [

@@ -52,7 +52,6 @@ from swarm.train.storage.validation_record import (
     ValidationRecord,
     change_of,
     read_validations,
-    write_validations,
 )
 from swarm.units import format_bytes
 
@@ -274,8 +273,7 @@ class Validator:
             shared.newest = SharedResult(result=curve[0], digests=snapshot.digests)
         if curve := curve + self._measure_best_again(snapshot.states):
             record = ValidationRecord(curve[0].held_out, curve[0], curve[-1], curve[-1], tuple(curve))
-            with contextlib.suppress(HomeError):  # the next result reports a full disk
-                write_validations(self._peer.entry.store, record)
+            self._peer.entry.store.validation.write_soon(record.to_json())
         for result in curve:
             self._peer.bus.emit(result)
         if self._is_starter and is_untrained:  # so that nobody has to wait for it after the last round

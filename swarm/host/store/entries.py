@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from swarm.errors import BadMessage, HomeError
 from swarm.host.files import atomic_write, read_file, remove_file
+from swarm.host.store import unwritten
 from swarm.host.store.transaction import finish_pending
 
 UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError, BadMessage)
@@ -22,6 +23,7 @@ class Recovery(enum.Enum):
     IGNORE = "Treated as missing"
     SKIP = "The damaged part is skipped"
     REBUILD = "Made or downloaded again"
+    WAIT = "The peer waits for all who have trained with it"
     NOT_READ = "No effect"
 
 
@@ -71,10 +73,15 @@ class StoredFile:
         """Replace the file atomically. Raises HomeError."""
         atomic_write(self.path, content.encode() if isinstance(content, str) else content)
 
+    def write_soon(self, content: bytes | str) -> None:
+        """The same for a running peer, which goes on if that fails (unwritten.py)."""
+        unwritten.write_soon(self.path, content.encode() if isinstance(content, str) else content)
+
     def write_words(self, words: Iterable[str]) -> None:
         self.write("\n".join(words))
 
     def delete(self) -> None:
+        unwritten.forget(self.path)
         remove_file(self.path)
 
 

@@ -142,6 +142,9 @@ class RunStore:
     position = File("position.json", "The position in the text after the newest round of a state in files", IGNORE)
     received = Folder("received-from-peers", "Up to format 9, the objects of a model from a folder", REBUILD)
     base_stamp = File("base-stamp.json", "Sizes and times of the weights in `--base` when they were copied", IGNORE)
+    no_adapter_export = File(
+        "no-adapter-export", "Empty. Marks that no adapter was exported, so the base is deleted with the run", NOT_READ
+    )
     frozen_sample = File(
         "frozen-sample.bin", "The run's sample of frozen parameters, if a training script's own differs", REBUILD
     )
@@ -203,8 +206,11 @@ class RunStore:
     joined_through = File("joined-through.txt", "The peers of the join command, and those that they trust", IGNORE)
     colleagues = File("colleagues.txt", "The peers that have trained with this one", IGNORE)
     company = File(
-        "company.json", "The peers that may have trained on without this one, and each fragment's last holder", IGNORE
+        "company.json",
+        "The peers that may have trained on without this one, and each fragment's last holder",
+        Recovery.WAIT,
     )
+    newcomers = Folder("newcomers", "An empty file for each peer that a full disk has kept out of `company.json`", SKIP)
     pauses = File("pauses.json", "The newest announced pause of each peer", IGNORE)
     names = File("names.json", "The contributors' names, by peer id", IGNORE)
 
@@ -259,14 +265,14 @@ class RunStore:
         return str(found.get("signature", "")) if is_current else None
 
     def stopped_tokens(self) -> int:
-        """What `save_stopped_tokens` has recorded for the newest amendment, or 0."""
+        """What `stopped_file` has recorded for the newest amendment, or 0."""
         found = self.stopped_at.read_dict() or {}
         tokens = found.get("tokens")
         return tokens if isinstance(tokens, int) and found.get("amendment") == self.schedule().number else 0
 
-    def save_stopped_tokens(self, tokens: int) -> None:
-        """Record how far other peers were when they received the newest amendment, a stop. Raises HomeError."""
-        self.stopped_at.write(json.dumps({"amendment": self.schedule().number, "tokens": tokens}))
+    def stopped_file(self, amendment_number: int, tokens: int) -> dict[Path, bytes]:
+        """What to write in order to record how far other peers were when they received this amendment, a stop."""
+        return {self.stopped_at.path: json.dumps({"amendment": amendment_number, "tokens": tokens}).encode()}
 
     def has_checkpoints(self) -> bool:
         return bool(numbered_folders(self.checkpoints))

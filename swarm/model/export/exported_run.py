@@ -56,12 +56,6 @@ def store_of_export(folder: Path, home: Path) -> RunStore | None:
     return store if store is not None and store.config.exists() else None
 
 
-def base_of_export(folder: Path, home: Path) -> str | None:
-    """The folder of the frozen model on which the export's run was trained, if the home folder knows it."""
-    store = store_of_export(folder, home)
-    return store.base.read_path() if store else None
-
-
 def run_of_model(
     source: str, revision: str | None = None, warn: Callable[[str], object] = lambda text: None
 ) -> RunConfig | None:

@@ -7,6 +7,7 @@ Names come from other people, so they are cleaned before they are written.
 
 import json
 import re
+import stat
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,6 +15,7 @@ from pathlib import Path
 from swarm.config import RunConfig
 from swarm.config.describe import data_names
 from swarm.errors import ConfigError, HomeError
+from swarm.host.files import atomic_write
 from swarm.model.export.exported_run import public_config
 from swarm.model.export.provenance import CARD_FILE, HISTORY_HEADING, PEOPLE_HEADING, Provenance
 from swarm.units import printable
@@ -139,7 +141,8 @@ def add_evaluation(folder: Path, table: str) -> None:
                 why=f"it lacks the lines {BEGIN} and {END}",
                 do="export the model again with swarm export, or put these two lines where the table belongs",
             )
-        path.write_text(f"{text[: place.start()]}{BEGIN}\n{table}\n{END}{text[place.end() :]}", encoding="utf-8")
+        changed = f"{text[: place.start()]}{BEGIN}\n{table}\n{END}{text[place.end() :]}"
+        atomic_write(path, changed.encode(), mode=stat.S_IMODE(path.stat().st_mode))
     except FileNotFoundError:
         raise ConfigError(
             f"there is no model card {path}",

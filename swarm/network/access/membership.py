@@ -243,9 +243,15 @@ class Membership:
         self._removed, self._staying = frozenset(notice.removed), frozenset(notice.staying)
         return True
 
-    def remove(self, keypair: Keypair, key: str) -> None:
+    def is_newer(self, signed: bytes) -> bool:
+        """Whether this is a valid notice that `take` would keep."""
+        with contextlib.suppress(BadMessage):
+            return self._read(signed).number > (self.notice.number if self.notice is not None else 0)
+        return False
+
+    def remove(self, keypair: Keypair, key: str, keep: Callable[[bytes], None] = lambda signed: None) -> None:
         """Sign a notice that removes a peer, or withdraws an invitation. `keypair`: the owner's. Raises ConfigError if
-        the notice has no room for that.
+        the notice has no room for that. `keep` stores the signed notice; if it raises, nobody is removed.
 
         The invitation that a removed peer came with is withdrawn, too, because the peer could come back with it under
         another identity. Others who have used it stay, as far as the owner has met them. An invitation for a crowd is
@@ -263,7 +269,9 @@ class Membership:
         number = self.notice.number + 1 if self.notice is not None else 1
         notice = Notice(run_id=self._run_id, number=number, removed=sorted(removed), staying=sorted(staying - removed))
         payload = notice.model_dump_json()
-        self.take(json.dumps({"payload": payload, "sig": keypair.sign(_signed_bytes(payload)).hex()}).encode())
+        signed = json.dumps({"payload": payload, "sig": keypair.sign(_signed_bytes(payload)).hex()}).encode()
+        keep(signed)
+        self.take(signed)
 
     def open_invitation_of(self, peer_id: str) -> str | None:
         """The invitation that a peer came with, if it is known here and has not been withdrawn."""

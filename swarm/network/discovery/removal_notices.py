@@ -37,11 +37,11 @@ class RemovalNotices:
         for peer_id in endpoint.linked_peers():
             self._background.spawn(self._exchange(peer_id))
 
-    async def remove(self, keypair: Keypair, key: str) -> int:
-        """Remove a peer or an invitation, as the run's owner. Returns the number of peers that know it now."""
+    async def remove(self, keypair: Keypair, key: str, keep: Callable[[bytes], None] = lambda signed: None) -> int:
+        """Remove a peer or an invitation, as `Membership.remove` does. Returns the number of peers that know it now."""
         others = self._endpoint.linked_peers()
         await asyncio.gather(*map(self._exchange, others), return_exceptions=True)  # so that this notice is the newest
-        self._members.remove(keypair, key)
+        self._members.remove(keypair, key, keep)
         self.pass_on()
         told = await asyncio.gather(*map(self._exchange, others), return_exceptions=True)
         return sum(result is None for result in told)

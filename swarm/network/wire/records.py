@@ -120,6 +120,17 @@ class Spare(Strict):
     tip: Tip
 
 
+class BaseCopies(Strict):
+    """What a peer has of a frozen base that is not on the hub (participant/spare_bases.py)."""
+
+    stored: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
+    """The fragments that it can send from its disk"""
+    room_bytes: Annotated[int, Field(ge=0, le=2**50)] = 0
+    """For further ones"""
+    has_folder: bool = False
+    """Its user has given it the whole model with `--base`"""
+
+
 class Vacancy(Strict):
     """Fragments whose last holder is gone (averaging/spares/last_holders.py)."""
 
@@ -298,6 +309,8 @@ class Status(Strict):
     spares: Annotated[list[Spare], Field(max_length=MAX_SPARES)] = []
     spare_room_bytes: Annotated[int, Field(ge=0, le=2**50)] = 0
     """room on its disk for all its spares together; 0 if it keeps none"""
+    bases: BaseCopies | None = None
+    """None unless the run has a frozen base that only peers have"""
     tokens: TokenCount = 0
     tokens_per_s: Annotated[float, Field(ge=0, le=1e9)] = 0.0
     serving: Span | None = None
@@ -368,6 +381,10 @@ class Status(Strict):
     def spare(self, fragment: int) -> Tip | None:
         """The tip of the spare copy of a fragment on this peer's disk; None if it has none."""
         return next((spare.tip for spare in self.spares if spare.fragment == fragment), None)
+
+    def has_base(self, fragment: int) -> bool:
+        """Whether this peer can send that fragment of the frozen base."""
+        return self.tip(fragment) is not None or (self.bases is not None and fragment in self.bases.stored)
 
     def held(self) -> dict[int, Tip]:
         """The fragments that this peer holds -> their tips."""

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, ConfigError, HomeError, SwarmError
+from swarm.host.files import write_together
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
@@ -14,7 +15,7 @@ from swarm.network.access.membership import AccessMemory, Membership, run_of_tic
 from swarm.network.access.tickets import AHEAD_S, GUEST_S, Ticket, decode, encode
 from swarm.network.discovery.join import not_admitted
 from swarm.network.wire.keys import Keypair
-from swarm.participant.contacts.key_file import load_keys, save_keys
+from swarm.participant.contacts.key_file import keys_json, load_keys
 from swarm.participant.mailbox.run_key import save_run_key
 
 
@@ -29,25 +30,30 @@ def save_access(store: RunStore, memory: AccessMemory) -> None:
 
 
 def save_changes(store: RunStore, members: Membership) -> None:
-    """Store new keys and members. If the disk is full, the next call tries again."""
+    """Store the new keys and members of a running peer, now or as soon as there is room."""
     if members.keys.has_news:
         members.keys.has_news = False
-        try:
-            save_keys(store, members.keys)
-        except HomeError:
-            members.keys.has_news = True
+        store.address_keys.write_soon(keys_json(members.keys))
     if members.has_news and members.owner is not None:
         members.has_news = False
-        try:
-            save_access(store, members.memory)
-        except HomeError:
-            members.has_news = True
+        memory = members.memory
+        with contextlib.suppress(HomeError):  # a damaged file is replaced
+            stored = load_access(store).notice
+            if members.is_newer(stored.encode()):  # `swarm remove` has not reached this peer
+                memory = memory.model_copy(update={"notice": stored})
+        store.access.write_soon(memory.model_dump_json())
 
 
 def save_ticket(home: Home, ticket: Ticket) -> None:
     """Keep this peer's ticket for its run. Raises HomeError."""
+    write_together(ticket_file(home, ticket))
+
+
+def ticket_file(home: Home, ticket: Ticket) -> dict[Path, bytes]:
+    """What to write in order to keep this ticket. Raises HomeError."""
     store = home.run_store(ticket.run_id)
-    save_access(store, load_access(store).model_copy(update={"ticket": encode(ticket)}))
+    memory = load_access(store).model_copy(update={"ticket": encode(ticket)})
+    return {store.access.path: memory.model_dump_json().encode()}
 
 
 def own_ticket(run: RunConfig, home: Home, peer_id: str) -> Ticket:

@@ -45,8 +45,12 @@ def load_keys(home: Home, run: RunConfig, *, no_key: bool = False) -> AddressKey
 
 def save_keys(store: RunStore, keys: AddressKeys) -> None:
     """Store a run's address keys. Raises HomeError."""
+    store.address_keys.write(keys_json(keys))
+
+
+def keys_json(keys: AddressKeys) -> str:
     stored = _StoredKeys(keys=keys.known, is_keyless=keys.is_keyless, acquaintances=sorted(keys.acquaintances))
-    store.address_keys.write(stored.model_dump_json())
+    return stored.model_dump_json()
 
 
 def has_key(store: RunStore, key: str) -> bool:

@@ -1,7 +1,7 @@
 """Connects a peer's company (averaging/company.py) to its disk, its network and its mailbox."""
 
 import asyncio
-import contextlib
+import dataclasses
 import logging
 import threading
 import time
@@ -41,17 +41,22 @@ class CompanyKeeper:
         self._is_leaving = is_leaving
         self._saved: tuple[CompanyRecord, dict[int, Holder]] | None = None
         self._saving = threading.Lock()
+        self.error: HomeError | None = None
+        """Why the peer must leave: it has company, and its next start would not wait for that"""
         self._deserted_at = time.monotonic()
         record = load_company(entry.store)
         self._needs_only_mailbox = not record.peers
         """Whether this peer knows of nobody who has trained on, unless through the mailbox"""
-        self.company = Company(averager, self._with_mailbox(record), network.membership.is_removed)
+        is_removed = network.membership.is_removed
+        self.company = Company(averager, self._with_mailbox(record), is_removed, read_names(entry.store))
 
     async def start(self, *, alone: bool) -> None:
-        """Decide whether the peer may train, and keep its record up to date from now on."""
+        """Decide whether the peer may train, and keep its record up to date from now on. Raises HomeError."""
         self._is_alone_allowed = alone
         self._poll()
         await asyncio.to_thread(self.save)
+        if self.error is not None:
+            raise self.error
         self._averager.context.spawn(self._poll_forever())
         self._averager.context.spawn(self._save_forever())
 
@@ -95,12 +100,15 @@ class CompanyKeeper:
 
     def save(self) -> None:
         """Write the record if it has changed. While the peer is returning, the stored one still holds."""
-        with self._saving, contextlib.suppress(HomeError):  # a full disk is reported with the next checkpoint
+        with self._saving:
             record = self.company.record(self._saved_versions())
             current = record, self._averager.last_holders.known
-            if current != self._saved and (record.peers is None or not self.company.is_returning):
-                save_company(self._entry.store, *current)
-                self._saved = current
+            if current == self._saved or (record.peers is not None and self.company.is_returning):
+                return
+            try:
+                self._saved = current if save_company(self._entry.store, *current) else None
+            except HomeError as error:
+                self.error = error
 
     def _versions(self) -> dict[int, int]:
         return {state.fragment: state.version for state in self._averager.states()}
@@ -115,12 +123,12 @@ class CompanyKeeper:
         if record.peers or mailbox is None or not self._entry.store.mailbox_found.exists() or not self._is_whole():
             return record
         if not mailbox.is_reachable:
-            return CompanyRecord(None, record.missed)
+            return dataclasses.replace(record, peers=None)
         snapshot = mailbox.snapshot
         if snapshot is None or snapshot.signer == self._network.peer_id or not self._is_behind_mailbox():
             return record
         name = read_names(self._entry.store).get(snapshot.signer, "the peer that has used the mailbox last")
-        return CompanyRecord({snapshot.signer: name}, record.missed)
+        return dataclasses.replace(record, peers={snapshot.signer: name})
 
     def _is_whole(self) -> bool:
         """Stages leave nothing in the mailbox while they train."""

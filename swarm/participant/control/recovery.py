@@ -23,7 +23,7 @@ from pydantic import Field
 
 from swarm.averaging.averager import Averager
 from swarm.config import MAX_FRAGMENTS
-from swarm.errors import HomeError, NetworkError, SwarmError
+from swarm.errors import NetworkError, SwarmError
 from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
 from swarm.network.transport.incoming_requests import Answer
@@ -313,8 +313,7 @@ class Recovery:
             self._context.spawn(asyncio.to_thread(self._write))
 
     def _write(self) -> None:
-        with contextlib.suppress(HomeError):  # a full disk is reported with the next checkpoint
-            self._file.write(self._saved.model_dump_json())
+        self._file.write_soon(self._saved.model_dump_json())
 
     # -- the run ------------------------------------------------------------------------------------------------------
 

@@ -21,7 +21,8 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import run_of_ticket
 from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
-from swarm.store.inputs import base_file, text_folder
+from swarm.store.adapter_base import has_whole_base
+from swarm.store.inputs import text_folder
 from swarm.units import is_path
 lazy from swarm.model.architecture import architecture, is_folder
 lazy from swarm.participant.text.text_origin import is_text_origin
@@ -106,8 +107,15 @@ def resolve_base_folder(run: RunConfig, store: RunStore, base: str | None) -> st
 
 def kept_base(run: RunConfig, store: RunStore) -> str | None:
     """The copy of the base that the starter has made in the run's `store`, if it is complete."""
-    has_all = run.shares_base and all(base_file(store.objects, run, index).is_file() for index in range(run.fragments))
-    return str(store.objects) if has_all and store.base_stamp.exists() else None
+    return str(store.objects) if has_whole_base(store, run) and store.base_stamp.exists() else None
+
+
+def is_only_copy_of_base(run: RunConfig, store: RunStore) -> bool:
+    """Whether the run's `store` has its frozen base, and neither the hub nor the user's folder has."""
+    if run.model.source is not None or not has_whole_base(store, run):
+        return False
+    folder = store.base.read_path()
+    return folder is None or not (is_unchanged(folder, store) if store.base_stamp.exists() else Path(folder).is_dir())
 
 
 def is_unchanged(model: str, store: RunStore) -> bool:

@@ -82,6 +82,7 @@ class RunMailbox:
         self._damaged: dict[str, SealedFile] | None = None
         """the files of a model in the box that was rejected"""
         self._base_retry_at = -math.inf
+        self._is_found = store.mailbox_found.exists()
         self.is_reachable = False
 
     @property
@@ -178,7 +179,9 @@ class RunMailbox:
         client = self._client = self._client or MailboxClient(network.rendezvous, network.membership)
         if not await client.find():
             return False
-        self._store.mailbox_found.path.touch()
+        if not self._is_found:
+            self._is_found = True
+            await asyncio.to_thread(self._store.mailbox_found.write_soon, b"")
         if key is None:
             raise SwarmError("this peer has no key for it; start it once with the line that invited you")
         is_first = self._box is None
@@ -404,7 +407,7 @@ class RunMailbox:
             yield
         except (SwarmError, OSError) as error:
             self._changed_at = time.monotonic()  # an attempt reads the whole checkpoint, so the next one waits
-            if self._store.mailbox_found.exists():
+            if self._is_found:
                 self._report(f"the mailbox {what}, so {risk}: {_reason(error)}")
 
     def _report(self, problem: str) -> None:

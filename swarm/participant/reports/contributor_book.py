@@ -4,13 +4,11 @@ Names are kept in names.json of the run's folder, so that a peer that has left k
 """
 
 import asyncio
-import contextlib
 import json
 import time
 from collections.abc import Collection, Mapping
 
 from swarm.averaging.state.credit import Credit
-from swarm.errors import HomeError
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
@@ -55,12 +53,11 @@ class ContributorBook:
             await self._credit.refresh(_own_credit(view))
 
     def save(self, view: RunView | None, statuses: Mapping[str, Status]) -> None:
-        """Write the names that are new. On a full disk it is tried again the next time."""
+        """Write the names that are new."""
         _, names = self._update(view, statuses)
         if names != self._saved:
-            with contextlib.suppress(HomeError):
-                self._file.write(json.dumps(names, indent=1).encode())
-                self._saved = names
+            self._file.write_soon(json.dumps(names, indent=1))
+            self._saved = names
 
     def _update(self, view: RunView | None, statuses: Mapping[str, Status]) -> tuple[Credit, dict[str, str]]:
         if view is not None:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from swarm.config import RunConfig
-from swarm.errors import HomeError, NetworkError
+from swarm.errors import NetworkError
 from swarm.host.store.run_store import RunStore
 from swarm.model.export.provenance import MAX_CARD_CHARS, Provenance, stored_provenance
 from swarm.network.network import Network
@@ -51,5 +51,4 @@ async def _fetch_when_available(run: RunConfig, network: Network, store: RunStor
     while (found := await ask_provenance(run, network, joined_through)) is None:
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-    with contextlib.suppress(HomeError):  # the next start tries again
-        await asyncio.to_thread(store.provenance.write, found.model_dump_json())
+    await asyncio.to_thread(store.provenance.write_soon, found.model_dump_json())

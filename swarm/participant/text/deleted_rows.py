@@ -97,10 +97,10 @@ class DeletedRows:
             verdicts = {name: one.model_copy(update={"kept": one.missing}) for name, one in verdicts.items()}
         is_withheld = any(one.missing not in ("", one.kept) for one in verdicts.values())
         is_new, self._verdicts = verdicts != self._verdicts, verdicts
-        with contextlib.suppress(HomeError, OSError):  # a full disk is reported with the weights
+        with contextlib.suppress(HomeError, OSError):  # this peer withholds it anyway, and the next call tries again
             self._amend(is_withheld)
-            if is_new:
-                self._store.deleted_rows.write(_VERDICTS.dump_json(verdicts))
+        if is_new:
+            self._store.deleted_rows.write_soon(_VERDICTS.dump_json(verdicts))
         return is_withheld
 
     def _compare(self, verdicts: dict[str, _Verdict]) -> dict[str, _Verdict]:

@@ -1,12 +1,10 @@
 """Remembers who was invited to bring a text, so that the end of the run can name those who have not come."""
 
-import contextlib
 import time
 from collections.abc import Collection
 
 from pydantic import TypeAdapter
 
-from swarm.errors import HomeError
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import Membership
 from swarm.units import printable
@@ -17,10 +15,8 @@ _INVITED = TypeAdapter(dict[str, tuple[str, float]])
 
 
 def expect_text(store: RunStore, ticket_id: str, name: str, until: float) -> None:
-    """Record that an invited person may bring a text. `name` may be empty. The invitation is valid even if it cannot be
-    recorded."""
-    with contextlib.suppress(HomeError):
-        store.invited.write(_INVITED.dump_json({**_unexpired(store), ticket_id: (name, until)}))
+    """Record that an invited person may bring a text. `name` may be empty. Raises HomeError."""
+    store.invited.write(_INVITED.dump_json({**_unexpired(store), ticket_id: (name, until)}))
 
 
 def missing_friends(store: RunStore, membership: Membership, readers: Collection[str], names: Collection[str]) -> str:

@@ -4,14 +4,12 @@ A paused peer is offline. So every peer stores the announcements and repeats the
 those who start later.
 """
 
-import contextlib
 import math
 import threading
 import time
 from collections.abc import Mapping
 
 from swarm.averaging.texts.listing import TextPeer
-from swarm.errors import HomeError
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import MAX_PAUSE_END, MAX_PAUSE_NUMBER, MAX_PAUSES, Pause, TextPresence
 
@@ -45,5 +43,4 @@ class PauseBook:
                 sorted((known | newer).items(), key=lambda item: (item[1].number, item[0]))[-MAX_PAUSES:]
             )
             if self.pauses != known:
-                with contextlib.suppress(HomeError):  # a full disk is reported with the next checkpoint
-                    self._file.write(TextPresence(pauses=self.pauses).model_dump_json(include={"pauses"}))
+                self._file.write_soon(TextPresence(pauses=self.pauses).model_dump_json(include={"pauses"}))

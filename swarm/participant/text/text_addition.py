@@ -19,8 +19,8 @@ from swarm.errors import ConfigError
 from swarm.host.files import replace_path
 from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_found import needed_form
-from swarm.participant.text.text_origin import note_shared_files
-from swarm.participant.text.text_watch import note_added_stamps
+from swarm.participant.text.text_origin import shared_files_with
+from swarm.participant.text.text_watch import added_stamps_with
 from swarm.participant.text.training_text import vocabulary_of
 from swarm.store.inputs import text_folder
 
@@ -126,9 +126,15 @@ class TextAddition:
                 replace_path(file, self._store.folder / file.name)
         except OSError as error:
             raise no_room_for_text(self._store.folder, error) from None
-        note_shared_files(self._run_store, [shard.name for shard in self._found.files])
-        note_added_stamps(self._run_store, [shard.stamp for shard in self._shards])
         return self._digest
+
+    def records(self) -> dict[Path, bytes]:
+        """The lists that name the added files. They are written together with the amendment."""
+        store = self._run_store
+        return {
+            store.shared_files.path: shared_files_with(store, [shard.name for shard in self._found.files]),
+            store.added_files.path: added_stamps_with(store, [shard.stamp for shard in self._shards]),
+        }
 
 
 def _choose_source(run: RunConfig, name: str | None) -> str:

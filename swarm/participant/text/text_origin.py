@@ -51,7 +51,7 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
         if not run.text_digest:  # a stored run keeps its bytes
             run = published(dataclasses.replace(run, text_digest=digest))
         run_store = home.run_store(run.run_id)
-        note_shared_files(run_store, names)
+        run_store.shared_files.write(shared_files_with(run_store, names))
         note_stamps(run_store, stamps)
         run_store.objects.mkdir(mode=0o700, exist_ok=True)
         (folder := text_folder(run_store, run)).mkdir(mode=0o700, exist_ok=True)
@@ -69,11 +69,10 @@ def is_text_origin(store: RunStore) -> bool:
     return store.shared_files.exists()
 
 
-def note_shared_files(store: RunStore, names: Sequence[str]) -> None:
-    """Add these to the list of files that have left this machine. Raises HomeError."""
-    file = store.shared_files
-    listed = (file.read_text() or "").splitlines()
-    file.write("".join(f"{name}\n" for name in dict.fromkeys([*listed, *map(printable, names)])).encode())
+def shared_files_with(store: RunStore, names: Sequence[str]) -> bytes:
+    """The list of the files that have left this machine, with these further ones."""
+    listed = (store.shared_files.read_text() or "").splitlines()
+    return "".join(f"{name}\n" for name in dict.fromkeys([*listed, *map(printable, names)])).encode()
 
 
 def sharing_checks(run: RunConfig, run_store: RunStore) -> Iterator[Check]:

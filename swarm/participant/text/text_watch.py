@@ -1,6 +1,5 @@
 """Warns the user when the text has changed, and when the model may be memorising a small text."""
 
-import contextlib
 import json
 import shlex
 import time
@@ -10,7 +9,7 @@ from swarm.config import RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.manifest import file_sources
 from swarm.data.sources.shards import find_shards
-from swarm.errors import HomeError, SwarmError
+from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.program import start_words
 from swarm.host.store.run_store import RunStore
@@ -56,8 +55,7 @@ class TextWatch:
             return
         if changes:
             self._emit(Check("text", f"has changed since the last start ({changes}); training uses the new text", 0.0))
-        with contextlib.suppress(HomeError):  # a full disk is told with the next checkpoint
-            note_stamps(self._store, now)
+        self._store.text_files.write_soon(json.dumps(now))
 
     def take_turn(self) -> bool:
         """Whether it is time for `poll`. If so, it is not again until that has been called."""
@@ -147,9 +145,9 @@ def note_stamps(store: RunStore, stamps: TextStamps) -> None:
     store.text_files.write(json.dumps(stamps))
 
 
-def note_added_stamps(store: RunStore, stamps: Iterable[str]) -> None:
-    """Store the stamps of files that were added to the shared text. Raises HomeError."""
-    store.added_files.write(json.dumps(sorted({*added_stamps(store), *stamps})))
+def added_stamps_with(store: RunStore, stamps: Iterable[str]) -> bytes:
+    """The record of the files that were added to the shared text, with these further ones."""
+    return json.dumps(sorted({*added_stamps(store), *stamps})).encode()
 
 
 def added_stamps(store: RunStore) -> set[str]:

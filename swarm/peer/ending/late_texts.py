@@ -12,7 +12,6 @@ from typing import Protocol
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import MAX_TEXTS, RunText
 from swarm.averaging.texts.listing import TextPeer, text_of
-from swarm.errors import HomeError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.home import Home
 from swarm.host.program import start_words
@@ -87,10 +86,10 @@ class LateTexts:
 
     def remember(self) -> None:
         """Let the next start offer the text again, instead of only serving the stored result."""
-        with contextlib.suppress(HomeError, OSError):
-            if self.is_own_late:
-                self._store.late_text.write(b"")
-            else:
+        if self.is_own_late:
+            self._store.late_text.write_soon(b"")
+        else:
+            with contextlib.suppress(OSError):  # the next start then only loads the model
                 self._store.late_text.delete()
 
     def notes(self) -> list[str]:

@@ -54,6 +54,10 @@ class RunSurvey:
             known.append(progress.swarm_tokens)
         return max(known)
 
+    def tokens_at_stop(self, store: RunStore, run: RunConfig) -> int:
+        """Tokens that the run's result must have if it stops now. Live peers are told of that at once."""
+        return max(self.certain_tokens(store, run), self.live_tokens if self.observer is not None else 0)
+
     def certain_tokens(self, store: RunStore, run: RunConfig) -> int:
         """Tokens that the run's result must have. Unlike `furthest_tokens`, without rounds that a killed peer has lost
         since its checkpoint, or that a rollback discards."""

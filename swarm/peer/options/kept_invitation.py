@@ -6,7 +6,7 @@ import json
 import re
 
 from swarm.config import PeerConfig
-from swarm.errors import HomeError, SwarmError
+from swarm.errors import SwarmError
 from swarm.host.files import atomic_write
 from swarm.host.home import Home
 from swarm.units import maddr_problem
@@ -15,10 +15,10 @@ INVITATION_FILE = "invitation.json"
 
 
 def keep_invitation(config: PeerConfig, home: Home, run_id: str | None) -> None:
-    """Store a join command that has not worked yet. `run_id`: of the run that the command is for, if it names one."""
+    """Store a join command that has not worked yet. `run_id`: of the run that the command is for, if it names one.
+    Raises HomeError."""
     kept = {"initial_peers": config.initial_peers, "ticket": config.ticket, "run_id": run_id}
-    with contextlib.suppress(HomeError):  # the join reports a full disk
-        atomic_write(home.path / INVITATION_FILE, json.dumps(kept, indent=1).encode())
+    atomic_write(home.path / INVITATION_FILE, json.dumps(kept, indent=1).encode())
 
 
 def forget_invitation(home: Home) -> None:

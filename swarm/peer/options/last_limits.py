@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config import PeerConfig
-from swarm.errors import ConfigError, HomeError
-from swarm.host.files import atomic_write
+from swarm.errors import ConfigError
 from swarm.host.program import print_stderr, start_words
+from swarm.host.store.unwritten import write_soon
 from swarm.peer.options.peer_options import LIMITS_HELP, parse_peer_config
 from swarm.units import format_bytes
 
@@ -35,8 +35,7 @@ def with_last_limits(config: PeerConfig, arguments: Sequence[str]) -> PeerConfig
 def store_limits(config: PeerConfig) -> str:
     """Record the limits of a peer that holds its home folder. Returns a note on those that it has dropped, if any."""
     dropped = _dropped_limits(config)
-    with contextlib.suppress(HomeError):  # a full disk is reported with the weights
-        atomic_write(Path(config.home).expanduser() / LIMITS_FILE, json.dumps(_limits_of(config)).encode())
+    write_soon(Path(config.home).expanduser() / LIMITS_FILE, json.dumps(_limits_of(config)).encode())
     return f"the last start had {_describe(dropped)}, which this one does not have" if dropped else ""
 
 

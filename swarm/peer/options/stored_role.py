@@ -3,18 +3,18 @@
 import contextlib
 
 from swarm.config import PeerConfig
-from swarm.errors import HomeError, SwarmError
+from swarm.errors import SwarmError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
 
 
 def store_role(store: RunStore, role: str) -> None:
+    """Raises HomeError."""
     if role == "trainer":
         store.role.delete()
         return
-    with contextlib.suppress(HomeError):  # a full disk is reported with the first checkpoint
-        store.role.write(role)
+    store.role.write(role)
 
 
 def resumed_role(config: PeerConfig) -> str:

@@ -176,6 +176,12 @@ class BaseLoader:
     def _accept(self, fragment: FragmentSpec, digest: str) -> None:
         index, wanted = fragment.index, self._run.base_digests
         if wanted and wanted[index] != digest:
+            if self._received is not None and self._run.model.source is None:  # the values were drawn at random
+                raise ConfigError(
+                    f"this peer lacks part {index + 1} of {len(wanted)} of the frozen model",
+                    why="it is not on the hub, and no peer has sent it",
+                    do="run your peer while one that has held these layers is online, or give the model: --base DIR",
+                )
             raise ConfigError(
                 f"the frozen base of fragment {index} does not match this run's adapters",
                 why=f"its digest is {digest}, the run's {wanted[index]}",

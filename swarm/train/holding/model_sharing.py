@@ -7,7 +7,9 @@ who sends them.
 
 import asyncio
 import contextlib
+import math
 import random
+import time
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
@@ -81,6 +83,8 @@ class ModelShelf(Shelf):
         self._cache = cache
         self._objects = store.objects
         self._reader = BaseReader(self._file_of)
+        self.base_read_at = -math.inf
+        """When another peer has last asked for a part of the base, on the monotonic clock"""
         self._blobs: dict[str, Blob] = {}
         for index, layout in enumerate(base_layouts(run) if run.shares_base else []):
             self._blobs[run.base_digests[index]] = base_blob(run, layout, partial(self._read, index))
@@ -97,7 +101,9 @@ class ModelShelf(Shelf):
         return self._blobs[digest]
 
     def _read(self, fragment: int, name: str, span: slice, dtype: torch.dtype) -> bytes:
-        return self._reader.read(fragment, name, self._tensors(fragment).get(name), span, dtype)
+        content = self._reader.read(fragment, name, self._tensors(fragment).get(name), span, dtype)
+        self.base_read_at = time.monotonic()
+        return content
 
     def _file_of(self, fragment: int) -> Path | None:
         if (file := inputs.base_file(self._objects, self._run, fragment)).is_file():
@@ -110,7 +116,8 @@ class ModelReceiver:
     """Downloads the objects that a store lacks or has damaged, on the network's event loop. If no peer sends one, `say`
     gets the reasons, and the code that needs it later tries the run's own source.
 
-    A base that the `home` folder has is not downloaded. `stored` is asked for what no peer sends."""
+    A base that the `home` folder has is not downloaded. `stored` is asked for what no peer sends. `holder`
+    has the lease on unfinished downloads."""
 
     def __init__(
         self,
@@ -121,7 +128,9 @@ class ModelReceiver:
         say: Callable[[str], None],
         home: Path | None = None,
         stored: StoredFiles | None = None,
+        holder: str = MODEL,
     ) -> None:
+        self._holder = holder
         self._home = home
         self._stored = stored
         self._run = run
@@ -142,12 +151,12 @@ class ModelReceiver:
             wanted = await asyncio.to_thread(self._wanted, fragments if self._layouts else ())
             if not (missing := await asyncio.to_thread(prepare_downloads, wanted)):
                 return
-            await asyncio.to_thread(objects.lease, MODEL, [file.digest for file in missing])
+            await asyncio.to_thread(objects.lease, self._holder, [file.digest for file in missing])
             total = sum(file.size for file in missing)
             self._patience = Patience(is_large=total >= LARGE_BYTES and run.model.source is None)
             with operations.track("downloading the frozen model", total, operations.TRANSFERRED):
                 lacking = [file.digest for file in missing if not await self._fetch_file(file, wanted[file])]
-            await asyncio.to_thread(objects.lease, MODEL, lacking)
+            await asyncio.to_thread(objects.lease, self._holder, lacking)
         except OSError as error:
             why = str(error.strerror or error)
             raise HomeError(f"cannot write to {folder}", why=why, do="check permissions and free space") from None
@@ -167,10 +176,11 @@ class ModelReceiver:
         return wanted
 
     def _senders(self, fragment: int) -> list[str]:
-        """Holders of the fragment come first. Other peers may have it on disk, most likely the owner."""
+        """Peers that say that they have the fragment come first. Of the others, the owner most likely has it."""
         alive, owner = self._network.directory.alive(), self._run.access and self._run.access.owner
         peers = [one for one, status in alive.items() if status.role == "trainer" and one not in self._liars]
-        return sorted(peers, key=lambda one: (0 if alive[one].tip(fragment) else 1 + (one != owner), random.random()))
+        random.shuffle(peers)
+        return sorted(peers, key=lambda one: 0 if alive[one].has_base(fragment) else 1 + (one != owner))
 
     async def _from_peers(self, what: str, fetch: Callable[[str], Awaitable[None]], fragment: int = 0) -> bool:
         """Ask one peer after the other. Returns whether one has sent it."""

@@ -6,6 +6,7 @@
 import contextlib
 import itertools
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from filelock import FileLock
 
 from swarm.averaging.state.control import NO_CHANGES, AddedText, Amendment, Changes, RunText, sign_amendment
 from swarm.config import RunConfig
+from swarm.host.files import write_together
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
@@ -79,9 +81,9 @@ def load_amendment(store: RunStore) -> Amendment | None:
     return store.amendment.read(Amendment.model_validate_json)
 
 
-def save_amendment(store: RunStore, amendment: Amendment) -> None:
-    """Store an amendment. Raises HomeError."""
-    store.amendment.write(amendment.model_dump_json().encode())
+def save_amendment(store: RunStore, amendment: Amendment, others: Mapping[Path, bytes] | None = None) -> None:
+    """Store an amendment, together with the `others`, which record what it changes. Raises HomeError."""
+    write_together({**(others or {}), store.amendment.path: amendment.model_dump_json().encode()})
 
 
 def amendment_lock(store: RunStore) -> FileLock:

@@ -183,8 +183,7 @@ def save_position(store: RunStore, states: Sequence[GlobalState], position: dict
     """Store the position in the text. A killed peer replays the rounds of a state in files, and should not read their
     text again."""
     versions = {state.fragment: state.version for state in states}
-    with contextlib.suppress(HomeError):  # rounds report a full disk
-        store.position.write(json.dumps({"versions": versions, "stream": position}))
+    store.position.write_soon(json.dumps({"versions": versions, "stream": position}))
 
 
 def position_after(store: RunStore, saved: Mapping[int, int], reached: Mapping[int, int]) -> dict[str, Any] | None:

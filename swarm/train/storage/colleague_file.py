@@ -1,10 +1,8 @@
 """Keeps the peers that have trained with this one (averaging/commits/colleagues.py) in a run's folder."""
 
 import asyncio
-import contextlib
 
 from swarm.averaging.commits.colleagues import Colleagues
-from swarm.errors import HomeError
 from swarm.host.store.run_store import RunStore
 
 WRITE_PAUSE_S = 10.0
@@ -21,6 +19,5 @@ async def save_colleagues_forever(store: RunStore, colleagues: Colleagues) -> No
     while True:
         await has_grown.wait()
         has_grown.clear()
-        with contextlib.suppress(HomeError):  # a full disk is reported with the next checkpoint
-            await asyncio.to_thread(store.colleagues.write_words, list(colleagues))
+        await asyncio.to_thread(store.colleagues.write_soon, "\n".join(colleagues))
         await asyncio.sleep(WRITE_PAUSE_S)

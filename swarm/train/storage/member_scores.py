@@ -92,8 +92,8 @@ def read_member_scores(store: RunStore) -> dict[str, MemberScores]:
 
 
 def write_member_scores(store: RunStore, members: dict[str, MemberScores]) -> None:
-    """Store the members' scores. Raises HomeError."""
-    store.member_scores.write(_BY_PEER_ID.dump_json(members))
+    """Store the members' scores, now or as soon as there is room."""
+    store.member_scores.write_soon(_BY_PEER_ID.dump_json(members))
 
 
 def is_best_for_all(record: ValidationRecord, members: dict[str, MemberScores], contributors: Collection[str]) -> bool:

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from swarm.averaging.averager import Averager
@@ -12,7 +12,7 @@ from swarm.errors import HomeError, PeerRefused
 from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
-from swarm.train.storage.autosave import Autosave
+from swarm.train.storage.autosave import Autosave, save_position
 from swarm.train.storage.paused import PausedState
 
 
@@ -37,6 +37,14 @@ class Saver:
         self._position = position
         self._lock = threading.Lock()
         self._has_warned = False
+        self._position_saved_for: list[str] = []
+
+    def save_position(self, states: Sequence[GlobalState]) -> None:
+        """Store the position in the text once after each round of a state in files."""
+        digests = [state.digest for state in states]
+        if digests != self._position_saved_for and any(state.num_replayed_steps for state in states):
+            save_position(self._store, states, self._position())
+        self._position_saved_for = digests
 
     def write_checkpoint(self, averager: Averager, *, is_regular: bool = False) -> None:
         with self._lock:

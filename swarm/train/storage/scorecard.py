@@ -97,5 +97,5 @@ def read_scorecard(store: RunStore) -> Scorecard | None:
 
 
 def write_scorecard(store: RunStore, card: Scorecard) -> None:
-    """Store a scorecard. Raises HomeError."""
-    store.scorecard.write(card.model_dump_json(indent=1).encode())
+    """Store a scorecard, now or as soon as there is room."""
+    store.scorecard.write_soon(card.model_dump_json(indent=1).encode())

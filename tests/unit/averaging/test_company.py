@@ -1,11 +1,12 @@
 """Of peers that stop in any order, only the last trains alone at its next start. The others wait, and say for whom."""
 
+import collections
 from types import SimpleNamespace
 
 import pytest
 
 from swarm.averaging import company
-from swarm.averaging.company import AWAKE_S, Company, CompanyRecord
+from swarm.averaging.company import AWAKE_S, UNKNOWN_FRIENDS, Company, CompanyRecord
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.network.wire.keys import Keypair
@@ -33,6 +34,8 @@ class Room:
         )
         self.now = 0.0
         self.removed = set()
+        self.credit = collections.defaultdict(dict)
+        """By version"""
         self.people = {name: Person(self, name) for name in NAMES}
 
     def start(self, *names):
@@ -147,7 +150,12 @@ class Person:
     def _state(self):
         tokens = self.version * ROUND_TOKENS
         return SimpleNamespace(
-            fragment=0, version=self.version, tokens=tokens, contributor_history=(), control=NO_CONTROL
+            fragment=0,
+            version=self.version,
+            tokens=tokens,
+            contributor_history=(),
+            control=NO_CONTROL,
+            credit=self.room.credit[self.version],
         )
 
 
@@ -502,3 +510,29 @@ def test_other_stage_ends_the_wait_only_if_no_later_holder_is_missing(holder, co
     ada.start()
     ada.poll({IDS["owner"]: owner.model_copy(update=stage)})
     assert room.awaited_by("ada") == awaited and bool(ada.company.absent) == bool(awaited)
+
+
+def test_owner_whose_record_was_emptied_goes_on_with_the_friend_who_waits_for_it():
+    room = evening("owner", "bob")
+    room.stop("bob")
+    room.stop("owner")
+    owner = room.people["owner"]
+    room.credit[owner.version] = {IDS["owner"]: 1, IDS["bob"]: 1}
+    owner.record, owner.saved_version = CompanyRecord(UNKNOWN_FRIENDS, is_lost=True), 0
+    room.start("owner", "ada")
+    assert not room.training() and "disk was full" in room.awaited_by("owner"), "a newcomer knows no more"
+    room.kill("ada")
+    room.start("bob")
+    assert not room.training()
+    owner.version = room.people["bob"].version
+    room.wait(1)
+    assert room.training() == {"owner", "bob"}
+
+
+@pytest.mark.parametrize("credited", [["owner"], ["owner", "bob"]])
+def test_owner_with_a_damaged_record_waits_only_if_others_have_trained(credited):
+    room = Room()
+    room.credit[0] = {"others": 1} | {IDS[name]: 1 for name in credited}
+    room.people["owner"].record = CompanyRecord(is_lost=True)
+    room.start("owner")
+    assert list(room.people["owner"].company.absent) == [IDS[name] for name in credited[1:]]

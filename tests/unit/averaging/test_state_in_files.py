@@ -171,7 +171,7 @@ def test_a_full_disk_loses_neither_a_version_nor_the_drift(tmp_path, no_autosave
         stored = state_of(peer).digest
         await reach(peer, 2)
         write = peer.disk.spool.write
-        for prefix in ("scratch-", "result-"):
+        for prefix in ("scratch-", "result-", "commit-"):
             with monkeypatch.context() as patch:
                 patch.setattr(
                     peer.disk.spool, "write", lambda name, data, at=prefix: (fail if at in name else write)(name, data)

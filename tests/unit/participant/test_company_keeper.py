@@ -6,16 +6,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarm.averaging.company import THE_OWNER, CompanyRecord
+from swarm.averaging.company import THE_OWNER, UNKNOWN_FRIENDS, CompanyRecord
+from swarm.errors import DiskFull
 from swarm.host.store.run_store import RunStore
 from swarm.participant.control import company_keeper
 from swarm.participant.control.company_keeper import DEAF_S, CompanyKeeper
 from swarm.participant.mailbox.snapshot import StateProgress
 from swarm.train.storage.company_file import load_company, save_company
+from tests.full_disk import FullDisk
 from tests.unit.averaging.test_company import IDS, ROUND_TOKENS, Room
 
 VERSION = 5
 BOB = {IDS["bob"]: "bob"}
+STORED = object()
 
 
 def mailbox_with(signer, version):
@@ -30,13 +33,14 @@ def unreachable_mailbox():
 class Resumed:
     """Ada's peer, started from a checkpoint with this company."""
 
-    def __init__(self, folder, peers, mailbox=None, *, alone=False, fragments=1):
+    def __init__(self, folder, peers, mailbox=None, *, alone=False, fragments=1, name="ada"):
         self.room = Room()
-        self.person = self.room.people["ada"]
+        self.person = self.room.people[name]
         self.person.saved_version = VERSION
         self.person.start()
         self.store = RunStore(folder)
-        save_company(self.store, CompanyRecord(peers), {})
+        if peers is not STORED:
+            save_company(self.store, CompanyRecord(peers), {})
         if mailbox is not None:
             self.store.mailbox_found.write("")
         self.context, self.events = self.person.context, []
@@ -47,7 +51,7 @@ class Resumed:
         self.person.averager.last_holders = SimpleNamespace(known={})
         self.checkpoints = SimpleNamespace(versions={0: VERSION})
         self.network = SimpleNamespace(
-            peer_id=IDS["ada"],
+            peer_id=IDS[name],
             directory=self.context.directory,
             membership=SimpleNamespace(is_removed=lambda peer_id: False),
             daemon_alive=lambda: True,
@@ -67,7 +71,7 @@ class Resumed:
         bob = self.room.people["bob"]
         bob.record, bob.saved_version = CompanyRecord({}), version
         bob.start()
-        return bob.status().model_copy(update={"leaving": is_leaving, "company": {IDS["ada"]: "ada"}})
+        return bob.status().model_copy(update={"leaving": is_leaving, "company": {self.person.id: self.person.name}})
 
 
 @pytest.mark.parametrize(
@@ -161,3 +165,43 @@ def test_no_checkpoint_is_needed_while_others_train_or_if_every_round_is_on_disk
 
 def test_stage_that_left_last_does_not_wait_for_the_mailbox(tmp_path):
     assert not Resumed(tmp_path, {}, unreachable_mailbox(), fragments=2).keeper.company.is_returning
+
+
+@pytest.mark.parametrize("name", ["owner", "ada"])
+@pytest.mark.parametrize(("has_empty_files", "awaited"), [(True, BOB), (False, UNKNOWN_FRIENDS)])
+def test_friend_who_came_while_the_disk_was_full_is_awaited(tmp_path, name, has_empty_files, awaited):
+    first = Resumed(tmp_path, {}, name=name)
+    with FullDisk(tmp_path, has_empty_files=has_empty_files):
+        first.hear(first.bob())
+    assert Resumed(tmp_path, STORED, name=name).keeper.company.absent == awaited
+
+
+@pytest.mark.parametrize("has_empty_files", [True, False])
+def test_record_is_written_once_there_is_room_and_the_last_peer_then_trains_alone(tmp_path, has_empty_files):
+    owner = Resumed(tmp_path, {}, name="owner")
+    with FullDisk(tmp_path, has_empty_files=has_empty_files):
+        owner.hear(owner.bob())
+    owner.hear(owner.bob())
+    assert load_company(owner.store) == CompanyRecord(BOB)
+    owner.hear(owner.bob(is_leaving=True))
+    assert not Resumed(tmp_path, STORED, name="owner").keeper.company.is_returning
+
+
+@pytest.mark.parametrize("has_empty_files", [True, False])
+@pytest.mark.parametrize("has_record", [True, False])
+def test_owner_who_never_had_friends_waits_for_nobody_after_a_full_disk(tmp_path, has_record, has_empty_files):
+    if has_record:
+        save_company(RunStore(tmp_path), CompanyRecord({}), {})
+    with FullDisk(tmp_path, has_empty_files=has_empty_files):
+        owner = Resumed(tmp_path, STORED, name="owner")
+        owner.person.averager.swarm_tokens = owner.person.averager.total_tokens  # that changes the record
+        owner.hear()
+    assert not Resumed(tmp_path, STORED, name="owner").keeper.company.is_returning
+
+
+def test_peer_leaves_if_its_disk_takes_no_sign_of_its_company(tmp_path):
+    with FullDisk(tmp_path, has_empty_files=False):
+        owner = Resumed(tmp_path, STORED, name="owner")
+        assert owner.keeper.error is None
+        owner.hear(owner.bob())
+    assert isinstance(owner.keeper.error, DiskFull)

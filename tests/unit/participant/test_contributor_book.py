@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from swarm.host.store.run_store import RunStore
+from swarm.host.store.unwritten import RecordWatch
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
 from swarm.participant.reports.contributor_book import MAX_KEPT_NAMES, ContributorBook, learnt_names, read_names
@@ -60,5 +61,5 @@ def test_saved_names_are_bounded(tmp_path: Path) -> None:
     nowhere = book(tmp_path / "full")
     nowhere.save(averager({"ada": 1}), {"ada": called("Ada")})
     (tmp_path / "full").mkdir()
-    nowhere.save(averager({"ada": 1}), {})
+    RecordWatch(tmp_path).poll()
     assert read_names(RunStore(tmp_path / "full")) == {"ada": "Ada"}

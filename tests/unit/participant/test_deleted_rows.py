@@ -11,12 +11,17 @@ import pytest
 from swarm.config import PeerConfig, SourceConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.missing_text import PresentText
+from swarm.errors import DiskFull
 from swarm.evaluation.online import shared_scorecard
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.events import Validation
+from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
+from swarm.participant.entry.run_folder import STARTED_HERE
 from swarm.participant.text.deleted_rows import DeletedRows, is_text_withheld
+from swarm.peer.management.withheld_text import withhold_in_stored_runs
 from swarm.train.storage.scorecard import Scorecard, write_scorecard
+from tests.full_disk import FullDisk
 from tests.unit.cli.test_add_text import ROWS, Owner
 from tests.unit.data.shared.support import numbered
 from tests.unit.data.task_sets import write_jsonl
@@ -66,6 +71,18 @@ def test_every_row_counts_even_if_it_is_held_out_or_begins_another(tmp_path):
     for index in range(len(rows)):
         write_jsonl(file, rows[:index] + rows[index + 1 :])
         assert is_withheld(owner), rows[index]
+
+
+def test_start_fails_if_it_cannot_store_that_an_earlier_runs_text_is_withheld(tmp_path):
+    owner = Owner(tmp_path)
+    store, home = RunStore(owner.folder), Home.open(tmp_path / "home", exclusive=False)
+    store.data.write(STARTED_HERE)
+    store.mailbox_found.write("")
+    write_jsonl(owner.file, ALL[1:])
+    with FullDisk(tmp_path, has_empty_files=True), pytest.raises(DiskFull, match="friends can still get the rows"):
+        withhold_in_stored_runs(home)
+    withhold_in_stored_runs(home)
+    assert is_text_withheld(store)
 
 
 def test_unchanged_files_are_not_read(tmp_path, monkeypatch):

@@ -13,6 +13,7 @@ from swarm.cli import runs
 from swarm.config import PeerConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Complete, Progress, Warning
+from swarm.host.files import write_together
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.host.store.run_store import RunStore
@@ -79,7 +80,7 @@ def test_progress_follows_the_slowest_fragment_and_the_owner(
     store = RunStore(tmp_path)
     save(store, states_at(weights, tokens))
     amend(store, changes)
-    store.save_stopped_tokens(stopped_at)
+    write_together(store.stopped_file(store.schedule().number, stopped_at))
     progress = stored_progress(store, weights.run)
     assert (progress.percent, progress.is_complete, progress.is_final) == (percent, percent == 100, is_final)
 
@@ -108,7 +109,7 @@ def fill_randomly(store, weights, rng):
         return states_at(weights, tokens, rng.choice([None, changes]))
 
     amend(store, changes)
-    store.save_stopped_tokens(rng.choice([0, 900]))
+    write_together(store.stopped_file(store.schedule().number, rng.choice([0, 900])))
     for _ in range(rng.choice([0, 1, 2, 2, 3, 3])):
         states = draw_states()
         save(store, states)

@@ -46,8 +46,8 @@ class Swarm:
     def alive(self):
         """The first peer is asked first, as the only holder."""
         text = SimpleNamespace(chunks=1)
-        pairs = zip(self._handlers, [lambda fragment: "a tip", lambda fragment: None], strict=False)
-        return {one: SimpleNamespace(role="trainer", tip=tip, text=text) for one, tip in pairs}
+        pairs = zip(self._handlers, [lambda fragment: True, lambda fragment: False], strict=False)
+        return {one: SimpleNamespace(role="trainer", has_base=has, tip=has, text=text) for one, has in pairs}
 
     async def call(self, peer_id, method, header, *, max_answer=2**30, **_):
         answer = await self._handlers[peer_id][method](SimpleNamespace(waiting_bytes=0), header, b"")

@@ -24,6 +24,7 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
 from swarm.store.references import spare_state
 from swarm.train.storage.spare_disk import SpareDisk
+from tests.full_disk import FullDisk
 from tests.unit.averaging.partial import LAYOUTS, alive, check_truth, fragment_of, make_world, tip_in, until
 from tests.unit.averaging.test_changing_fragments import add, remove
 
@@ -531,5 +532,19 @@ def test_starter_of_an_open_run_copies_from_strangers_what_all_holders_confirm(m
         starter.start()
         await asyncio.sleep(40)
         assert [spare.tip.tokens > 0 for spare in copies(starter).announced()] == ([] if has_impostor else [True])
+
+    play(scenario())
+
+
+def test_a_keeper_whose_disk_is_full_is_replaced(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
+    async def scenario() -> None:
+        world, _ = make_spared(make_run, keys, tmp_path, seed=11)
+        await until(lambda: everything_is_spared(world))
+        before = set(spared(world, 1))
+        keeper = world.peers[min(before)]
+        with FullDisk(copies(keeper)._store._store.folder):
+            await until(lambda: "was not written" in warnings(keeper))
+            await asyncio.sleep(FRESH_S)
+        assert len(spared(world, 1).keys() - before) == 1
 
     play(scenario())

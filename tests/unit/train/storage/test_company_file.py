@@ -20,11 +20,12 @@ def test_record_is_read_as_it_was_written(tmp_path, record):
     assert (load_company(RunStore(tmp_path)), load_holders(RunStore(tmp_path))) == (record, holders)
 
 
-@pytest.mark.parametrize("content", [None, "", "[]", '{"peers": {"no id": "ada"}}', '{"peers": {}, "holders": 3}'])
+@pytest.mark.parametrize("content", [None, "[]", '{"peers": {"no id": "ada"}}', '{"peers": {}, "holders": 3}'])
 def test_without_a_readable_file_it_is_unknown_who_left_last(tmp_path, content):
     store = RunStore(tmp_path)
     if content is not None:
         store.company.write(content)
+    assert load_company(store).is_lost == (content is not None)
     assert load_company(store).peers is None and not load_holders(store) and not missed_end_note(store)
 
 

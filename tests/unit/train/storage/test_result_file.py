@@ -8,6 +8,7 @@ import pytest
 from swarm.config import AccessConfig, DataConfig, ModelConfig, RunConfig
 from swarm.errors import BadMessage
 from swarm.events import Validation
+from swarm.host.files import write_together
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
@@ -100,7 +101,7 @@ def test_a_forged_or_misshapen_result_is_refused(forged):
 def test_a_later_amendment_makes_the_stored_result_obsolete(tmp_path):
     signed = result(best=(40, 1.0)).signed_by(OWNER, RUN)
     save_result(RunStore(tmp_path), signed)
-    RunStore(tmp_path).save_stopped_tokens(500)
+    write_together(RunStore(tmp_path).stopped_file(RunStore(tmp_path).schedule().number, 500))
     assert (load_result(RunStore(tmp_path), RUN), RunStore(tmp_path).stopped_tokens()) == (signed, 500)
     (tmp_path / "amendment.json").write_text(json.dumps({"changes": {"number": 1}}))
     assert (load_result(RunStore(tmp_path), RUN), RunStore(tmp_path).stopped_tokens()) == (None, 0)
