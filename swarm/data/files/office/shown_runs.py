@@ -7,10 +7,10 @@ from operator import itemgetter
 from xml.etree import ElementTree
 from xml.etree.ElementTree import Element
 
+from swarm.data.files.office.list_numbers import ListNumbers, value_of
 from swarm.data.files.office.raised_text import with_positions
 from swarm.data.files.office.word_parts import WORD
 
-_STYLES = "word/styles.xml"
 _READ_AS = {
     **dict.fromkeys(("fldSimple", "dir", "bdo", "ruby", "rubyBase"), "smartTag"),
     "ptab": "tab",
@@ -24,8 +24,9 @@ class ShownRuns:
     """Knows the styles of one document, and whether `rewrite` has left out hidden text."""
 
     def __init__(self, archive: zipfile.ZipFile) -> None:
-        styles = ElementTree.fromstring(archive.read(_STYLES)) if _STYLES in archive.namelist() else Element("styles")
-        self._styles = {style.get(f"{WORD}styleId"): style for style in styles.iter(f"{WORD}style")}
+        styles = _part(archive, "word/styles.xml").iter(f"{WORD}style")
+        self._styles = {style.get(f"{WORD}styleId"): style for style in styles}
+        self._numbers = ListNumbers(_part(archive, "word/numbering.xml"))
         self.has_hidden_text = False
 
     def rewrite(self, part: Element) -> Element:
@@ -40,10 +41,10 @@ class ShownRuns:
         return part
 
     def _rewrite_paragraph(self, paragraph: Element) -> None:
-        inherited = self._of_style(paragraph.find(f"{WORD}pPr/{WORD}pStyle"))
+        styles = self._lineage(value_of(paragraph, f"pPr/{WORD}pStyle"))
         texts = []
         for run in _runs(paragraph):
-            properties = inherited | self._of_style(run.find(f"{WORD}rPr/{WORD}rStyle")) | _properties(run)
+            properties = _properties([*styles, *self._lineage(value_of(run, f"rPr/{WORD}rStyle")), run])
             if properties.get("vanish", "off") not in _OFF:
                 self.has_hidden_text |= any(text.text for text in run.iter(f"{WORD}t"))
                 run[:] = run.findall(f"{WORD}fldChar")  # mammoth needs both ends of a field
@@ -54,21 +55,34 @@ class ShownRuns:
                 first.text = with_positions((position, text.text or "") for text in (first, *others))
                 for text in others:
                     text.text = ""
+        if any(text.text for _, text in texts) and (label := self._label([*styles, paragraph])):
+            texts[0][1].text = f"{label} {texts[0][1].text or ''}"
 
-    def _of_style(self, reference: Element | None) -> dict[str, str]:
-        """The properties of runs that a style has, or inherits."""
+    def _label(self, owners: list[Element]) -> str:
+        """The automatic number of a paragraph, which is the last of `owners` after its styles."""
+
+        def setting(name: str) -> str:
+            return next(filter(None, (value_of(one, f"pPr/{WORD}numPr/{WORD}{name}") for one in reversed(owners))), "0")
+
+        return self._numbers.next(setting("numId"), int(setting("ilvl")))
+
+    def _lineage(self, name: str) -> list[Element]:
+        """A style, after those on which it is based."""
         styles: list[Element] = []
-        while reference is not None:
-            style = self._styles.get(reference.get(f"{WORD}val"))
-            if style is None or style in styles:
-                break
-            styles.append(style)
-            reference = style.find(f"{WORD}basedOn")
-        return {name: value for style in reversed(styles) for name, value in _properties(style).items()}
+        while (style := self._styles.get(name)) is not None and style not in styles:
+            styles.insert(0, style)
+            name = value_of(style, "basedOn")
+        return styles
 
 
-def _properties(owner: Element) -> dict[str, str]:
-    return {one.tag.removeprefix(WORD): one.get(f"{WORD}val", "on") for one in owner.iterfind(f"{WORD}rPr/*")}
+def _part(archive: zipfile.ZipFile, name: str) -> Element:
+    return ElementTree.fromstring(archive.read(name)) if name in archive.namelist() else Element("missing")
+
+
+def _properties(owners: list[Element]) -> dict[str, str]:
+    """Those of a run, which is the last of `owners` after its styles."""
+    settings = (one for owner in owners for one in owner.iterfind(f"{WORD}rPr/*"))
+    return {one.tag.removeprefix(WORD): one.get(f"{WORD}val", "on") for one in settings}
 
 
 def _runs(element: Element) -> Iterator[Element]:

@@ -14,7 +14,20 @@ STYLES = """
 <w:style w:type="character" w:styleId="Aside"><w:basedOn w:val="Secret"/></w:style>
 <w:style w:type="paragraph" w:styleId="Key"><w:basedOn w:val="Key"/><w:rPr><w:vanish/></w:rPr></w:style>
 <w:style w:type="character" w:styleId="Power"><w:rPr><w:vertAlign w:val="superscript"/></w:rPr></w:style>
+<w:style w:type="paragraph" w:styleId="Step"><w:pPr><w:numPr><w:numId w:val="1"/></w:numPr></w:pPr></w:style>
 """
+LEVELS = [("upperRoman", "%1."), ("lowerLetter", "%1.%2)"), ("bullet", "o")]
+NUMBERING = """
+<w:abstractNum w:abstractNumId="7">{}</w:abstractNum>
+<w:num w:numId="1"><w:abstractNumId w:val="7"/></w:num>
+<w:num w:numId="2"><w:abstractNumId w:val="7"/>
+<w:lvlOverride w:ilvl="0"><w:startOverride w:val="9"/></w:lvlOverride></w:num>
+""".format(
+    "".join(
+        f'<w:lvl w:ilvl="{level}"><w:start w:val="1"/><w:numFmt w:val="{style}"/><w:lvlText w:val="{label}"/></w:lvl>'
+        for level, (style, label) in enumerate(LEVELS)
+    )
+)
 HIDDEN = "<w:vanish/>"
 
 
@@ -40,6 +53,7 @@ def write_word(folder, paragraph, footnote=""):
             "word/document.xml", f"<w:document {SPACE}><w:body><w:p>{paragraph}</w:p></w:body></w:document>"
         )
         archive.writestr("word/styles.xml", f"<w:styles {SPACE}>{STYLES}</w:styles>")
+        archive.writestr("word/numbering.xml", f"<w:numbering {SPACE}>{NUMBERING}</w:numbering>")
         note = f'<w:footnote w:id="1"><w:p>{footnote}</w:p></w:footnote>'
         archive.writestr("word/footnotes.xml", f"<w:footnotes {SPACE}>{note}</w:footnotes>")
     return folder / "a.docx"
@@ -78,6 +92,18 @@ def test_hidden_text_is_left_out_and_named(tmp_path, paragraph):
     path, notes = write_word(tmp_path, paragraph), []
     assert extract_text(path, notes.append) == "Seen." and notes == ["the hidden text of a.docx is left out"]
     assert "Not" in extract_text(path, ignored_marks=STORED)
+
+
+def test_lists_and_headings_have_their_automatic_numbers(tmp_path):
+    def item(number, level):
+        return f'<w:numPr><w:ilvl w:val="{level}"/><w:numId w:val="{number}"/></w:numPr>'
+
+    step = '<w:pStyle w:val="Step"/>'
+    items = [step, item(1, 1), item(1, 2), item(1, 1), step + item(0, 0), step, item(1, 1), item(2, 0), item(2, 0)]
+    path = write_word(tmp_path, "</w:p><w:p>".join(f"<w:pPr>{one}</w:pPr>{run('x')}" for one in items))
+    labels = [line.removesuffix("x").strip() for line in extract_text(path).split("\n\n")]
+    assert labels == ["I.", "I.a)", "", "I.b)", "", "II.", "II.a)", "IX.", "X."]
+    assert set(extract_text(path, ignored_marks=STORED).split()) == {"x"}
 
 
 def test_footnotes_follow_the_same_rules(tmp_path):
