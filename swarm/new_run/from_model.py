@@ -18,6 +18,7 @@ from swarm.new_run.chosen_text import ChosenText, choose_data, with_tilde
 from swarm.new_run.commented_yaml import commented_yaml
 from swarm.new_run.from_adapter import adapter_digest, merged_model_folder
 from swarm.new_run.label_column import with_label_column
+from swarm.new_run.new_model.earlier_plan import earlier_plan
 from swarm.new_run.new_model.request import is_new_model
 from swarm.new_run.overrides import given_settings
 from swarm.new_run.run_files import (
@@ -145,9 +146,12 @@ def run_from_model(
     text = choose_data(config)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     design = None
+    if earlier := earlier_plan(config, text):
+        say(str(earlier))
+        config = earlier.with_length(config)
     if is_new_model(config.model):
         config = dataclasses.replace(config, from_scratch=True, share_model=False)  # peers send it in any case
-        design = functools.partial(design_model, config, scratch or Path(config.home), say)
+        design = functools.partial(design_model, config, scratch or Path(config.home), say, earlier=earlier)
     config = with_label_column(config, text, say)
     if config.from_scratch and adapter_digest(Path(str(config.model)).expanduser()):
         raise ConfigError("--from-scratch needs a model", why=f"{config.model} is an adapter", do="name its base model")

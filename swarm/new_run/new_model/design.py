@@ -27,6 +27,7 @@ from swarm.model.architecture import from_values
 from swarm.model.export.hf_folder import new_folder
 from swarm.new_run.chosen_text import with_tilde
 from swarm.new_run.from_adapter import MERGED_MODELS
+from swarm.new_run.new_model.earlier_plan import EarlierPlan
 from swarm.new_run.new_model.pace import Pace, measure_pace
 from swarm.new_run.new_model.request import FINE_TUNE, check_enough_text
 from swarm.new_run.new_model.tokenizer_training import FEWEST_TOKENS, CorpusSample, sample_corpus, train_tokenizer
@@ -118,7 +119,7 @@ def shape_of_size(parameters: int, vocabulary: int | None = None) -> Shape:
 
 
 def design_model(
-    config: PeerConfig, home: Path, say: Callable[[str], object], run: RunConfig
+    config: PeerConfig, home: Path, say: Callable[[str], object], run: RunConfig, *, earlier: EarlierPlan | None
 ) -> tuple[RunConfig, dict[str, Any]]:
     """Design a new model for `run`, which has its text, in a folder below `home`. Returns the run with it, and the
     settings that were chosen for it, by key. Raises SwarmError."""
@@ -127,7 +128,7 @@ def design_model(
     check_enough_text(config, sample.corpus_bytes)
     has_tokenizer = "tokenizer" in given
     vocabulary = len(load_tokenizer(run)) if has_tokenizer else _chosen_vocabulary(given)
-    planner = Planner(run, config)
+    planner = Planner(run, config, earlier)
     shape = planner.choose_shape(sample.corpus_bytes / USUAL_TOKEN_BYTES, vocabulary)
     files: dict[str, bytes] = {}
     if has_tokenizer:
@@ -149,8 +150,9 @@ def design_model(
 
 
 class Planner:
-    def __init__(self, run: RunConfig, config: PeerConfig) -> None:
+    def __init__(self, run: RunConfig, config: PeerConfig, earlier: EarlierPlan | None = None) -> None:
         self._run = run
+        self._earlier = earlier
         self._config = config
         self._checked_device = functools.cache(lambda: check_for_forecast(config))
         self._given = given_settings(config)
@@ -166,6 +168,8 @@ class Planner:
             if self._seconds:
                 self._required_pace(shape)
             return shape
+        if self._earlier and (kept := _shape_of_plan(self._earlier, vocabulary)):
+            return kept
         smallest, *larger = all_shapes(vocabulary)
         larger = [shape for shape in larger if self.has_enough_text(shape, text_tokens)]
         if count := bisect.bisect(larger, False, key=self._is_too_large):
@@ -240,6 +244,14 @@ class Planner:
         )
         settings = self.settings_of(shape, tokens)
         return with_long_run_defaults(with_settings(run, settings), list(settings), is_pretrained=False)
+
+
+def _shape_of_plan(plan: EarlierPlan, vocabulary: int | None) -> Shape | None:
+    """The shape from which a plan's model was made. Its command may have changed some of the dimensions."""
+    planned = plan.run.model.config or {}
+    keys = {"hidden_size", "intermediate_size", "num_hidden_layers"} - plan.model_settings.keys()
+    shapes = (one for one in all_shapes(vocabulary) if all(one.config()[key] == planned.get(key) for key in keys))
+    return next(shapes, None)
 
 
 def _fewest_tokens(shape: Shape) -> int:

@@ -1,6 +1,7 @@
 """`swarm start new` chooses a model and trains a tokenizer."""
 
 import os
+import random
 from dataclasses import replace
 from pathlib import Path
 
@@ -189,3 +190,27 @@ def test_a_config_without_a_tokenizer_gets_advice_that_works(asked):
 def test_options_may_come_before_the_arguments(asked, options):
     last = start_config(f"model letters {options}".split())
     assert start_config(f"{options} model letters".split()) == start_config(f"model {options} letters".split()) == last
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_settings", [[], ["model.config.num_hidden_layers=7"]])
+def test_a_second_experiment_keeps_the_plan_of_the_first(asked, monkeypatch, first_settings):
+    words = random.Random(0).choices(["owl", "mill", "river", "stone", "under", "the", "old", "runs."], k=400_000)
+    Path("long.txt").write_text(" ".join(words))
+    command = replace(asked, model="new", data="long.txt", duration="3min", device="cpu", set=first_settings)
+
+    def planned(tokens_per_s, **options):
+        monkeypatch.setattr(pace, "measure_tokens_per_s", lambda *_: tokens_per_s)
+        with Home.open(Path(asked.home)) as home:
+            return load_run(write_run_file(replace(command, **options), home, events.append).run)
+
+    events = []
+    first, second = planned(8_000), planned(2_000, learning_rate=0.01)
+    assert replace(second.train, learning_rate=0, default_rate=0) == replace(
+        first.train, learning_rate=0, default_rate=0
+    )
+    assert (second.model, second.tokenizer, second.averaging) == (first.model, first.tokenizer, first.averaging)
+    assert second.train.learning_rate == 0.01 and "are kept" in str(events)
+    assert planned(2_000, duration="4min").train.total_tokens < first.train.total_tokens / 2
+    Path("long.txt").write_text(" ".join(words[1:]))
+    assert planned(2_000, seed=1).train.total_tokens < first.train.total_tokens / 2
