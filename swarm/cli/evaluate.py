@@ -247,6 +247,8 @@ def measure_text(
                 files=text_files(asked, options.data),
                 on_progress=report,
             )
+            if not (found["held_out"] or options.tasks):
+                warn("the run holds out no text that has a loss; --tasks scores the answers to held-out prompts")
         if options.tasks or (file is not None and "held_out" not in found):
             scores, answers = rows.ask(reward, report)
             found["tasks"] = [dataclasses.asdict(score) for score in scores]

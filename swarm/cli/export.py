@@ -54,6 +54,7 @@ lazy from swarm.model.loss import evaluating
 lazy from swarm.units import parse_bytes, printable
 
 say = print_wrapped
+NO_HELD_OUT_LOSS = "the run holds out no text that has a loss; swarm evaluate --tasks scores answers"
 SAMPLE_TOKENS = 160
 SHARD = "5GB"
 DTYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
@@ -140,7 +141,8 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
     if options.evaluate:
         result |= evaluate_export(found.run, options.out, options.prompt, found.files)
         if not options.json:
-            print(f"held-out loss {result['held_out_loss']:.3f} nats per token")
+            loss = result["held_out_loss"]
+            print(NO_HELD_OUT_LOSS if loss is None else f"held-out loss {loss:.3f} nats per token")
             print("\n".join(quoted(options.prompt + result["sample"])))
     if options.json:
         print(json.dumps(result))
@@ -188,7 +190,7 @@ def evaluate_export(config: RunConfig, out: Path, prompt: str, files: LocalFiles
     report = evaluate_held_out(config, model, tokenizer, files)
     evaluation_report.write_into_card(out, report)
     return {
-        "held_out_loss": round(report["nats_per_token"], 4),
+        "held_out_loss": round(report["nats_per_token"], 4) if report["held_out"] else None,
         "held_out": report["held_out"],
         "sample": sample(model, tokenizer, prompt),
     }

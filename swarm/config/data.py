@@ -72,6 +72,8 @@ MARKS = {
     "rare_encodings": "that an encoding is too rare to be detected",
     "data_values": "that JSON in a prompt or an answer is data, although it resembles messages",
     "media": "that a chat is about a picture, a sound or a video outside its text",
+    "free_text": "that short answers are free text, whose exact matches validation need not count",
+    "same_sample": "that runs with any seed are validated on the same sample of the held-out rows",
 }
 """What `ignored_marks` may list. A mark that a run noticed only midway would put trained text among the held-out."""
 REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"
@@ -197,6 +199,10 @@ class SourceConfig:
 
 class ConcatenatedSource(SourceConfig):
     """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
+
+
+class SourceWithColumns(SourceConfig):
+    """A source whose tables are read for all their columns (`RowReader.samples`), which no run trains on."""
 
 
 def source_to_read(source: DataConfig | SourceConfig, *, is_concatenated: bool) -> SourceConfig:

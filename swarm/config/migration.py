@@ -28,6 +28,8 @@ _FIRST_FORMAT_OF_MARK = {
     "rare_encodings": 11,
     "data_values": 11,
     "media": 11,
+    "free_text": 11,
+    "same_sample": 11,
 }
 
 

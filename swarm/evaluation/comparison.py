@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from swarm.config import RunConfig
 from swarm.evaluation.dataset import Subset, spread
+from swarm.evaluation.free_text import COPIED_SHARE
 from swarm.evaluation.held_out_evaluation import target_bytes
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import loss_terms, plain_text_bytes, row_scores
@@ -20,6 +21,7 @@ from swarm.train.storage.scorecard import (
 )
 from swarm.train.storage.verdict import RowScores, judge_metric, paired, verdict_of
 
+OVERLAP = "overlap (chrF)"
 DEGENERATE_SHARE, FEWEST_DEGENERATE = 0.1, 2
 """By how much the answers with a defect must increase for a warning"""
 REPEATED_SHARE = 1 / 3
@@ -31,9 +33,10 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
     `after` stand alone. With a `run`, `before` is its original model, and the verdict uses the run's own loss."""
     common = before.covered(own := after.covered(subset))
     used = Subset(common.losses or own.losses, common.answers or own.answers)
-    old, new = row_scores(before, common), row_scores(after, used)
+    old, new = _with_overlap([(before, common), (after, used)])
     rewards = {*old["reward"], *new["reward"]}
     scores = compared_score("answers right" if rewards <= {0, 1, None} else "reward", old, new, "reward")
+    scores += compared_score(OVERLAP, old, new, "overlap")
     scores += compared_score("pairs ranked right", old, new, "ranking")
     sequences = [[one.dataset.examples[index].sequences[0] for index in used.losses] for one in (before, after)]
     targets = [[row.num_targets for row in rows] for rows in sequences]
@@ -67,13 +70,24 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
     )
 
 
+def _with_overlap(measured: Sequence[tuple[Measurement, Subset]]) -> list[RowScores]:
+    """The scores of the rows of each model. Free text has no exact matches, unless a model often gives them."""
+    found = [row_scores(one, rows) | {"overlap": [*map(one.overlap, rows.answers)]} for one, rows in measured]
+    pairs = [list(zip(scores["reward"], scores["overlap"], strict=True)) for scores in found]
+    matches = [[exact or 0.0 for exact, chrf in rows if chrf is not None] for rows in pairs]
+    if not any(one and statistics.fmean(one) >= COPIED_SHARE for one in matches):
+        for scores, rows in zip(found, pairs, strict=True):
+            scores["reward"] = [exact if chrf is None else None for exact, chrf in rows]
+    return found
+
+
 def compared_score(
     name: str, old: RowScores, new: RowScores, metric: str, totals: Sequence[float] = ()
 ) -> list[ComparedScore]:
     """Compare two models on one metric, as a list of one score. Empty without finite values. `totals`: what the sums of
     both models are divided by; by default the rows."""
     values = paired(old if old[metric] else new, new, metric)
-    rows, is_share = len(values[1]), not totals and name != "reward"
+    rows, is_share = len(values[1]), not totals and name not in ("reward", OVERLAP)
     means = [round(sum(one) / max(1, total), 4) for one, total in zip(values, totals or (rows, rows), strict=True)]
     if not rows or not all(map(math.isfinite, means)):
         return []

@@ -17,15 +17,14 @@ from swarm.data.rewards.answers import THOUGHT_TOKENS, final_answer, may_think
 from swarm.data.rewards.rollouts import PROMPT_END_TOKENS, decode_reply
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.tokenizer import start_ids
+from swarm.evaluation.free_text import CHECKABLE_CHARS, is_free_text
 from swarm.inference.generation import ids_to_text, text_to_ids
 from swarm.train.storage.scorecard import MAX_SAMPLES
 
 FEWEST_ANSWER_TOKENS, SPARE_TOKENS = 32, 8
 """An answer may be twice as long as the reference and `SPARE_TOKENS` more, and at least this long"""
-CHECKABLE_CHARS = 200
-"""Longer final answers are free text, which a model cannot be expected to reproduce"""
 FREE_ANSWERS, FREE_ANSWER_TOKENS = 16, 128
-"""Answers that cannot be right or wrong are only shown and checked for degeneration, so a few short ones suffice"""
+"""Answers that cannot be right or wrong get only a score of overlap, for which a few short ones suffice"""
 OPENING_TOKENS, CONTINUATION_TOKENS = 24, 40
 GENERAL_SOURCE = "general text"
 _EMPTY_THOUGHT = re.compile(r"\s*(<[^<>]+>\s*)?</[^<>]+>\s*")
@@ -46,6 +45,8 @@ class Example:
     """Those whose loss is measured: the prompt with the reference, and for a pair also with the rejected answer"""
     is_scored: bool = True
     """Whether a generated answer can be right or wrong"""
+    is_free: bool = False
+    """Whether the answers of its source are free text, which is scored by its overlap (free_text.py)"""
 
     @property
     def text(self) -> str:
@@ -58,6 +59,11 @@ class Example:
     def references(self) -> list[str]:
         """All right answers (accepted_answers.py)."""
         return list(dict.fromkeys([self.reference, *self.row.get("accepted", ())]))
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether an answer is scored by an exact match or a reward."""
+        return self.is_scored and not self.is_free
 
     @property
     def is_plain_text(self) -> bool:
@@ -122,15 +128,18 @@ def make_dataset(
     length: int,
     max_tokens: int | None = None,
     is_scored: bool = False,
+    has_reward: bool = False,
 ) -> Dataset:
     """Encode rows and windows of text for scoring. `windows`: single sequences of text. Rows with more than `length`
-    tokens are unusable. A source is scored if its answers are short, or with `is_scored`. `max_tokens`: a limit for all
-    answers."""
+    tokens are unusable. A source is scored if its answers are short, or with `is_scored`. With `has_reward`, every
+    source is, and none is free text. `max_tokens`: a limit for all answers."""
     examples = [text_example(window, tokenizer) for window in windows]
     for source, found in rows.items():
         usable = [one for one in encode_examples(source, found, tokenizer, length) if one and one.length <= length]
         usual_chars = statistics.median([len(final_answer(one.reference)) for one in usable] or [0])
-        if not (is_scored or 0 < usual_chars <= CHECKABLE_CHARS):
+        if not has_reward and is_free_text([(one.text, one.reference) for one in usable]):
+            usable = [replace(one, is_free=True) for one in usable]
+        if not (is_scored or has_reward or 0 < usual_chars <= CHECKABLE_CHARS):
             usable = [
                 replace(one, is_scored=False, max_tokens=min(one.max_tokens, FREE_ANSWER_TOKENS)) for one in usable
             ]
@@ -216,7 +225,7 @@ def translate_dataset(
     for own, other in zip(rows, encode_examples("", [one.row for one in rows], tokenizer, length), strict=True):
         if other is not None and other.length <= length:
             limit = max_tokens or (other if own.is_scored else own).max_tokens
-            both.append((own, replace(other, is_scored=own.is_scored, max_tokens=limit)))
+            both.append((own, replace(other, is_scored=own.is_scored, is_free=own.is_free, max_tokens=limit)))
     unusable, is_same = len(rows) - len(both), tokenizer.get_vocab() == dataset.tokenizer.get_vocab()
     waiting = [one.sequences[0] for one in reversed(dataset.examples) if one.is_plain_text]
     while waiting:

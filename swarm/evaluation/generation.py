@@ -35,6 +35,8 @@ class Answer(NamedTuple):
     nats: float = 0.0
     reward: float | None = None
     """None if it is not scored"""
+    error: str = ""
+    """What a user's reward function has raised for it"""
 
 
 def context_length(model: InferenceModel, prompt_format: PromptFormat) -> int:

@@ -53,12 +53,13 @@ def held_out_report(
     files: LocalFiles | None = None,
     on_progress: Callable[[str, int, int], None] = lambda what, done, total: None,
 ) -> dict[str, Any]:
-    """The overall loss and that of each source and objective, as plain data. Raises ConfigError."""
+    """The overall loss and that of each source and objective, as plain data. There is no overall loss without rows, as
+    in a run that holds out only prompts. Raises ConfigError."""
     batches = make_held_out_batches(
         run, tokenizer, vocabulary=vocabulary, objectives=objectives, sequences=sequences, files=files
     )
     found = losses(model, tokenizer, batches, on_progress=on_progress)
-    return {**overall(found), "held_out": [dataclasses.asdict(loss) for loss in found]}
+    return {**(overall(found) if found else {}), "held_out": [dataclasses.asdict(loss) for loss in found]}
 
 
 def make_held_out_batches(

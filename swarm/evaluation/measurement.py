@@ -13,7 +13,8 @@ import torch
 from swarm.data.base.batch import Batch, packed_batch, stacked_batch
 from swarm.data.rewards.answers import exact_reward
 from swarm.data.rewards.reward import Completion, Reward, RewardRaised
-from swarm.evaluation.dataset import Dataset, Example, Subset
+from swarm.evaluation.dataset import Dataset, Example, Row, Subset
+from swarm.evaluation.free_text import overlap
 from swarm.evaluation.generation import (
     CACHE_BYTES,
     FIRST_BATCH_ROWS,
@@ -23,7 +24,7 @@ from swarm.evaluation.generation import (
     generate_answers,
     word_for_word_answer,
 )
-from swarm.inference.generation import InferenceModel, PromptFormat
+from swarm.inference.generation import InferenceModel, PromptFormat, ids_to_text, text_to_ids
 from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
 from swarm.model.chunked_loss import has_chunked_loss
@@ -50,6 +51,14 @@ class Measurement:
         return Subset(
             [i for i in subset.losses if i in self.log_probs], [i for i in subset.answers if i in self.answers]
         )
+
+    def overlap(self, index: int) -> float | None:
+        """The chrF of an answer; None unless it is free text. A reference counts as far as an answer may be long."""
+        example, tokenizer = self.dataset.examples[index], self.dataset.tokenizer
+        if not example.is_free:
+            return None
+        cut = [ids_to_text(tokenizer, text_to_ids(tokenizer, one)[: example.max_tokens]) for one in example.references]
+        return overlap(self.answers[index].reply, cut)
 
     def add_losses(self, index: int, losses: Sequence[float]) -> None:
         """Record the mean loss of each sequence of an example, which is all that a pipeline reports."""
@@ -88,7 +97,7 @@ class Measurement:
         for index in missing:
             found = [next(outcomes) for _ in examples[index].sequences]
             self.log_probs[index] = [values for values, _ in found]
-            if found and examples[index].is_scored and (predicted := found[0][1][len(examples[index].prompt) :]):
+            if found and examples[index].is_exact and (predicted := found[0][1][len(examples[index].prompt) :]):
                 self.word_for_word[index] = word_for_word_answer(tokenizer, examples[index], predicted)
             done += 1
         missing = [index for index in subset.answers if index not in self.answers]
@@ -109,7 +118,7 @@ class Measurement:
         )
         for index in missing:
             answer = certain.get(index) or next(answers)
-            self.answers[index] = answer._replace(reward=_reward_of(examples[index], answer, reward))
+            self.answers[index] = _with_reward(examples[index], answer, reward)
             done += 1
 
 
@@ -165,17 +174,28 @@ def _by_layer(
             yield log_probs.tolist(), ids.tolist()
 
 
-def _reward_of(example: Example, answer: Answer, reward: Reward | None) -> float | None:
-    """By default `exact`. None if the reward cannot use the row. Raises RewardError."""
+def _with_reward(example: Example, answer: Answer, reward: Reward | None) -> Answer:
+    """By default `exact`. It stays None if the reward cannot use the row. Raises RewardError."""
     if not example.is_scored:
-        return None
+        return answer
     if reward is None:
-        return max((exact_reward(answer.reply, one) for one in example.references if one), default=None)
+        exact = (exact_reward(answer.reply, one) for one in example.references if one)
+        return answer._replace(reward=max(exact, default=None))
     # a user's function reads the row's own columns
     references = example.references if reward.source.path is None else [example.reference]
-    records = [{"asked": example.text, "row": {}, **example.row, "answer": one} for one in references]
+    records = [{**_record(example), "answer": one} for one in references]
     try:
         rewards = reward.score([Completion(record, answer.text, answer.ids, answer.reply) for record in records])
-        return max((one for one in rewards if one is not None), default=None)
-    except RewardRaised:
-        return None
+    except RewardRaised as error:
+        return answer._replace(error=error.why)
+    return answer._replace(reward=max((one for one in rewards if one is not None), default=None))
+
+
+def _record(example: Example) -> Row:
+    """The row as a run with rewards has it. Any other row also has its right answer, unless a column has that name."""
+    row = example.row
+    if "asked" in row:
+        return row
+    messages = [{key: value for key, value in one.items() if key != "weight"} for one in row.get("messages", ())]
+    asked = messages[:-1] if row.get("has_messages") else example.text
+    return {"asked": asked, "row": {"answer": example.reference, **row.get("row", {})}}

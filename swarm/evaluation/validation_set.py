@@ -64,7 +64,7 @@ class ValidationSet:
         longest = max(length, min(LONGEST_ROW, cached, max_positions(config) or cached))
         most = _share(total / length, *PROMPTS) if has_reward else MOST_ROWS
         rows = {} if is_packed else held_out_examples(run, most=most, files=files, cache=cache)
-        dataset = make_dataset(rows, [], tokenizer, length=longest, max_tokens=answer_limit(run), is_scored=has_reward)
+        dataset = make_dataset(rows, [], tokenizer, length=longest, max_tokens=answer_limit(run), has_reward=has_reward)
         tokens = _share(total, *VALIDATION_TOKENS)
         windows = held_out_sequences(
             run,
@@ -89,7 +89,7 @@ class ValidationSet:
         if not has_reward:
             self.for_scorecard = self._within(_share(total, *SCORECARD_TOKENS))
             losses, answers = self._within(tokens)
-            self.for_validation = Subset(losses, self._with_short_answers(answers))
+            self.for_validation = Subset(losses, self._with_short_answers(answers, run))
         self.dataset.examples.extend(general_examples(run, tokenizer))  # last, since it is in no subset or digest
 
     def digest_of(self, subset: Subset) -> str:
@@ -115,9 +115,12 @@ class ValidationSet:
         answers = [index for index in answers if index not in surplus or not examples[index].is_scored]
         return Subset([index for index in losses if index not in surplus], answers)
 
-    def _with_short_answers(self, indices: list[int]) -> list[int]:
+    def _with_short_answers(self, indices: list[int], run: RunConfig) -> list[int]:
+        """A stored run goes on counting the exact matches of free text, since its earlier results have them."""
         examples, lengths = self.dataset.examples, dict[str, list[int]]()
-        for one in (examples[index] for index in indices if examples[index].is_scored):
+        counting = {name for name, source in run.named_sources().items() if "free_text" in source.ignored_marks}
+        scored = (examples[index] for index in indices if examples[index].is_scored)
+        for one in (one for one in scored if not one.is_free or one.source in counting):
             tokens = len(text_to_ids(self.dataset.tokenizer, one.reference))
             lengths.setdefault(one.source, []).append(one.sequences[0].num_targets if one.sequences else tokens)
         sources = {source for source, found in lengths.items() if statistics.median(found) <= SHORT_ANSWER_TOKENS}
@@ -149,7 +152,10 @@ def held_out_examples(
     """Source -> at most `most` of its held-out rows. Plain text is left out. Raises SwarmError."""
     has_tasks = any(source.format not in ("text", *CHAT_FORMATS) for source in run.named_sources().values())
     tasks = held_out_questions(run, most=most, files=files, cache=cache) if has_tasks else {}
-    rows = {name: [{"task": one.prompt, "answer": one.answer} for one in found] for name, found in tasks.items()}
+    rows = {
+        name: [{"task": one.prompt, "answer": one.answer, "sample": one.name} for one in found]
+        for name, found in tasks.items()
+    }
     rows |= held_out_chats(run, most=most, files=files, cache=cache)
     is_sample = any(len(found) == most for found in rows.values())
     others = {**rows, **(scan_held_out_chats(run, files=files, cache=cache) if is_sample else {})}

@@ -253,4 +253,8 @@ class Writer:
             self.export(name, f"{export}-adapter", "--adapter")
             said["adapter"] = weights_digest(Path(f"{export}-adapter"))
         scores = json.loads(self.python(*self.tool("evaluate", log), name, "--json"))
+        if not scores.get("tokens"):  # it holds out only prompts, which have no loss
+            answers = self.scratch / f"{name}-answers.jsonl"
+            self.python(*self.tool("evaluate", log), name, "--tasks", "--answers", answers)
+            return said | {"held_out": watched.asked_documents(answers), "held_out_loss": None}
         return said | {"held_out": watched.documents(log, "measured"), "held_out_loss": scores["nats_per_token"]}

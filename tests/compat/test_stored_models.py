@@ -8,14 +8,13 @@ from swarm.host.store.run_store import RunStore
 from swarm.store.models import stored_progress
 from swarm.store.parcel import adopt
 from tests.compat.stored_homes import NAMES, record_of, weights_digest
+from tests.compat.watched import asked_documents
 from tests.unit.store.support import newest_of
 from tests.unit.store.test_parcel import hand_over
 
 pytestmark = pytest.mark.slow
 
 WHOLE_MODELS = [(name, peer) for name in NAMES for peer, said in record_of(name)["peers"].items() if "export" in said]
-WITH_HELD_OUT_TEXT = [(name, peer) for name, peer in WHOLE_MODELS if name != "0.10-api"]
-"""A run on a reward holds out only prompts, which have no loss"""
 FINISHED = [name for name in NAMES if name.endswith("finished")]
 EXPORTS = [*((name, "my-model") for name in FINISHED), ("0.10-finished", "my-adapter")]
 
@@ -34,14 +33,17 @@ def test_the_export_has_the_stored_weights_bit_for_bit(stored, name, peer, tmp_p
     assert weights_digest(tmp_path / "model") == expected
 
 
-@pytest.mark.parametrize(("name", "peer"), WITH_HELD_OUT_TEXT)
-def test_the_same_documents_are_held_out_and_none_was_trained_on(stored, name, peer):
-    folder = stored(name)
-    evaluation = folder.start("swarm", "evaluate", peer, "--json").wait()
-    held_out, said = evaluation.documents("measured"), folder.said[peer]
+@pytest.mark.parametrize(("name", "peer"), WHOLE_MODELS)
+def test_the_same_documents_are_held_out_and_none_was_trained_on(stored, name, peer, tmp_path):
+    folder, answers = stored(name), tmp_path / "answers.jsonl"
+    said = folder.said[peer]
+    has_loss = said["held_out_loss"] is not None  # prompts for a reward have none
+    options = [] if has_loss else ["--tasks", "--answers", answers]
+    evaluation = folder.start("swarm", "evaluate", peer, "--json", *options).wait()
+    held_out = evaluation.documents("measured") if has_loss else asked_documents(answers)
     assert held_out == said["held_out"] != []
     assert not {number for one in folder.said.values() for number in one.get("trained", ())} & set(held_out)
-    assert evaluation.json_lines()[0]["nats_per_token"] == pytest.approx(said["held_out_loss"], abs=0.05)
+    assert evaluation.json_lines()[0].get("nats_per_token") == pytest.approx(said["held_out_loss"], abs=0.05)
 
 
 @pytest.mark.parametrize(("name", "export"), EXPORTS)

@@ -43,6 +43,11 @@ def documents(log, use):
     return sorted({int(line.split()[1]) for line in lines if line.startswith(use)})
 
 
+def asked_documents(answers):
+    """The numbers of the prompts in a file of `swarm evaluate --answers`."""
+    return sorted(map(int, re.findall(r'"prompt": "<(\d{3})>', Path(answers).read_text())))
+
+
 @contextlib.contextmanager
 def stored_hub(folder):
     with pytest.MonkeyPatch.context() as monkeypatch:

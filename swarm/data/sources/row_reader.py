@@ -7,6 +7,7 @@ from functools import cached_property
 from itertools import chain, islice
 
 from swarm.config import SourceConfig
+from swarm.config.data import SourceWithColumns
 from swarm.data.base.sample import CHAT, Sample
 from swarm.data.files.document_ends import SAMPLED_ROWS, Boundary, join_lines, row_boundary
 from swarm.data.files.file_rows import Pick, Row
@@ -15,11 +16,15 @@ from swarm.data.files.named_splits import is_split_column, split_named
 from swarm.data.sources.media_rows import media_columns, refuse_media
 from swarm.data.text.cell_values import Note, cell_text, is_verdict_column, normalise_key
 from swarm.data.text.chat_columns import POSSIBLE_VERDICTS
+from swarm.data.text.chat_rows import as_json
+from swarm.data.text.json_values import is_chat_prompt
 from swarm.data.text.layouts import join_trees
 from swarm.data.text.loose_rows import with_usual_cells
 from swarm.data.text.row_formats import Columns, find_columns, to_sample
 from swarm.errors import ConfigError
 
+COLUMNS = "columns"
+"""The `prompt` of the samples of a `SourceWithColumns`."""
 ROWS_SEARCHED = 100_000
 MOST_LINE_COLUMNS = 2
 """A table of lines has at most an id beside them."""
@@ -75,7 +80,8 @@ class RowReader:
             named = {**named, "label": ""}
             self._columns = find()
         self._media = media_columns(self._columns.chat, fields) if "media" not in source.ignored_marks else []
-        return list(dict.fromkeys([*self._columns.names(), *filter(None, [self._split_column]), *self._media]))
+        others = fields if isinstance(source, SourceWithColumns) else self._media
+        return list(dict.fromkeys([*self._columns.names(), *filter(None, [self._split_column, *others])]))
 
     @cached_property
     def splits(self) -> set[str]:
@@ -127,6 +133,8 @@ class RowReader:
                 sample = to_sample(self._columns, row, where, name=f"{name}#{number}", task=name, note=note)
                 if sample.kind == CHAT and "media" not in self._source.ignored_marks:
                     refuse_media(row, self._media, sample.text, where)
+                if isinstance(self._source, SourceWithColumns):
+                    sample = _with_columns(sample, self._columns, row)
             except ConfigError as error:
                 sample = error
             yield sample if isinstance(sample, ConfigError) or self._is_wanted(row, note) else Sample(sample.name, "")
@@ -176,3 +184,11 @@ class RowReader:
         with contextlib.suppress(ConfigError):  # reading the samples reports it
             rows = islice(self._read_again(pick), num_rows)
             yield from (row[name] for _, _, row in rows if isinstance(row, dict) for name in row if matches(name))
+
+
+def _with_columns(sample: Sample, columns: Columns, row: dict[str, object]) -> Sample:
+    """The row in place of its sample. `key` is the text of a chat, or the name of a task's sample."""
+    chat = columns.chat
+    has_messages = chat is not None and (bool(chat.messages) or is_chat_prompt(row.get(chat.prompt)))
+    key = sample.text if sample.kind == CHAT else sample.name
+    return Sample(sample.name, as_json({"key": key, "row": row, "has_messages": has_messages}), COLUMNS)

@@ -15,7 +15,7 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from swarm.config import RunConfig
+from swarm.config import RunConfig, SourceConfig
 from swarm.config.data import CHAT_FORMATS, ConcatenatedSource
 from swarm.data.base.batch import Batch
 from swarm.data.base.sample import Sample
@@ -77,7 +77,8 @@ def held_out_rows(
     found = {}
     for name, source in run.named_sources().items():
         wanted = objective or [phase.objective for phase in run.all_phases() if name in phase.mixture][-1]
-        rng, settings = seeded_rng(f"{run.seed}/held out/{name}/{wanted}"), make_read_settings(run, source, tokenizer)
+        rng = seeded_rng(f"{_seed(run, source)}/held out/{name}/{wanted}")
+        settings = make_read_settings(run, source, tokenizer)
         enough = 2 * sequences * settings.room_chars  # a row may be padded, and a document longer than one
         stock = SampleSource(name, source, cache=cache, files=files)
         held = sample_held_out(stock, count=sequences + 1, chars=enough + 1, without="" if with_chats else "chat")
@@ -90,6 +91,11 @@ def held_out_rows(
         if rows:
             found[name] = to_batch([rows[index] for index in sorted(rng.permutation(len(rows))[:sequences])])
     return found
+
+
+def _seed(run: RunConfig, source: SourceConfig) -> int:
+    """Runs with different seeds are measured on the same rows, so that they can be compared."""
+    return run.seed if "same_sample" in source.ignored_marks else 0
 
 
 def held_out_questions(
@@ -108,7 +114,7 @@ def held_out_questions(
         for sample in samples:
             tasks.setdefault(sample.task, []).append(sample)
         labels = {task: labels_of(members) for task, members in tasks.items()}
-        rng = seeded_rng(f"{run.seed}/questions/{name}")
+        rng = seeded_rng(f"{_seed(run, source)}/questions/{name}")
         chosen = [samples[index] for index in sorted(rng.permutation(len(samples))[:most])]
         questions = []
         for sample in chosen:

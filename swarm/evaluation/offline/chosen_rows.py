@@ -1,14 +1,15 @@
 """The rows on which `swarm evaluate` asks or compares models: the held-out ones of a run, or those of a file."""
 
 import dataclasses
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from swarm.config import SourceConfig
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.rewards.reward import Reward
+from swarm.data.rewards.reward import Reward, RewardError
 from swarm.errors import ConfigError
 from swarm.evaluation.comparison import compare
 from swarm.evaluation.dataset import Dataset, Row, Subset, make_dataset, spread, translate_dataset
@@ -18,6 +19,7 @@ from swarm.evaluation.metrics import row_scores
 from swarm.evaluation.offline import task_accuracy
 from swarm.evaluation.offline.card_note import CardNote
 from swarm.evaluation.offline.given_text import GivenText
+from swarm.evaluation.offline.row_columns import with_columns
 from swarm.evaluation.validation_set import answer_limit, held_out_examples, held_out_sequences
 from swarm.inference.opened_model import OpenedModel
 from swarm.train.storage.scorecard import Scorecard
@@ -35,6 +37,9 @@ class ChosenRows:
     max_tokens: int | None
     """A limit for all answers"""
     warn: Callable[[str], None]
+    sources: Mapping[str, SourceConfig] = field(default_factory=dict)
+    """Where the `rows` are from"""
+    files: LocalFiles | None = None
 
     @classmethod
     def of_run(
@@ -57,7 +62,8 @@ class ChosenRows:
         windows = held_out_sequences(
             run, model.tokenizer, vocabulary=model.vocabulary, sequences=sequences, files=files
         )
-        return cls(model, rows, [window for _, window in windows], max_tokens or answer_limit(run), warn)
+        limit = max_tokens or answer_limit(run)
+        return cls(model, rows, [window for _, window in windows], limit, warn, run.named_sources(), files)
 
     @classmethod
     def of_file(
@@ -76,7 +82,8 @@ class ChosenRows:
         if (left := len(some_rows) + len(some_windows)) < (total := len(rows) + len(windows)):
             warn(CardNote(f"only {left:,} of the {total:,} rows were used"))
         chosen = {text.name: some_rows} if rows else {}
-        return cls(model, chosen, some_windows, max_tokens or answer_limit(model.run), warn)
+        sources = {text.name: dataclasses.replace(text.source, eval_files=text.source.files)}
+        return cls(model, chosen, some_windows, max_tokens or answer_limit(model.run), warn, sources)
 
     def loss_report(self, source: str, on_progress: OnProgress) -> dict[str, Any]:
         """Measure the loss of each row's last answer, or of the text, as `held_out_report` does. Empty for rows without
@@ -93,9 +100,10 @@ class ChosenRows:
 
     def ask(self, reward: Reward | None, on_progress: OnProgress) -> tuple[list[task_accuracy.Score], list[Row]]:
         """Generate and score the answers to these rows, with `ask_questions`."""
-        dataset = self._dataset(is_scored=True)
+        dataset = self._dataset(reward, is_scored=True)
         scores, answers = task_accuracy.ask_questions(self.model, dataset, reward=reward, on_progress=on_progress)
-        if unscored := [one for one in answers if one["reward"] is None]:
+        self._report_errors(reward, [one.get("error", "") for one in answers])
+        if unscored := [one for one in answers if one["reward"] is None and "error" not in one]:
             share = f"{len(unscored):,} of {len(answers):,} rows"
             self.warn(CardNote(f"{share} have no answer that can be compared, and are left out"))
             self.warn(f"the first row without such an answer is {unscored[0]['prompt'][-60:]!r}")
@@ -115,7 +123,7 @@ class ChosenRows:
     ) -> Scorecard:
         """Score the model beside another one. `other` takes the place of the original; `is_original`: it is that of the
         model's run. Raises SwarmError."""
-        whole = self._dataset(is_scored=is_scored)
+        whole = self._dataset(reward, is_scored=is_scored)
         length = context_length(other.model, other.prompt_format)
         own, translated = translate_dataset(whole, other.tokenizer, length=length, max_tokens=self.max_tokens)
         if not own.examples:
@@ -131,6 +139,8 @@ class ChosenRows:
             task_accuracy.measure_model(model, dataset, own.whole, reward, partial(on_progress, model.what))
             for model, dataset in ((other, translated), (self.model, own))
         )
+        for measured in before, after:
+            self._report_errors(reward, [answer.error for answer in measured.answers.values()])
         run = self.model.run if is_original else None
         has_own_rows = (
             run is not None
@@ -139,15 +149,31 @@ class ChosenRows:
         )
         return compare(before, after, own.whole, run if has_own_rows else None)
 
-    def _dataset(self, *, is_scored: bool = False) -> Dataset:
+    def _report_errors(self, reward: Reward | None, errors: list[str]) -> None:
+        """`errors`: what the reward has raised for each answer, if anything. Raises RewardError if it has for all."""
+        if reward is None or not (raised := [*filter(None, errors)]):
+            return
+        if len(raised) == len(errors):
+            raise RewardError(f"{reward.source.name} failed on every row", why=raised[0], do="correct the function")
+        self.warn(CardNote(f"the reward failed on {len(raised):,} of {len(errors):,} rows, which are left out"))
+        self.warn(f"the first error of {reward.source.name}: {raised[0]}")
+
+    def _with_columns(self) -> dict[str, list[Row]]:
+        rows = {name: with_columns(found, self.sources[name], self.files) for name, found in self.rows.items()}
+        if lacking := sum("row" not in row for found in rows.values() for row in found):
+            self.warn(f"{lacking:,} rows have only the column `answer`, since no table on this machine has them")
+        return rows
+
+    def _dataset(self, reward: Reward | None = None, *, is_scored: bool = False) -> Dataset:
         length = context_length(self.model.model, self.model.prompt_format)
         dataset = make_dataset(
-            self.rows,
+            self._with_columns() if reward and reward.source.path else self.rows,
             self.windows,
             self.model.tokenizer,
             length=length,
             max_tokens=self.max_tokens,
             is_scored=is_scored,
+            has_reward=reward is not None,
         )
         total = sum(map(len, self.rows.values()))
         if left_out := dataset.unusable:

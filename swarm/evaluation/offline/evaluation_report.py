@@ -9,6 +9,7 @@ from typing import Any
 
 lazy from scipy import stats
 
+from swarm.evaluation.free_text import COPIED_SHARE
 from swarm.evaluation.offline.card_note import CardNote
 from swarm.model.export import model_card
 from swarm.train.storage.scorecard import Scorecard
@@ -86,9 +87,12 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
         ]
         columns = ["source, objective", "nats per token", "bits per byte", "tokens", "rows"]
         found.append((f"Loss on {file or 'text that no peer trained on'}", columns, rows))
-    if report.get("tasks"):
+    if matched := [*filter(_has_exact_matches, report.get("tasks", ()))]:
         columns = ["source", "right", "95 % interval", "macro-F1", "rows"]
-        found.append((f"Answers to {file or 'held-out rows'}", columns, [*map(_accuracy, report["tasks"])]))
+        found.append((f"Answers to {file or 'held-out rows'}", columns, [*map(_accuracy, matched)]))
+    if free := [score for score in report.get("tasks", ()) if score.get("chrf") is not None]:
+        rows = [[printable(one["name"]), f"{one['chrf']:.1f}", f"{one['questions']:,}"] for one in free]
+        found.append((f"Overlap with the answers of {file or 'held-out rows'}", ["source", "chrF", "rows"], rows))
     if rewarded := [score for score in report.get("tasks", ()) if score.get("reward") is not None]:
         rows = [[printable(one["name"]), f"{one['reward']:.3f}", f"{one['questions']:,}"] for one in rewarded]
         found.append(("Reward", ["source", "mean", "rows"], rows))
@@ -129,6 +133,13 @@ def _raft_comparison(report: Mapping[str, Any]) -> tuple[str, list[str], list[li
     ]
     rows = [list(row) for row in zip([*commonest, "average"], *cells, strict=True)]
     return f"RAFT beside its baselines, % right, context of {report['raft_context']:,} tokens", heads, rows
+
+
+def _has_exact_matches(score: Mapping[str, Any]) -> bool:
+    """The share of right answers says nothing about free text, or about a metric that never gives 1."""
+    if score.get("chrf") is not None:
+        return bool(score["quasi_exact_match"] >= COPIED_SHARE)
+    return score.get("reward") is None or score["quasi_exact_match"] > 0
 
 
 def _accuracy(score: Mapping[str, Any]) -> list[str]:

@@ -50,7 +50,7 @@ class GivenText:
                 rows.append(json.loads(sample.text))
             elif sample.prompt:
                 prompt, answer = render_prompt_and_answer(SampleGroup((sample,), ()), rng)
-                rows.append({"prompt": prompt, "completion": answer})
+                rows.append({"prompt": prompt, "completion": answer, "sample": sample.name})
         listed = rows_with_lists(replace(self.source, eval_files=self.source.files), None)
         return with_accepted_answers(rows, chain(rows, listed))
 

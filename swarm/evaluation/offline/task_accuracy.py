@@ -32,6 +32,8 @@ class Score:
     """number of prompts that were too long for the model, so that examples were left out"""
     reward: float | None = None
     """mean reward, if that gives partial credit"""
+    chrf: float | None = None
+    """mean overlap from 0 to 100, if the answers are free text"""
 
 
 def ask_raft(
@@ -112,7 +114,7 @@ def ask_questions(
 
     An answer is right if it earns at least 1 of `reward`, by default `exact`. Rows that it cannot use do not count."""
     asked = [index for index, one in enumerate(dataset.examples) if one.is_scored]
-    answers = measure_model(target, dataset, Subset([], asked), reward, partial(on_progress, "answers")).answers
+    measured = measure_model(target, dataset, Subset([], asked), reward, partial(on_progress, "answers"))
     rows: list[dict[str, Any]] = [
         {
             "source": question.source,
@@ -122,8 +124,10 @@ def ask_questions(
             "reply": answer.reply,
             "reward": answer.reward,
             "is_cut": answer.is_cut,
+            **({"chrf": measured.overlap(index)} if question.is_free else {}),
+            **({"error": answer.error} if answer.error else {}),
         }
-        for question, answer in ((dataset.examples[index], answers[index]) for index in asked)
+        for index, question, answer in ((index, dataset.examples[index], measured.answers[index]) for index in asked)
     ]
     scored = [row for row in rows if row["reward"] is not None]
     names = dict.fromkeys(row["source"] for row in scored)
@@ -136,7 +140,8 @@ def _score(name: str, rows: list[dict[str, Any]]) -> Score:
     f1 = macro_f1(answers, rights, normalize=lambda text: normalize(final_answer(text)))
     rewards = [row["reward"] for row in rows]
     partial = None if set(rewards) <= {0, 1} else mean(rewards)
-    return Score(name, len(rows), mean(reward >= 1 for reward in rewards), f1, reward=partial)
+    chrf = mean(row["chrf"] for row in rows) if "chrf" in rows[0] else None
+    return Score(name, len(rows), mean(reward >= 1 for reward in rewards), f1, reward=partial, chrf=chrf)
 
 
 def average(scores: Sequence[Score]) -> dict[str, float]:

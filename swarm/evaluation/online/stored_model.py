@@ -120,7 +120,7 @@ class StoredModel:
                 is_full = 4 * num_bytes > (1 - MEMORY_SHARE) * free_bytes
                 if len(outputs) >= fewest_rows and (is_full or time.monotonic() > deadline):
                     break
-                if held.stage.is_last and index in subset.answers and examples[index].is_scored:
+                if held.stage.is_last and index in subset.answers and examples[index].is_exact:
                     into.answers[index] = self._answer(held, examples[index], inputs[index][0], into.dataset.tokenizer)
                 outputs[index] = [
                     *map(partial(self._forward, held), examples[index].sequences, inputs.pop(index), strict=True)
