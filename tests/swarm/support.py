@@ -110,6 +110,7 @@ class Swarm(PatientSwarm):
         is_stage = any(word.startswith(("--fragments", "--max-fragments", "--max-memory")) for word in arguments)
         if may_read:
             _share_paths(arguments, self.home / f"peer-{len(self.peers) if number is None else number}")
+        arguments = tuple(word.replace("/ip4/0.0.0.0/", "/ip4/127.0.0.1/") for word in arguments)  # as the demo asks
         return super().start_peer(*arguments, *may_read, *["--text-through-stages"] * is_stage, number=number)
 
     def _launch(self, arguments: list[str]) -> subprocess.Popen[str]:

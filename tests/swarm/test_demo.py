@@ -42,7 +42,9 @@ def test_demo_shows_stages_a_kill_and_a_takeover(tmp_path, monkeypatch, capfd):
     def on_event(peer, event):
         if event["event"] == "ready":
             children.update(psutil.Process(peer.process.pid).children(recursive=True))
-        if event["event"] == "check" and event["name"] == "fragment" and "spare copy" in event["text"]:
+        # While the stages form, a peer that moves may also load a spare copy, which the demo does not show.
+        is_after_kill = any(one.process.returncode for one in swarm.peers)
+        if is_after_kill and event.get("name") == "fragment" and "spare copy" in event["text"]:
             loaded.append(event["text"])
 
     swarm = Swarm(tmp_path / "home", on_event=on_event)
