@@ -20,6 +20,8 @@ RESUMED_BY_OTHER_TESTS = [*FINISHED, *KILLED, "0.3-half", "0.9-unicode", "0.10-r
 ALONE = [name for name in NAMES if name not in RESUMED_BY_OTHER_TESTS and list(record_of(name)["peers"]) == ["ada"]]
 LOSS_NOISE = 0.4
 """Of the mean over a few steps. An untrained model is worse by at least 0.7"""
+RECIPE_LOSS_NOISE = 2.0
+"""The recipe draws an objective for each row, so its first steps vary more. Its untrained model is worse by 4"""
 
 
 def credit_of(folder, peer):
@@ -38,8 +40,8 @@ def check_continues(folder, name, peer):
     said = folder.said[name]
     ready = peer.first("ready")
     assert (ready["run_id"], ready["peer_id"]) == (said["run_id"], said["peer_id"])
-    assert first_loss(peer) < said["last_loss"] + LOSS_NOISE
     run, store = folder.run_and_store(name)
+    assert first_loss(peer) < said["last_loss"] + (RECIPE_LOSS_NOISE if len(run.phases) > 1 else LOSS_NOISE)
     for state in newest_of(store, run).states:
         assert state.version > said["rounds"][str(state.fragment)][0]
     assert not set(peer.documents("trained")) & set(said.get("held_out", ()))
