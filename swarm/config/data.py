@@ -10,7 +10,7 @@ To add a text format, see `FORMATS`.
 import math
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from swarm.config.objectives import OBJECTIVE_SPECS, ObjectiveSpec
 from swarm.config.reader import need
@@ -69,6 +69,7 @@ MARKS = {
     "segments": "the labels of the segments of a row",
     "lost_files": "that most of the data cannot be read, or that the text of a PDF is garbled",
     "shown_text": "how its program shows a cell or a Word document, and that a page with a stamp is a scan",
+    "hidden_text": "that a sheet, a row, a column or a text in Word is hidden",
     "rare_encodings": "that an encoding is too rare to be detected",
     "data_values": "that JSON in a prompt or an answer is data, although it resembles messages",
     "media": "that a chat is about a picture, a sound or a video outside its text",
@@ -203,6 +204,11 @@ class ConcatenatedSource(SourceConfig):
 
 class SourceWithColumns(SourceConfig):
     """A source whose tables are read for all their columns (`RowReader.samples`), which no run trains on."""
+
+
+def for_added_text(source: SourceConfig) -> SourceConfig:
+    """How a source reads files that are added to its shared text. Even a stored run shares nothing hidden of these."""
+    return replace(source, ignored_marks=[mark for mark in source.ignored_marks if mark != "hidden_text"])
 
 
 def source_to_read(source: DataConfig | SourceConfig, *, is_concatenated: bool) -> SourceConfig:

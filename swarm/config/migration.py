@@ -25,6 +25,7 @@ _FIRST_FORMAT_OF_MARK = {
     "segments": 10,
     "lost_files": 10,
     "shown_text": 11,
+    "hidden_text": 11,
     "rare_encodings": 11,
     "data_values": 11,
     "media": 11,

@@ -162,4 +162,4 @@ def _with_options(read: ReadRows, path: Path, source: SourceConfig, note: Note) 
         note("columns are named by number, so the table is read without a header")
     if read is read_csv:
         return partial(read_csv, encoding=encoding, is_numbered=is_numbered)
-    return partial(read_workbook, is_numbered=is_numbered, as_shown="shown_text" not in source.ignored_marks)
+    return partial(read_workbook, is_numbered=is_numbered, ignored_marks=source.ignored_marks)

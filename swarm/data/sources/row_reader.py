@@ -131,8 +131,8 @@ class RowReader:
             sample: Sample | ConfigError
             try:
                 sample = to_sample(self._columns, row, where, name=f"{name}#{number}", task=name, note=note)
-                if sample.kind == CHAT and "media" not in self._source.ignored_marks:
-                    refuse_media(row, self._media, sample.text, where)
+                if self._columns.chat is not None and "media" not in self._source.ignored_marks:
+                    refuse_media(row, self._media, sample.text if sample.kind == CHAT else "", where)
                 if isinstance(self._source, SourceWithColumns):
                     sample = _with_columns(sample, self._columns, row)
             except ConfigError as error:

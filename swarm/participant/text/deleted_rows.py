@@ -18,6 +18,7 @@ from typing import NamedTuple
 from pydantic import BaseModel, TypeAdapter
 
 from swarm.config import RunConfig, SourceConfig
+from swarm.config.data import for_added_text
 from swarm.data.base.sample import Sample
 from swarm.data.files.local_files import LocalFiles, NoFileMatches
 from swarm.data.files.text_cache import stamp_of
@@ -152,11 +153,9 @@ class DeletedRows:
         noted = added_stamps(self._store)
         paths = {Path(stamp.rsplit(" ", 2)[0]) for stamp in noted}
         present = [path for path in paths if path.is_file()]
-        sources = [
-            dataclasses.replace(source, files=[str(path)], eval_files=[])
-            for source in file_sources(self._run).values()
-            for path in present
-        ]
+        readings = list(file_sources(self._run).values())  # a stored run has added files in both ways
+        readings += [one for one in map(for_added_text, readings) if one not in readings]
+        sources = [dataclasses.replace(one, files=[str(path)], eval_files=[]) for one in readings for path in present]
         stamps, is_some_gone = _stamps(present), len(present) < len(paths)
         return _Files(stamps, is_some_gone, stamps == noted, lambda: _shards(sources, LocalFiles()))
 

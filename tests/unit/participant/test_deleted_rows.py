@@ -23,6 +23,7 @@ from swarm.peer.management.withheld_text import withhold_in_stored_runs
 from swarm.train.storage.scorecard import Scorecard, write_scorecard
 from tests.full_disk import FullDisk
 from tests.unit.cli.test_add_text import ROWS, Owner
+from tests.unit.data.files.test_shown_cells import workbook
 from tests.unit.data.shared.support import numbered
 from tests.unit.data.task_sets import write_jsonl
 
@@ -162,6 +163,20 @@ def test_added_text_is_watched_too(tmp_path):
     assert is_withheld(owner)
     owner.add_rows(20, "%")
     assert owner.changes.withholds_text, "later amendments keep it"
+
+
+def test_a_stored_run_keeps_its_hidden_rows_but_shares_none_of_an_added_workbook(tmp_path):
+    def save(name, count):
+        book = workbook(*(f"Row {number} of {name}, which says little." for number in range(count)))
+        book.active.row_dimensions[2].hidden = True
+        book.save(tmp_path / name)
+        return tmp_path / name
+
+    owner = owner_of(tmp_path, [save("first.xlsx", 200)], ignored_marks=["shown_text", "hidden_text"])
+    assert owner.add(save("more.xlsx", 20)) == 0
+    assert len(owner.added_samples()) == 19 and "Row 0 " not in str(owner.added_samples())
+    save("first.xlsx", 201), save("more.xlsx", 21)
+    assert not is_withheld(owner)
 
 
 def test_scores_quote_no_rows_while_the_text_is_withheld(tmp_path):

@@ -55,7 +55,7 @@ class Extracted(NamedTuple):
 
 def extract_text(path: Path, note: Note = ignore_note, ignored_marks: Sequence[str] = ()) -> str:
     """The text of a file whose type is in `EXTRACTORS`. Raises ConfigError and OSError."""
-    text, left_out, defect = _extract(path, stamp_of(path), "shown_text" not in ignored_marks)
+    text, left_out, defect = _extract(path, stamp_of(path), tuple(ignored_marks))
     if defect:
         do = "use its source, or try ocrmypdf --force-ocr"
         error = ConfigError(f"the text of {path.name} looks wrong", why=defect, do=do)
@@ -68,14 +68,14 @@ def extract_text(path: Path, note: Note = ignore_note, ignored_marks: Sequence[s
 
 
 @functools.lru_cache(CACHED_DOCUMENTS)
-def _extract(path: Path, stamp: str, as_shown: bool) -> Extracted:
+def _extract(path: Path, stamp: str, ignored_marks: Sequence[str]) -> Extracted:
     """Cached, because a start reads its files several times and a PDF can take seconds."""
     with library_errors(path):
-        found = EXTRACTORS[ending(path)](path, as_shown)
+        found = EXTRACTORS[ending(path)](path, ignored_marks)
         return found._replace(text=found.text.encode("utf-8", "replace").decode().replace("\0", ""))
 
 
-def _notebook_text(path: Path, as_shown: bool) -> Extracted:
+def _notebook_text(path: Path, ignored_marks: Sequence[str]) -> Extracted:
     notebook = json.loads(read_whole(path, open_utf8))
     cells = notebook["cells"] if "cells" in notebook else notebook["worksheets"][0]["cells"]
     sources = ("".join(cell.get("source", cell.get("input", ""))).strip("\n") for cell in cells)
@@ -83,22 +83,23 @@ def _notebook_text(path: Path, as_shown: bool) -> Extracted:
     return Extracted("\n\n".join(filter(None, sources)), ("the outputs of notebooks are left out",) * has_outputs)
 
 
-def _docx_text(path: Path, as_shown: bool) -> Extracted:
+def _docx_text(path: Path, ignored_marks: Sequence[str]) -> Extracted:
     require("mammoth", path.name)
     import mammoth
 
     with zipfile.ZipFile(read_zip(path, MAX_DOCX_XML_BYTES)) as archive:
-        runs = ShownRuns(archive)
-        rewrite = runs.rewrite if as_shown else lambda part: part
-        text = mammoth.extract_raw_text(with_plain_runs(archive, rewrite)).value + note_texts(archive, rewrite)
+        runs = ShownRuns(archive, ignored_marks)
+        text = mammoth.extract_raw_text(with_plain_runs(archive, runs.rewrite)).value + note_texts(
+            archive, runs.rewrite
+        )
         remarks = [f"the {kind} of Word documents are left out" for kind in parts_left_out(archive)]
     if runs.has_hidden_text:
         remarks.append(f"the hidden text of {path.name} is left out")
     return Extracted(text.strip(), tuple(remarks))
 
 
-def _pdf_text(path: Path, as_shown: bool) -> Extracted:
-    pages = pdfium_pages(path, without_scans=as_shown)
+def _pdf_text(path: Path, ignored_marks: Sequence[str]) -> Extracted:
+    pages = pdfium_pages(path, without_scans="shown_text" not in ignored_marks)
     if not any(pages):
         raise ConfigError(f"{path} has no text", why="its pages may be scans", do=f"add it, for example with {_OCR}")
     text = "\n\n".join(pages).strip()
@@ -108,12 +109,12 @@ def _pdf_text(path: Path, as_shown: bool) -> Extracted:
     return Extracted(text, tuple(remarks), why_implausible(text))
 
 
-EXTRACTORS: dict[str, Callable[[Path, bool], Extracted]] = {
+EXTRACTORS: dict[str, Callable[[Path, Sequence[str]], Extracted]] = {
     ".ipynb": _notebook_text,
     ".docx": _docx_text,
     ".pdf": _pdf_text,
 }
-"""Each gets the path, and whether the source acts on the mark `shown_text`."""
+"""Each gets the path, and the `ignored_marks` of its source."""
 
 
 def pdfium_pages(path: Path, *, without_scans: bool) -> list[str]:

@@ -1,8 +1,7 @@
 """The rows of an xlsx workbook."""
 
-import datetime
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -10,20 +9,19 @@ from typing import Any
 from swarm.data.files.file_content import MAX_WHOLE_BYTES
 from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header, numbered_header
 from swarm.data.files.office.containers import library_errors, read_zip
-from swarm.data.text.cell_values import Note, cell_text, ignore_note
+from swarm.data.text.cell_values import Note, ignore_note
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 from swarm.host.libraries.installation import require
-lazy from swarm.data.files.office.shown_cells import shown_lines
+lazy from swarm.data.files.office.shown_cells import sheet_lines
 
 Lines = Iterator[tuple[int, list[str]]]
 
 
 def read_workbook(
-    path: Path, pick: Pick, *, is_numbered: bool = False, as_shown: bool = True, note: Note = ignore_note
+    path: Path, pick: Pick, *, is_numbered: bool = False, ignored_marks: Sequence[str] = (), note: Note = ignore_note
 ) -> Iterator[Row]:
-    """The rows of every sheet. A sheet without the wanted columns is one bad row. `as_shown`: whether the source acts
-    on the mark `shown_text`. `note` receives what is hidden."""
+    """The rows of every sheet. A sheet without the wanted columns is one bad row. `note` receives what is hidden."""
     require("openpyxl", path.name)
     import openpyxl
 
@@ -37,13 +35,14 @@ def read_workbook(
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about styles and extensions, which do not matter here
             content = read_zip(path, MAX_WHOLE_BYTES)
+            as_shown = "shown_text" not in ignored_marks
             book = openpyxl.load_workbook(content, read_only=True, data_only=True, rich_text=as_shown)
         for sheet in book.worksheets:
             name = f"sheet {sheet.title!r} of {path.name}"
-            if as_shown and sheet.sheet_state != "visible":
+            if sheet.sheet_state != "visible" and "hidden_text" not in ignored_marks:
                 note_hidden(f"the hidden {name} is left out")
                 continue
-            lines = shown_lines(sheet, name, note_hidden) if as_shown else _stored_lines(sheet)
+            lines = sheet_lines(sheet, name, note_hidden, ignored_marks)
             try:
                 for where, row in _sheet_rows(lines, pick, f"{path}, sheet {sheet.title!r}", is_numbered):
                     yield where, number, row
@@ -77,14 +76,3 @@ def _sheet_rows(lines: Lines, pick: Pick, where: str, is_numbered: bool) -> Iter
     wanted = column_indices(header, pick, where)
     for line, cells in chain(first[start:], filled):
         yield f"{where}, row {line}", {name: cells[i] if i < len(cells) else "" for name, i in wanted.items()}
-
-
-def _stored_lines(sheet: Any) -> Lines:
-    """The values of all cells, whatever their formats."""
-    sheet.reset_dimensions()  # some programs write wrong ones
-    return enumerate(([_stored_text(cell) for cell in cells] for cells in sheet.values), 1)
-
-
-def _stored_text(cell: object) -> str:
-    is_date = isinstance(cell, datetime.datetime) and cell.time() == datetime.time()
-    return str(cell).partition(" ")[0] if is_date else cell_text(cell)

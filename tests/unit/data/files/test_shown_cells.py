@@ -12,7 +12,7 @@ from swarm.data.files.office.number_formats import NumberFormat
 from swarm.errors import ConfigError
 from tests.unit.data.files.test_saved_files import read
 
-STORED = {"ignored_marks": ["shown_text"]}
+STORED = {"ignored_marks": ["shown_text", "hidden_text"]}
 EVENING = 45296.75
 
 

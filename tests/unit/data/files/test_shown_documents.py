@@ -7,7 +7,7 @@ import pytest
 from swarm.data.files.office.documents import extract_text
 from swarm.errors import ConfigError
 
-STORED = ["shown_text"]
+STORED = ["shown_text", "hidden_text"]
 SPACE = 'xmlns:w="http://schemas.openxmlformats.org/wordprocessingml/2006/main"'
 STYLES = """
 <w:style w:type="character" w:styleId="Secret"><w:rPr><w:vanish/></w:rPr></w:style>

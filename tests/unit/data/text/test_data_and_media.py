@@ -94,8 +94,8 @@ def test_a_chat_about_a_picture_is_refused_unless_the_run_is_stored(read, row):
     assert len(read([row] * 3, name=name, ignored_marks=["media"])) == 3
 
 
-@pytest.mark.parametrize("format_name", ["pairs", "prompts"])
-def test_pairs_and_prompts_about_pictures_are_refused(read, format_name):
+@pytest.mark.parametrize("format_name", ["pairs", "prompts", "cot"])
+def test_pairs_prompts_and_tasks_about_pictures_are_refused(read, format_name):
     with pytest.raises(ConfigError, match="about a picture"):
         read([{"prompt": ASKED, "chosen": "A", "rejected": "B", "images": ["a.jpg"]}], format_name)
 
