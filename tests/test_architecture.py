@@ -30,7 +30,7 @@ LAYERS = [
 # The same inside the packages that have subfolders. Files beside these may import from all of them.
 ROOMS = {
     "averaging": ["state", "decisions", "commits", "reduce", "round", "catch_up", "spares", "seats", "texts"],
-    "data": ["base", "text", "examples", "files", "shared", "sources", "stream", "rewards"],
+    "data": ["base", "templates", "text", "replies", "examples", "files", "shared", "sources", "stream", "rewards"],
     "network": ["wire", "access", "transport", "nat", "discovery", "mailbox", "group"],
     "participant": ["text"],
     "train": ["optim", "step", "storage", "holding", "loop"],

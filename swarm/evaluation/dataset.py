@@ -13,8 +13,8 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.data.base.batch import Batch
 from swarm.data.examples.post_training import AnswerEncoder
-from swarm.data.rewards.answers import THOUGHT_TOKENS, final_answer, may_think
-from swarm.data.rewards.rollouts import PROMPT_END_TOKENS, decode_reply
+from swarm.data.replies.reply_parser import reply_parser
+from swarm.data.rewards.answers import THOUGHT_TOKENS, final_answer
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.tokenizer import start_ids
 from swarm.evaluation.free_text import CHECKABLE_CHARS, is_free_text
@@ -64,6 +64,11 @@ class Example:
     def is_exact(self) -> bool:
         """Whether an answer is scored by an exact match or a reward."""
         return self.is_scored and not self.is_free
+
+    @property
+    def tools(self) -> Any:
+        """Those whose calls are compared as calls. A row with a reward has its answer as text."""
+        return None if "asked" in self.row else self.row.get("tools")
 
     @property
     def is_plain_text(self) -> bool:
@@ -193,20 +198,18 @@ def _encode(source: str, row: Row, encoder: AnswerEncoder, tokenizer: Any) -> Ex
     if encoded is None:
         return None
     prompt, answer = encoded
-
-    def thinks(ids: tuple[int, ...]) -> bool:
-        return may_think(tokenizer.decode(list(ids[-PROMPT_END_TOKENS:])), str(tokenizer.chat_template))
-
-    if "asked" not in row and thinks(prompt):
+    parser = reply_parser(tokenizer)
+    if "asked" not in row and parser.may_think(prompt):
         # An empty thought in the reference becomes part of the prompt, as with `enable_thinking=False`
         ends = range(min(OPENING_TOKENS, len(answer) - 1), 0, -1)
         end = next((end for end in ends if _EMPTY_THOUGHT.fullmatch(tokenizer.decode(list(answer[:end])))), 0)
         prompt, answer = prompt + answer[:end], answer[end:]
-    limit = max(FEWEST_ANSWER_TOKENS, 2 * max(longest, len(answer)) + SPARE_TOKENS) + THOUGHT_TOKENS * thinks(prompt)
+    limit = max(FEWEST_ANSWER_TOKENS, 2 * max(longest, len(answer)) + SPARE_TOKENS) + THOUGHT_TOKENS * parser.may_think(
+        prompt
+    )
     if "asked" in row:
         return Example(source, row, prompt, row["answer"], limit)
-    # the template's last token ends the turn, but need not be marked as special
-    reference = decode_reply(tokenizer, prompt, answer[:-1])
+    reference = parser.answer(prompt, answer, tools=row.get("tools"))
     return Example(source, row, prompt, reference, limit, tuple(_sequence(*one) for one in pair or [encoded]))
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from transformers import PreTrainedTokenizerBase
 
-from swarm.data.rewards.rollouts import decode_reply
+from swarm.data.replies.reply_parser import reply_parser
 from swarm.evaluation.dataset import Example
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.inference.generation import InferenceModel, PromptFormat, generate_tokens, ids_to_text, make_token_sampler
@@ -172,8 +172,11 @@ def _generate_alone(
 def _decode(tokenizer: PreTrainedTokenizerBase, example: Example, answer: SampledAnswer, stops: set[int]) -> Answer:
     ids = tuple(answer.ids[: example.max_tokens])
     written = [token for token in ids if token not in stops]
-    text = ids_to_text(tokenizer, written)
+    parser = reply_parser(tokenizer)
+    text = parser.whole(example.prompt, written)
     if example.ends_with_line and "\n" in text:
         line = text.partition("\n")[0]
         return Answer(line, line.strip(), ids, False, answer.nats)
-    return Answer(text, decode_reply(tokenizer, example.prompt, written), ids, ids[-1] not in stops, answer.nats)
+    return Answer(
+        text, parser.answer(example.prompt, written, tools=example.tools), ids, ids[-1] not in stops, answer.nats
+    )

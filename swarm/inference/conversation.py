@@ -8,12 +8,12 @@ not fit into the context. Input and output are in swarm/cli/chat.py.
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from swarm.data.replies.reply_parser import reply_parser
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.messages import Message
 from swarm.errors import ConfigError
-from swarm.inference.generation import TokenSampler, generate_tokens, ids_to_text, text_to_ids
+from swarm.inference.generation import TokenSampler, generate_tokens, text_to_ids
 from swarm.inference.opened_model import OpenedModel
-from swarm.inference.reply_parser import ReplyParser
 
 
 class Conversation:
@@ -40,7 +40,7 @@ class Conversation:
         self._room = max(1, self._context - len(self._format.leading_ids))
         self._stop = "\n" if stop_at_newline else None
         self._template = ChatTemplate(target.tokenizer) if target.prompt_format.is_chat else None
-        self._parser = ReplyParser(target.tokenizer)
+        self._parser = reply_parser(target.tokenizer)
         self._turns: list[tuple[str, str]] = []
         self.ids: list[int] = []
         """token ids of the last answer"""
@@ -91,7 +91,7 @@ class Conversation:
 
     def _answer(self, prompt: list[int], *, is_final: bool) -> str:
         if self._template is None:
-            return ids_to_text(self._target.tokenizer, self.ids)
+            return self._parser.text(self.ids)
         content, self.thought, _ = self._parser.parse(prompt, self.ids, is_final=is_final)
         return content.lstrip()  # some templates write a space before an answer
 

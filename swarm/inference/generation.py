@@ -13,6 +13,7 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.data.base.batch import Batch
+from swarm.data.replies.reply_parser import reply_parser
 from swarm.data.text.tokenizer import start_ids
 from swarm.inference.token_choice import choose_token
 
@@ -105,6 +106,4 @@ def text_to_ids(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
 
 
 def ids_to_text(tokenizer: PreTrainedTokenizerBase, ids: Sequence[int]) -> str:
-    text = tokenizer.decode(list(ids), skip_special_tokens=True)
-    assert isinstance(text, str)
-    return text
+    return reply_parser(tokenizer).text(ids)

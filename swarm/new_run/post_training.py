@@ -17,7 +17,8 @@ from swarm.data.base.spread_sample import spread_sample
 from swarm.data.examples.answer_rows import Continuation
 from swarm.data.examples.post_training import AnswerEncoder
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.rewards.answers import THOUGHT_TOKENS, may_think
+from swarm.data.replies.reply_parser import reply_parser
+from swarm.data.rewards.answers import THOUGHT_TOKENS
 from swarm.data.rewards.reward import Reward, RewardSource
 from swarm.data.rewards.rollouts import Rollout
 from swarm.data.sources.found_format import holds_pairs, with_found_formats
@@ -78,7 +79,7 @@ def with_prompt_rows(
             do="name their columns with --prompt-field and --text-field",
         )
     prompts, answers = ([len(part) for part in parts] for parts in zip(*encoded, strict=True))
-    thinks = may_think(tokenizer.decode(list(encoded[0].prompt)), str(tokenizer.chat_template))
+    thinks = reply_parser(tokenizer).may_think(encoded[0].prompt)
     is_copied = phase.reward in COPYING_REWARDS and not thinks
     worked = 0 if is_copied else _worked_answer_tokens(records, answers, tokenizer)
     longest = math.ceil(ANSWER_ROOM * (max(answers) if is_copied else worked))

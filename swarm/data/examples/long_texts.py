@@ -8,8 +8,8 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from swarm.data.base.sample import utf8_size
+from swarm.data.templates.thought_tags import THINK
 from swarm.data.text.chat_template import ChatText
-from swarm.data.text.template_fitting import END_THINK
 from swarm.data.text.tokenizer import tokenise_texts
 
 LONGEST_ROW = 32_768
@@ -37,7 +37,7 @@ class TextCutter:
     def cut_all(self, value: Any) -> Any:
         """Cut each text inside a chat. A thought and the answer after it are two texts."""
         if isinstance(value, str):
-            return END_THINK.join(map(self.cut, value.split(END_THINK)))
+            return THINK.end.join(map(self.cut, value.split(THINK.end)))
         if isinstance(value, dict):
             return {key: self.cut_all(item) for key, item in value.items()}
         return [self.cut_all(item) for item in value] if isinstance(value, list) else value

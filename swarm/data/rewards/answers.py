@@ -12,33 +12,14 @@ from typing import Any
 from swarm.data.rewards.answer_rules import ANSWER_LINE, CHOICE, ENCLOSED, LETTER, composed, folded
 from swarm.data.rewards.math_answers import find_math, is_same_math, parse_number
 from swarm.data.rewards.unicode_forms import plain_form, with_decimal_points, with_plain_magnitudes
+from swarm.data.templates.thought_tags import without_thought
 
 THOUGHT_TOKENS = 1_024
 """Room for the thought of a reasoning model, beyond that for its answer"""
 
-_THOUGHT = r"(?:[\w:]*think\w*|thought|reasoning)"
-_THOUGHT_START = re.compile(rf"<{_THOUGHT}>|\[THINK\]|<\|begin_of_thought\|>|<\|channel\|>analysis")
-_THOUGHT_END = re.compile(rf"</{_THOUGHT}>|\[/THINK\]|<\|end_of_thought\|>|<\|channel\|>final<\|message\|>")
 _ANSWER_TAGS = re.compile(r"<(answer|solution)>((?:(?!<\1>).)*?)</\1>", re.DOTALL | re.IGNORECASE)
 _BOX = re.compile(r"\\(?:boxed|fbox)\s*\{")
 _CODE_BLOCK = re.compile(r"```\w*\s*(.*?)```", re.DOTALL)
-
-
-def without_thought(text: str) -> str:
-    """What follows the thought with which a reasoning model begins. Empty if the thought does not end."""
-    rest = _THOUGHT_END.split(text)[-1].strip()
-    return "" if _THOUGHT_START.match(rest) else rest
-
-
-def opens_thought(prompt: str) -> bool:
-    """Whether the chat template has begun the model's thought for it."""
-    return any(match.end() == len(prompt.rstrip()) for match in _THOUGHT_START.finditer(prompt))
-
-
-def may_think(prompt: str, template: str) -> bool:
-    """Whether a model with this chat template thinks before it answers this rendered prompt."""
-    is_switched_off = any(match.end() == len(prompt.rstrip()) for match in _THOUGHT_END.finditer(prompt))
-    return opens_thought(prompt) or (_THOUGHT_END.search(template) is not None and not is_switched_off)
 
 
 def marked_answer(text: str) -> str | None:

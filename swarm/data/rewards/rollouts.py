@@ -11,7 +11,7 @@ from swarm.config import RunConfig
 from swarm.config.data import COPYING_REWARDS
 from swarm.data.examples.long_texts import LONGEST_ROW
 from swarm.data.examples.post_training import AnswerEncoder
-from swarm.data.rewards.answers import opens_thought, without_thought
+from swarm.data.replies.reply_parser import reply_parser
 from swarm.data.rewards.reward import Completion, Reward, RewardRaised, RewardSource
 from swarm.data.text.stop_tokens import stop_ids
 from swarm.host import operations
@@ -20,7 +20,6 @@ from swarm.model.objectives.sampling import sample_answers
 MAX_ROWS_NAMED = 5
 FAILURES_AT_FIRST, FAILURES_LATER = 3, 32
 """If a function fails for this many prompts in a row, before or after its first success, the fault is its own"""
-PROMPT_END_TOKENS = 12
 CUT_SHARE = 0.1
 """The share of sampled answers that may reach `max_answer_tokens` without a warning"""
 
@@ -139,9 +138,8 @@ class RolloutSampler:
             )
 
     def _completion(self, prompt: Prompt, ids: list[int]) -> Completion:
-        written = ids[:-1] if ids[-1] in self._stops else ids
-        text = str(self._tokenizer.decode(written, skip_special_tokens=True))
-        return Completion(prompt.record, text, ids, decode_reply(self._tokenizer, prompt.ids, written))
+        parser = reply_parser(self._tokenizer)
+        return Completion(prompt.record, parser.whole(prompt.ids, ids), ids, parser.answer(prompt.ids, ids))
 
     def _score(self, completions: list[Completion], size: int) -> list[float | None]:
         """If the function raises, each group of `size` is scored alone, and those for which it raises get None."""
@@ -175,16 +173,6 @@ def question_of(record: dict[str, Any]) -> str:
     """The last message of a row's prompt."""
     asked = record["asked"]
     return asked if isinstance(asked, str) else str(asked[-1]["content"])
-
-
-def decode_reply(tokenizer: PreTrainedTokenizerBase, prompt: Sequence[int], ids: Sequence[int]) -> str:
-    """The text of an answer without its thought, whose tags may be special tokens and may begin in the prompt."""
-    opening = "<think>" if opens_thought(str(tokenizer.decode(list(prompt[-PROMPT_END_TOKENS:])))) else ""
-    reply = without_thought(opening + str(tokenizer.decode(list(ids))))
-    for token in set(ids):
-        if not tokenizer.decode([token], skip_special_tokens=True):
-            reply = reply.replace(str(tokenizer.decode([token])), "")
-    return reply.strip()
 
 
 def has_signal(group: Sequence[Rollout]) -> bool:

@@ -6,17 +6,19 @@ text/template_traits.py finds out what a template keeps, and text/template_fitti
 
 import os
 import re
+from collections.abc import Collection
 from functools import cached_property
 from typing import Any, NamedTuple
 
 from transformers import PreTrainedTokenizerBase
 
+from swarm.data.templates.thought_tags import open_thought, think_block
 from swarm.data.text.cell_values import Note, ignore_note
 from swarm.data.text.chat_rows import is_learnt
 from swarm.data.text.chat_tokens import BREAK, ChatTokens, Spans
 from swarm.data.text.messages import REASONING, Message, Turns
-from swarm.data.text.template_fitting import fit_chat, think_block
-from swarm.data.text.template_traits import THINKING_OPTIONS, TemplateTraits, with_reasoning
+from swarm.data.text.template_fitting import fit_chat
+from swarm.data.text.template_traits import PROBE_TOOLS, THINKING_OPTIONS, TemplateTraits, with_reasoning
 from swarm.errors import ConfigError
 
 PLAIN = (
@@ -29,8 +31,7 @@ NO_TEMPLATE = "no chat template: training and exports use User: and Assistant:"
 TURNS_AT_ONCE = 32
 """Finding an answer takes two renderings of all that precedes it, so longer chats are rendered in blocks."""
 _MARK = "\ufdd1"
-_OPEN_THOUGHT = re.compile(r"<([\w:]*think\w*)>\s*\Z")
-_END_OF_CALL = r"<\|(call\||eom_id\||eom\||tool_response)>"
+_END_OF_CALL = re.compile(r"<\|(call\||eom_id\||eom\||tool_response)>")
 _HEADER_CHARS = 20
 
 
@@ -47,8 +48,8 @@ class ChatTemplate:
     `tokenizer`: with a chat template. `note` receives each change that the user should know about."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, *, note: Note = ignore_note) -> None:
-        self._tokenizer, self._note, self._traits = tokenizer, note, TemplateTraits(tokenizer)
-        self.tokens = ChatTokens(tokenizer, lambda: self._traits.two_turns)
+        self._tokenizer, self._note, self.traits = tokenizer, note, TemplateTraits(tokenizer)
+        self.tokens = ChatTokens(tokenizer, self._plain_chats)
 
     def write(self, chat: dict[str, Any]) -> list[ChatText]:
         """The whole chat as one text. There are several where the template writes earlier turns in another way once
@@ -60,7 +61,7 @@ class ChatTemplate:
         escaped = self.tokens.escape(chat)
         if escaped != chat:
             self._note("control tokens inside messages are learnt as ordinary text")
-        messages, tools = fit_chat(escaped["messages"], escaped.get("tools"), self._traits, self._note)
+        messages, tools = fit_chat(escaped["messages"], escaped.get("tools"), self.traits, self._note)
         turns = Turns(messages)
         if len(turns) <= TURNS_AT_ONCE:
             return self._write(messages, tools)
@@ -74,29 +75,49 @@ class ChatTemplate:
     def question_text(self, messages: list[Message], tools: Any = None, **options: Any) -> str:
         """The chat up to where the assistant begins to speak, for `tokens.encode`. `options`: variables of the
         template, such as `enable_thinking`. Raises the errors of `write`."""
-        fitted, tools = fit_chat(self.tokens.escape(messages), self.tokens.escape(tools), self._traits, self._note)
-        return self._traits.render(fitted, tools, is_question=not options.get("continue_final_message"), **options)
+        fitted, tools = fit_chat(self.tokens.escape(messages), self.tokens.escape(tools), self.traits, self._note)
+        return self.traits.given(tools).render(
+            fitted, tools, is_question=not options.get("continue_final_message"), **options
+        )
 
     def question_ids(self, messages: list[Message], tools: Any = None, **options: Any) -> list[int]:
         """The token ids of `question_text`."""
         return self.tokens.encode(self.question_text(messages, tools, **options)).ids
 
-    def end_of_turn(self) -> int | None:
-        """The special token that ends what the assistant says; None if the template has none there, or takes no plain
-        question and answer."""
+    def end_of_turn(self, tools: Any = None) -> int | None:
+        """The special token that ends what the assistant says in a chat with these tools; None if the template has none
+        there, or takes no plain question and answer. A token that also ends a thought does not count."""
+        traits = self.traits.given(tools)
         try:
-            ids = self.tokens.encode(self._traits.after_answer).ids
+            return self._first_added(traits.after_answer, but=[tags.end for tags in traits.written_thought_tags])
         except ConfigError:
             return None
+
+    def end_of_call(self) -> int | None:
+        """The special token that ends a turn with a tool call, if the template has one for that alone."""
+        try:
+            ends = [*_END_OF_CALL.finditer(self.traits.given(PROBE_TOOLS).after_call)]
+        except ConfigError:
+            return None
+        return self._first_added(ends[-1][0]) if ends else None
+
+    def _first_added(self, text: str, but: Collection[str] = ()) -> int | None:
         added = self._tokenizer.added_tokens_decoder
-        return next((token for token in ids if token in added and added[token].content.strip()), None)
+        names = ((token, added[token].content.strip()) for token in self.tokens.encode(text).ids if token in added)
+        return next((token for token, name in names if name and name not in but), None)
+
+    def _plain_chats(self) -> str:
+        try:
+            return self.traits.two_turns + self.traits.given(PROBE_TOOLS).two_turns
+        except ConfigError:  # a model without a usable template still writes plain text
+            return ""
 
     @cached_property
     def _stop(self) -> re.Pattern[str]:
         """Matches the tokens at which generation ends. A tool call may have its own."""
-        added, end = self._tokenizer.added_tokens_decoder, self.end_of_turn()
-        stops = [str(self._tokenizer.eos_token), *([] if end is None else [added[end].content])]
-        return re.compile("|".join([*map(re.escape, stops), _END_OF_CALL]))
+        added, ends = self._tokenizer.added_tokens_decoder, (self.end_of_turn(), self.end_of_turn(PROBE_TOOLS))
+        stops = [str(self._tokenizer.eos_token), *(added[end].content for end in ends if end is not None)]
+        return re.compile("|".join([*map(re.escape, stops), _END_OF_CALL.pattern]))
 
     def _write(self, messages: list[Message], tools: Any) -> list[ChatText]:
         found: list[ChatText] = []
@@ -113,30 +134,40 @@ class ChatTemplate:
         return found
 
     def _prompt_and_answer(self, before: list[Message], message: Message, tools: Any) -> tuple[str, str]:
-        reasoning = message.get(REASONING, "")
-        options = self._traits.reasoning_options if reasoning else {}
+        reasoning, traits = message.get(REASONING, ""), self.traits.given(tools)
+        if message.get("tool_calls") and message["content"] and traits.writes_text_as_thought:
+            return self._with_commentary(before, message, tools)
+        options = traits.reasoning_options if reasoning else {}
         if options is None:  # the template would drop it
             message, options = with_reasoning(message, ""), THINKING_OPTIONS
         else:
             reasoning = ""
 
         def render(*last: Message) -> str:
-            text = self._traits.render([*before, *last], tools, is_question=not last, **options)
+            text = traits.render([*before, *last], tools, is_question=not last, **options)
             return text.replace("\\ufdd0", BREAK)  # as JSON in ASCII spells it
 
         asked, text = render(), render(message)
-        thought = _OPEN_THOUGHT.search(asked[-40:])
-        if text.startswith(asked) and not reasoning and (not thought or f"</{thought[1]}>" in text[len(asked) :]):
+        thought = open_thought(asked, traits.thought_tags)
+        if text.startswith(asked) and not reasoning and (not thought or thought.end in text[len(asked) :]):
             answer = text[len(asked) :]
         else:
             answer = _answer_in(text, render({**message, "content": _MARK + message["content"]}), asked, message)
             if thought:
-                own_end = re.search(rf"</{thought[1]}>\s*\Z", text[: len(text) - len(answer)][-40:])
-                end = own_end[0] if own_end else f"\n</{thought[1]}>\n\n"
+                own_end = re.search(rf"{re.escape(thought.end)}\s*\Z", text[: len(text) - len(answer)][-40:])
+                end = own_end[0] if own_end else thought.empty_end
                 answer = (reasoning or message.get(REASONING, "")) + end + answer
             elif reasoning:
                 answer = think_block(reasoning) + answer
         return asked, self._stopped(answer, asked)
+
+    def _with_commentary(self, before: list[Message], message: Message, tools: Any) -> tuple[str, str]:
+        """gpt-oss writes text for the user before a call in its channel `commentary`, which its template lacks."""
+        (asked, thought_and_call), (_, call), (_, text_and_call) = (
+            self._prompt_and_answer(before, with_reasoning({**message, "content": ""}, thought), tools)
+            for thought in (message.get(REASONING, ""), "", message["content"])
+        )
+        return asked, thought_and_call.removesuffix(call) + text_and_call.replace("analysis", "commentary", 1)
 
     def _stopped(self, answer: str, asked: str) -> str:
         """The answer with a stop token, and without the header of a further answer that some templates always add."""

@@ -12,6 +12,8 @@ from tokenizers import Encoding, Tokenizer
 from transformers import PreTrainedTokenizerBase
 
 from swarm.data.base.sample import utf8_size
+from swarm.data.templates.default_system import DEFAULT_SYSTEM
+from swarm.data.templates.named_templates import all_sources, templates_of
 
 BATCH_BYTES = 2**18
 """A tokenizer needs over 100 bytes of memory for each byte of text that it is given at once."""
@@ -39,7 +41,7 @@ class ChatTokens:
     def escape(self, value: Any) -> Any:
         """A copy of `value` with a `BREAK` in each control token of its texts."""
         if isinstance(value, str):
-            return self._control.sub(lambda found: found[0][0] + BREAK + found[0][1:], value)
+            return self.control.sub(lambda found: found[0][0] + BREAK + found[0][1:], value)
         if isinstance(value, dict):
             return {self.escape(key): self.escape(item) for key, item in value.items()}
         return [self.escape(item) for item in value] if isinstance(value, list) else value
@@ -85,14 +87,18 @@ class ChatTokens:
         return ids, tuple((bisect_left(starts, first), bisect_left(starts, last)) for first, last in answers)
 
     @cached_property
-    def _control(self) -> re.Pattern[str]:
+    def control(self) -> re.Pattern[str]:
         """Tokens that mark texts and turns. Other added tokens are left alone: users add them to be learnt."""
         tokenizer, plain = self._tokenizer, self._plain_chat()
-        source = str(tokenizer.chat_template)
+        source = all_sources(tokenizer)
+        system_prompt = "".join(
+            DEFAULT_SYSTEM.findall("\n".join(templates_of(tokenizer).values()))
+        )  # it may name the user's labels
         names = {tokenizer.bos_token, tokenizer.eos_token, tokenizer.pad_token, tokenizer.unk_token} | {
             token.content
             for token in tokenizer.added_tokens_decoder.values()
             if (token.special and token.content in source) or (token.content[:1] in "<[" and token.content in plain)
+            if token.content in source or token.content not in system_prompt
         }
         control = [str(name) for name in names if name and len(name) > 2 and not _CONTENT_TAGS.fullmatch(name)]
         return re.compile("|".join(map(re.escape, sorted(control))) or "(?!)")

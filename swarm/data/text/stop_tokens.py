@@ -9,10 +9,11 @@ from huggingface_hub.errors import HfHubHTTPError
 from transformers import PreTrainedTokenizerBase
 
 from swarm.data.text.chat_template import ChatTemplate
+from swarm.data.text.template_traits import PROBE_TOOLS
 
 
 def stop_ids(tokenizer: PreTrainedTokenizerBase) -> frozenset[int]:
-    """The tokens at which `generate` stops, and those with which training ends a text and a turn.
+    """The tokens at which `generate` stops, and those with which training ends a text, a turn and a call.
 
     The model's settings are read from beside its tokenizer. Only special tokens count, since a config may keep the
     default ids of its architecture."""
@@ -23,8 +24,9 @@ def stop_ids(tokenizer: PreTrainedTokenizerBase) -> frozenset[int]:
         for token in (listed if isinstance(listed, list) else [listed])
         if isinstance(token, int) and token in tokenizer.added_tokens_decoder
     ]
-    end_of_turn = ChatTemplate(tokenizer).end_of_turn() if tokenizer.chat_template else None
-    return frozenset(token for token in (*special, tokenizer.eos_token_id, end_of_turn) if isinstance(token, int))
+    template = ChatTemplate(tokenizer)
+    ends = template.end_of_turn(), template.end_of_turn(PROBE_TOOLS), template.end_of_call()
+    return frozenset(token for token in (*special, tokenizer.eos_token_id, *ends) if isinstance(token, int))
 
 
 def read_model_settings(tokenizer: PreTrainedTokenizerBase, name: str) -> dict[str, Any]:

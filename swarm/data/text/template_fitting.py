@@ -4,18 +4,20 @@ Tools, calls and results that a template does not know are written as text, with
 """
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
+from swarm.data.templates.thought_tags import THINK, think_block
 from swarm.data.text.cell_values import Note
 from swarm.data.text.messages import REASONING, Message
 from swarm.data.text.template_traits import TemplateTraits, with_reasoning
 
-THINK, END_THINK = "<think>", "</think>"
 _TOOLS = "You can call these functions, each as a JSON object with name and arguments inside <tool_call> tags:"
 
 
 def fit_chat(messages: list[Message], tools: Any, traits: TemplateTraits, note: Note) -> tuple[list[Message], Any]:
     """(messages, tools) for the template."""
+    traits = traits.given(tools)
     messages = [_fit_reasoning(message, traits, note) for message in messages]
     if any(message.get("tool_calls") or message["role"] == "tool" for message in messages):
         messages = _fit_calls(messages, traits, note)
@@ -31,21 +33,21 @@ def fit_chat(messages: list[Message], tools: Any, traits: TemplateTraits, note: 
     return _fit_system(messages, traits), tools
 
 
-def think_block(reasoning: str) -> str:
-    return f"{THINK}\n{reasoning}\n{END_THINK}\n\n"
+def calls_as_text(content: str, calls: Sequence[dict[str, Any]]) -> str:
+    return "\n".join(filter(None, [content, *(f"<tool_call>\n{_json(call)}\n</tool_call>" for call in calls)]))
 
 
 def _fit_reasoning(message: Message, traits: TemplateTraits, note: Note) -> Message:
     """Reasoning goes into the content for templates that know none, and into its own keys for the others."""
     content, reasoning = message["content"], message.get(REASONING)
-    if message["role"] != "assistant" or not (reasoning or END_THINK in content):
+    if message["role"] != "assistant" or not (reasoning or THINK.end in content):
         return message
     plain = {key: value for key, value in message.items() if key != REASONING}
     if traits.keeps_think_tags:
         return {**plain, "content": think_block(reasoning) + content} if reasoning else plain
     if not reasoning:
-        before, _, content = content.partition(END_THINK)
-        reasoning, content = before.strip().removeprefix(THINK).strip("\n"), content.lstrip("\n")
+        before, _, content = content.partition(THINK.end)
+        reasoning, content = before.strip().removeprefix(THINK.start).strip("\n"), content.lstrip("\n")
     if reasoning and traits.reasoning_options:
         note("the chat template writes reasoning only with enable_thinking=True: use that option with the model too")
     return with_reasoning({**plain, "content": content}, reasoning) if reasoning else {**plain, "content": content}
@@ -62,7 +64,7 @@ def _fit_calls(messages: list[Message], traits: TemplateTraits, note: Note) -> l
     fitted: list[Message] = []
     for index, message in enumerate(messages):
         if message.get("tool_calls"):
-            fitted.append(_native_calls(message, traits, note) if is_native else _calls_as_text(message))
+            fitted.append(_native_calls(message, traits, note) if is_native else _with_calls_as_text(message))
         elif message["role"] != "tool" or (
             traits.has_results_after_calls if is_native else traits.has_results_after_text
         ):
@@ -106,10 +108,9 @@ def _native_calls(message: Message, traits: TemplateTraits, note: Note) -> Messa
     return {**message, "tool_calls": calls}
 
 
-def _calls_as_text(message: Message) -> Message:
-    written = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message["tool_calls"]]
+def _with_calls_as_text(message: Message) -> Message:
     plain = {key: value for key, value in message.items() if key != "tool_calls"}
-    return {**plain, "content": "\n".join(filter(None, [message["content"], *written]))}
+    return {**plain, "content": calls_as_text(message["content"], [call["function"] for call in message["tool_calls"]])}
 
 
 def _fit_system(messages: list[Message], traits: TemplateTraits) -> list[Message]:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from swarm.errors import ConfigError, one_line
+from swarm.evaluation.offline.harness_replies import with_parsed_replies
 from swarm.host.libraries.installation import install_command
 
 
@@ -34,22 +35,25 @@ def run_lm_eval(
     """
     try:
         harness: Any = importlib.import_module("lm_eval")
+        model_class = with_parsed_replies(importlib.import_module("lm_eval.models.huggingface").HFLM, as_chat=as_chat)
     except ImportError as error:
         raise ConfigError(
             "tasks of lm-evaluation-harness cannot be run",
             why=str(error),
-            do=f"install swarm-train[eval], or run: {install_command('lm_eval[hf]>=0.4.9')}",
+            do=f"install swarm-train[eval], or run: {install_command('lm_eval[hf]>=0.4.13')}",
         ) from None
     model_args = {"pretrained": str(folder)}
     if base is not None:
         model_args = {"pretrained": base, "peft": str(folder), "tokenizer": str(folder)}
-    if device == "cpu" or (device == "auto" and not torch.accelerator.is_available()):
+    if device == "auto":  # the harness chooses no other accelerator by itself
+        device = "cuda" if torch.cuda.is_available() else "cpu"
+    if device == "cpu":
         model_args["dtype"] = "float32"  # most CPUs are many times slower in 16 bits
-    options: dict[str, Any] = {"num_fewshot": num_fewshot, "limit": limit, "device": device}
+    options: dict[str, Any] = {"num_fewshot": num_fewshot, "limit": limit}
     if as_chat:
         options.update(apply_chat_template=True, fewshot_as_multiturn=True, system_instruction=system_prompt or None)
     try:
-        found = harness.simple_evaluate(model="hf", model_args=model_args, tasks=list(tasks), **options)
+        found = harness.simple_evaluate(model=model_class(**model_args, device=device), tasks=list(tasks), **options)
     except Exception as error:  # the code of hundreds of tasks may raise anything
         raise ConfigError(
             f"lm-evaluation-harness could not do {', '.join(tasks)}",

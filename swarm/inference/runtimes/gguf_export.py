@@ -11,9 +11,10 @@ from typing import NamedTuple
 import torch
 
 from swarm.config import RunConfig
+from swarm.data.replies.reply_parser import reply_parser
+from swarm.data.templates.thought_tags import THINK
 from swarm.data.text.completion_template import GO_TEMPLATE
 from swarm.data.text.messages import REASONING
-from swarm.data.text.template_fitting import END_THINK
 from swarm.data.text.template_traits import TemplateTraits
 from swarm.data.text.tokenizer import BYTES
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
@@ -31,6 +32,7 @@ from swarm.model.architecture import architecture, checkpoint_config
 from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.gguf_file import find_converter, why_converter_is_needed, write_gguf
 from swarm.model.export.gguf_quantizer import write_quantized
+from swarm.model.export.gguf_vocabulary import show_tokens
 from swarm.model.export.hf_folder import scratch_folder
 from swarm.model.export.other_programs import CAUSAL_ONLY, may_ignore_lm_head
 from swarm.model.export.replaced_exports import keep_replaced
@@ -151,6 +153,7 @@ class GgufExport:
                 with scratch_folder(made) as folder:
                     export_run(self._found, folder, dtype=dtype, say=self._say)
                     write_gguf(folder, made, name=self._found.run.name, dtype=dtype, converter=self._converter)
+                show_tokens(made, reply_parser(self._tokenizer).shown_tokens)
                 if self._quantization:
                     self._say(f"quantizing to {self._quantization.name}")
                     quantize_gguf(made, self._quantization)
@@ -184,7 +187,7 @@ class GgufExport:
             return GO_TEMPLATE
         messages = (one for row in chat_rows(self._found.run, self._found.files) for one in row.get("messages", ()))
         thinks, runs_jinja = (
-            any(one.get(REASONING) or END_THINK in one["content"] for one in messages),
+            any(one.get(REASONING) or THINK.end in one["content"] for one in messages),
             model.runs_jinja(),
         )
         try:

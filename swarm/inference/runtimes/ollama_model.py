@@ -14,7 +14,7 @@ import httpx
 import ollama
 
 from swarm.errors import ConfigError, SwarmError, one_line
-lazy from swarm.data.text.template_fitting import think_block
+lazy from swarm.data.templates.thought_tags import think_block
 lazy from swarm.inference.runtimes.comparison import ProbePrompt
 
 _PART = r"\w[\w.-]{0,79}"

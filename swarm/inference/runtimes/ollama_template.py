@@ -12,12 +12,12 @@ from typing import Any
 from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
+from swarm.data.templates.named_templates import all_sources
+from swarm.data.templates.thought_tags import THINK, think_block
 from swarm.data.text.chat_template import ChatTemplate
-from swarm.data.text.template_fitting import END_THINK, think_block
-from swarm.data.text.template_traits import TemplateTraits
+from swarm.data.text.template_traits import PROBE_CALL, TemplateTraits
 from swarm.data.text.tokenizer import start_ids
 from swarm.errors import ConfigError
-from swarm.inference.reply_parser import PROBE_CALL
 
 _SLOT = re.compile(r"probe-\d-probe")
 _TOOL = {"type": "function", "function": {"name": "probe_tool", "description": "a", "parameters": {"type": "object"}}}
@@ -67,7 +67,7 @@ def go_template(tokenizer: PreTrainedTokenizerBase, *, thinks: bool = False) -> 
     ]
     tool_gaps = probe.tool_gaps()
     gaps = {"user assistant": answer, "assistant user": follow_up, "user user": "\n\n"} | tool_gaps
-    thinks = thinks or END_THINK in str(tokenizer.chat_template)
+    thinks = thinks or THINK.end in all_sources(tokenizer)
     # Ollama learns the tags from this block, so it is there even for a template that drops earlier thoughts
     is_kept = "and $.IsThinkSet .Thinking" if TemplateTraits(tokenizer).keeps_think_tags else "false"
     parts = [

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from transformers import RepetitionPenaltyLogitsProcessor
 
+from swarm.data.replies.reply_parser import ParsedReply
 from swarm.data.text.stop_tokens import read_model_settings
 from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler
 from swarm.inference.opened_model import OpenedModel
-from swarm.inference.reply_parser import ParsedReply
 from swarm.inference.serving.prompts import PromptEncoder
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest
 from swarm.inference.serving.structured_output import StructuredAnswer

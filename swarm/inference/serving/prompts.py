@@ -7,20 +7,21 @@ from typing import Any
 
 from jinja2 import TemplateError
 
+from swarm.data.replies.reply_parser import reply_parser
+from swarm.data.templates.named_templates import all_sources
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.template_traits import THINKING_OPTIONS
 from swarm.errors import ConfigError, one_line
 from swarm.inference.conversation import with_system_message
 from swarm.inference.generation import text_to_ids
 from swarm.inference.opened_model import OpenedModel
-from swarm.inference.reply_parser import ReplyParser, close_thought
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest, RequestError
 from swarm.inference.serving.structured_output import GrammarVocabulary
 
 
 class PromptEncoder:
     def __init__(self, target: OpenedModel, context_length: int) -> None:
-        self.target, self.context_length, self.parser = target, context_length, ReplyParser(target.tokenizer)
+        self.target, self.context_length, self.parser = target, context_length, reply_parser(target.tokenizer)
         self._template, self._lock = ChatTemplate(target.tokenizer), threading.Lock()
         self.vocabulary = GrammarVocabulary(target)
         self._max_chars = context_length * max(map(len, target.tokenizer.get_vocab()))
@@ -50,10 +51,12 @@ class PromptEncoder:
             raise RequestError("this model has no chat template: use /v1/completions", param="messages")
         messages = with_system_message(self.target, [one.model_dump(exclude_none=True) for one in request.messages])
         try:
-            if request.offered_tools and not request.forces_call and self.parser.call_format is None:
+            if request.offered_tools and not request.forces_call and not self.parser.call_formats:
                 raise RequestError("this model's format of tool calls is not supported: use llama.cpp", param="tools")
             text = self._template.question_text(messages, request.offered_tools, **self._options(request))
-            return close_thought(text) if request.is_structured else text
+            return (
+                text + self.parser.before_answer(text, tools=request.offered_tools) if request.is_structured else text
+            )
         except (TemplateError, ConfigError) as error:
             raise RequestError(
                 f"the chat template refuses these messages: {one_line(error)}", param="messages"
@@ -62,7 +65,7 @@ class PromptEncoder:
     def _options(self, request: ChatRequest) -> dict[str, Any]:
         """The variables that the request sets and the template reads."""
         tokenizer, effort = self.target.tokenizer, request.reasoning_effort
-        source, options = str(tokenizer.chat_template), dict[str, Any]()
+        source, options = all_sources(tokenizer), dict[str, Any]()
         reserved = {"self", "messages", "tools", *inspect.signature(tokenizer.apply_chat_template).parameters}
         known = set(re.findall(r"(?<![\w.'\"])\w+", source)) - reserved
         if request.is_structured:

@@ -9,9 +9,9 @@ import llguidance
 import llguidance.hf
 import torch
 
+from swarm.data.replies.reply_parser import ParsedReply, ReplyParser
 from swarm.errors import one_line
 from swarm.inference.opened_model import OpenedModel
-from swarm.inference.reply_parser import ParsedReply, ReplyParser
 from swarm.inference.serving.schemas import ChatRequest, RequestError
 
 _JSON_STYLE = {"whitespace_flexible": False, "item_separator": ", ?", "key_separator": ": ?", "coerce_one_of": True}

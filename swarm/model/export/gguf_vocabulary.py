@@ -7,9 +7,10 @@ latter splits text into words only by name.
 import json
 import re
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
-from gguf import GGUFWriter, TokenType
+from gguf import GGUFReader, GGUFWriter, Keys, TokenType
 from transformers import PreTrainedTokenizerBase
 
 _WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|%s| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -81,6 +82,16 @@ def add_vocabulary(writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, *, ro
     if tokenizer.chat_template:
         # llama.cpp sets `date_string` to today, which would replace the date that Llama 3 was trained with
         writer.add_chat_template(re.sub(r"\bdate_string\b", "training_date", tokenizer.get_chat_template()))
+
+
+def show_tokens(file: Path, tokens: Sequence[int]) -> None:
+    """Make llama.cpp print these tokens. It hides control tokens, and each special token is written as one."""
+    reader = GGUFReader(file, "r+")
+    types = reader.fields[Keys.Tokenizer.TOKEN_TYPE]
+    for token in tokens:
+        if token < len(types.data) and (kind := types.parts[types.data[token]])[0] == TokenType.CONTROL:
+            kind[0] = TokenType.USER_DEFINED
+    reader.data.flush()
 
 
 def _core(tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:

@@ -209,7 +209,7 @@ def _use(facts: ModelCardFacts) -> str:
         auto = "AutoModelForMultimodalLM"
     lines = [
         "```python",
-        *(["import torch"] if facts.leading_ids else []),
+        "import torch",
         *(["from peft import PeftModel"] if facts.is_adapter else []),
         f"from transformers import {auto}, AutoTokenizer",
         *(VERSION_CHECK if facts.has_bidirectional_prompt else []),
@@ -234,7 +234,8 @@ def _use(facts: ModelCardFacts) -> str:
         lines.append(f"ids = torch.cat([torch.tensor([[{leading}]]), ids], dim=1)  # the token for continuing a text")
     lines += [
         "output = model.generate(ids, max_new_tokens=100)",
-        "print(tokenizer.decode(output[0, ids.shape[1]:], skip_special_tokens=True))",
+        "answer, stops = output[0, ids.shape[1]:], torch.tensor(model.generation_config.eos_token_id)",
+        "print(tokenizer.decode(answer[~torch.isin(answer, stops)]))",
         "```",
     ]
     if facts.has_bidirectional_prompt:

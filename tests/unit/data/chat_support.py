@@ -1,6 +1,9 @@
 """A small tokenizer with words and markers, and chat templates of the kinds that models have."""
 
 import json
+import re
+from importlib.metadata import distribution
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,6 +19,10 @@ CHATML = (
     "{% if add_generation_prompt %}<|start|>assistant:{% endif %}"
 )
 MARKERS = ["</s>", "<s>", "<|start|>", "<|end|>"]
+TRL_TEMPLATES = Path(str(distribution("trl").locate_file("trl/chat_templates")))
+TRL_MARKER = re.compile(
+    r"<[|\uff5c][^<>\s']+>|<[a-z_]+\|>|</?(?:think|assistant|(?:start|end)_of_\w+)>|\[/?[A-Z_]{4,}\]"
+)
 
 
 def letter_tokenizer(template: str | None = CHATML, *, adds_start: bool = False) -> PreTrainedTokenizerFast:
@@ -30,6 +37,14 @@ def letter_tokenizer(template: str | None = CHATML, *, adds_start: bool = False)
     made = PreTrainedTokenizerFast(tokenizer_object=core, eos_token="</s>", bos_token="<s>")
     made.chat_template = template
     return made
+
+
+def trl_tokenizer(name: str) -> PreTrainedTokenizerFast:
+    """With a real chat template, whose markers are special tokens, as is the label <spam>."""
+    template = (TRL_TEMPLATES / f"{name}.jinja").read_text(encoding="utf-8")
+    tokenizer = letter_tokenizer(template)
+    tokenizer.add_tokens([*sorted({*TRL_MARKER.findall(template)}), "<spam>"], special_tokens=True)
+    return tokenizer
 
 
 def examples_of(

@@ -6,9 +6,7 @@ from fractions import Fraction
 import pytest
 
 from swarm.config.data import BUILTIN_REWARDS
-from swarm.data.rewards.answers import BUILTIN_FUNCTIONS, exact_reward, may_think, number_reward, reference_problem
-from swarm.data.rewards.rollouts import decode_reply
-from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.data.rewards.answers import BUILTIN_FUNCTIONS, exact_reward, number_reward, reference_problem
 
 MARKED = (
     "{}",
@@ -147,17 +145,3 @@ def test_builtin_rewards(name, completion, answer, reward):
     assert tuple(BUILTIN_FUNCTIONS) == BUILTIN_REWARDS
     assert reference_problem(name, answer) == ""
     assert BUILTIN_FUNCTIONS[name](completion, answer) == reward
-
-
-def test_a_thought_may_begin_in_the_prompt_and_end_with_a_special_token():
-    tokenizer = byte_tokenizer()
-    tokenizer.split_special_tokens = False
-    tokenizer.add_tokens(["</think>", "<|pad|>"], special_tokens=True)
-
-    def reply(prompt, text):
-        return decode_reply(tokenizer, *(tokenizer.encode(one, add_special_tokens=False) for one in (prompt, text)))
-
-    assert reply("Q<think>\n", "no?</think> yes<|pad|>") == reply("Q", "yes") == "yes"
-    assert reply("Q<think>\n", "yes") == ""
-    assert may_think("Q<think>\n", "") and may_think("Q", "{{ content.split('</think>') }}")
-    assert not may_think("Q<think>\n\n</think>\n\n", "</think>") and not may_think("Q", "{{ content }}")

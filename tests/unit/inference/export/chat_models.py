@@ -1,14 +1,12 @@
 """Tiny chat models in folders, and home folders with a run that was started from them."""
 
 import json
-from pathlib import Path
 
-import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.participant.entry.run_folder import STARTED_HERE
-from tests.unit.data.chat_support import letter_tokenizer
+from tests.unit.data.chat_support import TRL_TEMPLATES, letter_tokenizer
 from tests.unit.inference.support import make_home, make_weights
 
 SIZES = {
@@ -44,8 +42,7 @@ def chat_model(folder, family="llama", tokenizer=None, **changes):
 
 def family_tokenizer(family):
     """A token for each byte, with the family's real chat template, which TRL ships."""
-    templates = Path(pytest.importorskip("trl").__file__).with_name("chat_templates")
-    return letter_tokenizer((templates / f"{family}.jinja").read_text(encoding="utf-8"))
+    return letter_tokenizer((TRL_TEMPLATES / f"{family}.jinja").read_text(encoding="utf-8"))
 
 
 def chat_rows(file):

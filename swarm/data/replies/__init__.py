@@ -1,0 +1,1 @@
+"""From generated tokens to thought, answer and tool calls."""

@@ -1,0 +1,1 @@
+"""What can be said of a chat template without rendering it."""

@@ -1,0 +1,26 @@
+"""A tokenizer has one chat template, or several by name. transformers takes `tool_use` for a chat with tools."""
+
+from collections.abc import Callable
+
+from transformers import PreTrainedTokenizerBase
+
+from swarm.data.templates.default_system import DEFAULT_SYSTEM
+
+DEFAULT, TOOL_USE = "default", "tool_use"
+
+
+def templates_of(tokenizer: PreTrainedTokenizerBase) -> dict[str, str]:
+    """The source of each template, by its name."""
+    templates = tokenizer.chat_template or {}
+    return {DEFAULT: templates} if isinstance(templates, str) else dict(templates)
+
+
+def all_sources(tokenizer: PreTrainedTokenizerBase) -> str:
+    """All templates as one text, in which to search. An exported system prompt is the user's text, and is left out."""
+    return DEFAULT_SYSTEM.sub("", "\n".join(templates_of(tokenizer).values()))
+
+
+def rewrite_templates(tokenizer: PreTrainedTokenizerBase, rewrite: Callable[[str, str], str]) -> None:
+    """Replace each template by `rewrite(name, source)`. Copies of the tokenizer keep theirs."""
+    rewritten = {name: rewrite(name, source) for name, source in templates_of(tokenizer).items()}
+    tokenizer.chat_template = rewritten[DEFAULT] if rewritten.keys() == {DEFAULT} else rewritten or None
