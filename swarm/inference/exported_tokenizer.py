@@ -15,6 +15,7 @@ from tokenizers import Tokenizer, decoders, models, normalizers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
 from swarm.config import RunConfig
+from swarm.data.templates.named_templates import rewrite_templates
 from swarm.data.text.special_tokens import document_separator
 from swarm.data.text.template_traits import with_fixed_date
 from swarm.data.text.tokenizer import BYTES, EOS, EOS_ID, UNTRAINED_TEMPLATE, load_tokenizer, tokenizer_source
@@ -39,8 +40,8 @@ def exported_tokenizer(
         return _sentencepiece_bytes()
     tokenizer = _as_trained(load_tokenizer(run, rows=rows, base=base), run)
     tokenizer.model_max_length = max(tokenizer.model_max_length, run.train.sequence_length)
-    if isinstance(tokenizer.chat_template, str):  # Llama 3.2 writes the date into each prompt, and training fixes it
-        tokenizer.chat_template = with_fixed_date(tokenizer.chat_template)
+    # Llama 3.2 writes the date into each prompt, and training fixes it
+    rewrite_templates(tokenizer, lambda name, source: with_fixed_date(source))
     uses_ul2 = any(phase.spec.has_sentinels for phase in run.all_phases())
     return with_names(tokenizer, special_tokens_of(tokenizer, rows).names) if uses_ul2 else tokenizer
 
@@ -57,7 +58,7 @@ def _as_trained(tokenizer: PreTrainedTokenizerBase, run: RunConfig) -> PreTraine
     elif tokenizer.chat_template:
         source, *_ = run.named_sources().values()
         tokenizer.eos_token = tokenizer.convert_ids_to_tokens(document_separator(tokenizer, source))
-        tokenizer.init_kwargs[UNTRAINED_TEMPLATE] = tokenizer.get_chat_template()
+        tokenizer.init_kwargs[UNTRAINED_TEMPLATE] = tokenizer.chat_template
         tokenizer.init_kwargs.pop("chat_template", None)
         tokenizer.chat_template = None
     return tokenizer

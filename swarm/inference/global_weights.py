@@ -16,6 +16,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig, run_from_json
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.templates.owner_templates import use_owner_templates
 from swarm.errors import ConfigError, JoinError, NetworkError, StateError, SwarmError
 from swarm.host.control_socket import NotRunning, ask_peer, status_in_run
 from swarm.host.home import Home
@@ -354,6 +355,7 @@ def _saved(
     accepts_outdated: bool = True,
 ) -> GlobalWeights:
     check_has_base(run, base)
+    use_owner_templates(run, store)
     if base is not None:
         allow_local_copy(run, base)
     base = base or resolve_base_folder(run, store, None)

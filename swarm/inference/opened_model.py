@@ -7,14 +7,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from transformers import AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig
 from swarm.config.local_paths import is_hidden
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.shared.manifest import file_sources
 from swarm.data.text.template_traits import add_generation_prompt
-from swarm.data.text.tokenizer import spell_out_tokens, trained_tokenizer
+from swarm.data.text.tokenizer import adapter_tokenizer, open_tokenizer, spell_out_tokens, trained_tokenizer
 from swarm.errors import ConfigError, one_line
 from swarm.events import Event, Warning
 from swarm.host.program import default_home
@@ -277,7 +277,7 @@ def _adapted(adapter: PeftAdapter, place: Placer, *, folder: Path | None) -> Ope
     opened = _opened(
         f"the adapter {adapter.name} on {adapter.base}",
         model,
-        adapter.load_tokenizer(),
+        adapter_tokenizer(adapter),
         run_of_export(adapter.folder),
         folder,
         {"adapter": adapter.name, "base": adapter.base},
@@ -342,9 +342,7 @@ def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]
 def _load_tokenizer(source: Path | str, revision: str | None = None) -> PreTrainedTokenizerBase:
     """`source` is a folder or a hub id."""
     try:
-        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
-            str(source), revision=revision, trust_remote_code=False
-        )
+        tokenizer = open_tokenizer(str(source), revision)
         if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # transformers returns this without tokenizer files
             raise ValueError("it has no tokenizer with an EOS token")
     except LOAD_ERRORS as error:

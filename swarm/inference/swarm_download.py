@@ -89,9 +89,9 @@ def fetch_model(
         num_bytes += sum(wire_bytes(run, layout) for layout in base_layouts(run))
     with _download_folder(f"{run.run_id}-base", num_bytes, home) as temporary:
         folder = resolve_base_folder(run, store := RunStore(temporary), base)
-        if is_received(folder):
-            receiver = ModelReceiver(run, observer.network, store, say=say, home=home and home.expanduser())
-            observer.network.run(receiver.fetch(range(run.fragments if with_base else 0)))
+        receiver = ModelReceiver(run, observer.network, store, say=say, home=home and home.expanduser())
+        fragments = range(run.fragments if with_base else 0)
+        observer.network.run(receiver.fetch(fragments) if is_received(folder) else receiver.fetch_templates(folder))
     return folder
 
 

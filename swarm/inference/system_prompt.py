@@ -13,20 +13,13 @@ from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream.row_source import SampleSource
+from swarm.data.templates.default_system import with_system_prompt
+from swarm.data.templates.named_templates import rewrite_templates
 from swarm.data.text.template_traits import TemplateTraits
-from swarm.errors import SwarmError
+from swarm.errors import ConfigError, SwarmError
 
 INSPECTED_CHATS = 100_000
 """Bounds the time that it takes to open a checkpoint."""
-_ADD = (
-    "{%% if messages[0]['role'] not in ['system', 'developer'] %%}"
-    "{%% set messages = [{'role': 'system', 'content': %s}] + messages %%}{%% endif %%}"
-)
-_FOLD = (
-    "{% set messages = [{'role': 'user', 'content': messages[0]['content'] + '\\n\\n' + messages[1]['content']}]"
-    " + messages[2:] %}"
-)
-"""For templates without a system role. Training does the same (data/text/template_fitting.py)"""
 
 
 def system_prompt_of(run: RunConfig, files: LocalFiles | None = None) -> str:
@@ -54,11 +47,17 @@ def chat_rows(run: RunConfig, files: LocalFiles) -> Iterator[dict[str, Any]]:
 
 
 def with_default_system(tokenizer: PreTrainedTokenizerBase, prompt: str) -> PreTrainedTokenizerBase:
-    """A copy whose chat template adds `prompt` to chats without a system message, in any program that uses it."""
+    """A copy whose chat templates add `prompt` to chats without a system message, in any program that uses them."""
     if not prompt or not tokenizer.chat_template:
         return tokenizer
-    traits, changed = TemplateTraits(tokenizer), copy.deepcopy(tokenizer)
-    content = [{"type": "text", "text": prompt}] if traits.needs_parts else prompt
-    prefix = _ADD % json.dumps(content, ensure_ascii=False) + ("" if traits.has_system else _FOLD)
-    changed.chat_template = f"{prefix}\n{tokenizer.get_chat_template()}"  # Jinja drops a line break after a tag
+
+    def with_prompt(name: str, source: str) -> str:
+        traits = TemplateTraits.of_template(tokenizer, name)
+        try:
+            return with_system_prompt(source, prompt, as_parts=traits.needs_parts, has_system=traits.has_system)
+        except ConfigError:  # one for retrieval may need documents, without which it cannot be probed
+            return with_system_prompt(source, prompt, as_parts=False, has_system=True)
+
+    changed = copy.deepcopy(tokenizer)
+    rewrite_templates(changed, with_prompt)
     return changed

@@ -5,6 +5,7 @@ from itertools import chain
 
 from transformers import PreTrainedTokenizerBase
 
+from swarm.data.templates.named_templates import rewrite_templates
 from swarm.data.text.cell_values import ignore_note
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.completion_template import completion_template
@@ -26,5 +27,5 @@ def with_trained_template(tokenizer: PreTrainedTokenizerBase, found: GlobalWeigh
     if next(had_template, True) or any(had_template):
         return tokenizer
     changed = copy.copy(tokenizer)
-    changed.chat_template = completion_template(tokenizer.get_chat_template(), start=bool(start_ids(tokenizer)))
+    rewrite_templates(changed, lambda name, source: completion_template(source, start=bool(start_ids(tokenizer))))
     return changed

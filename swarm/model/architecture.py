@@ -4,7 +4,8 @@ Every mistake in the config raises a ConfigError that says what to change.
 """
 
 import json
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,11 @@ INVALID = (
 """The errors that transformers raises for invalid sizes."""
 VOCABULARY_KEYS = ("vocab_size", "vocab_size_per_layer_input", "unpadded_vocab_size")
 """Keys that give the rows of a table of tokens"""
+_SWITCH = re.compile(
+    r"_?(attn|experts)_implementation\w*|_flash_attn_2_enabled|use_flash_attn|gradient_checkpointing|torchscript"
+    r"|chunk_size_feed_forward|output_(attentions|hidden_states|scores|logits)"
+    r"|return_dict(_in_generate)?|auto_map|custom_pipelines"
+)
 
 
 def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
@@ -60,11 +66,7 @@ def checkpoint_config(run: RunConfig, *, dequantizes: str = "") -> PreTrainedCon
     try:
         if values is None and is_folder(source):
             values = read_config(Path(source).expanduser())
-        if values is None:
-            # trust_remote_code=False also keeps transformers from asking on the terminal whether to run unknown code
-            config = AutoConfig.from_pretrained(source, revision=run.model.revision, trust_remote_code=False)
-        else:
-            config = from_values(values)
+        config = hub_config(source, run.model.revision) if values is None else from_values(values)
     except OSError as error:
         raise hub_error(source, error) from None
     except INVALID as error:
@@ -84,13 +86,6 @@ def checkpoint_config(run: RunConfig, *, dequantizes: str = "") -> PreTrainedCon
         )
     if method in DECODED_METHODS and config.dtype is None:
         config.dtype = torch.bfloat16
-    assert isinstance(config, PreTrainedConfig)
-    if any("/" in str(part._attn_implementation) for part in (config, config.get_text_config())):
-        raise ConfigError(
-            "the model config asks for an attention kernel from the hub",
-            why="peers do not run code from the network",
-            do="leave attn_implementation out of model.config, or use sdpa or eager",
-        )
     if run.model.new_rows:
         _grow_vocabulary(config, run.model.new_rows)
     return config
@@ -127,10 +122,26 @@ def check_positions(config: PreTrainedConfig, sequence_length: int) -> None:
 def from_values(values: dict[str, Any]) -> PreTrainedConfig:
     """The config that transformers reads from a config.json with these values. Raises ConfigError."""
     try:
-        config: PreTrainedConfig = AutoConfig.for_model(**PreTrainedConfig._decode_special_floats(values))
+        config: PreTrainedConfig = AutoConfig.for_model(
+            **PreTrainedConfig._decode_special_floats(without_switches(values))
+        )
     except INVALID as error:
         raise invalid_config_error(error) from None
     return config
+
+
+def hub_config(source: str, revision: str | None) -> PreTrainedConfig:
+    """The config of a model on the hub. Raises OSError, ConfigError and the errors in `INVALID`."""
+    # trust_remote_code=False also keeps transformers from asking on the terminal whether to run unknown code
+    published = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
+    return from_values(published.to_dict() | {"name_or_path": source})
+
+
+def without_switches(values: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings without the keys that say how to compute, what a call returns, or which Python files to run. Those
+    describe the machine that saved the model, and not the model."""
+    kept = {key: value for key, value in values.items() if not _SWITCH.fullmatch(str(key))}
+    return {key: without_switches(value) if isinstance(value, dict) else value for key, value in kept.items()}
 
 
 def is_folder(source: str) -> bool:

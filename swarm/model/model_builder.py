@@ -24,6 +24,7 @@ from swarm.model.architecture import (
     match_folder,
     read_config,
     weights_mismatch_error,
+    without_switches,
 )
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.preparation import ready_to_train
@@ -37,9 +38,7 @@ from swarm.model.weights.weight_init import init_weights
 
 _auto: Any = AutoModelForCausalLM  # its methods have no types
 
-NOISE = frozenset(
-    {"transformers_version", "_name_or_path", "torch_dtype", "dtype", "use_cache", "_attn_implementation"}
-)
+NOISE = frozenset({"transformers_version", "_name_or_path", "torch_dtype", "dtype", "use_cache"})
 """Keys of config.json that describe where the model came from or how it was run, not its architecture."""
 
 
@@ -58,7 +57,7 @@ def embed_local_config(run: RunConfig) -> RunConfig:
     if source is None or not is_folder(source):
         return run
     values = run.model.config or read_config(Path(source).expanduser())  # `with_grown_model` has merged the two
-    config = {key: value for key, value in values.items() if key not in NOISE}
+    config = {key: value for key, value in without_switches(values).items() if key not in NOISE}
     config["tie_word_embeddings"] = False
     model = dataclasses.replace(run.model, config=config, source=None, revision=None)
     return dataclasses.replace(run, model=model)

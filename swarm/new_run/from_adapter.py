@@ -14,6 +14,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.weights.weight_files import has_weights
 from swarm.new_run.chosen_text import with_tilde
 from swarm.store.adapter_base import PLAIN_BASES, kept_store
+lazy from swarm.data.text.tokenizer import adapter_tokenizer
 lazy from swarm.host.hardware.device import available_bytes
 lazy from swarm.model.adapters.peft_folder import find_adapter
 lazy from swarm.model.export.exported_run import RUN_ID_FILE, run_id_of_export
@@ -73,7 +74,7 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
     folder = home.expanduser().absolute() / MERGED_MODELS / f"adapted-{_files_digest(adapter.folder)}"
     if not (folder / MARKER).is_file():
         say(f"merging the adapter into {adapter.base}")
-        base, tokenizer = adapter.load_base(), adapter.load_tokenizer()
+        base, tokenizer = adapter.load_base(), adapter_tokenizer(adapter)
         if not (fits_fp32 := 4 * base.num_parameters() < available_bytes()):
             say("there is too little free memory to merge in fp32, so the adapter's smallest changes may be lost")
         model = adapter.merge_into(base.float() if fits_fp32 else base)  # type: ignore[no-untyped-call]

@@ -35,7 +35,7 @@ from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.found_format import with_mixed_files
 from swarm.data.sources.text_size import TextSize, longest_possible_row, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.data.text.tokenizer_files import read_tokenizer_files
+from swarm.data.text.tokenizer_files import MODEL_FILES, read_tokenizer_files
 from swarm.errors import ConfigError
 from swarm.forecast.friends import LEAST_GAIN, times_sooner
 from swarm.forecast.hardware import similar_gpu
@@ -479,7 +479,7 @@ def with_random_weights(run: RunConfig, given: Mapping[str, Any] | None = None) 
             raise hub_error(source, error) from None
         if has_own_tokenizer and not run.tokenizer_revision:
             run = replace(run, tokenizer_revision=folder.name)  # the cache names the folder after the commit
-    elif has_own_tokenizer and read_tokenizer_files(source).keys() <= {"config.json", "generation_config.json"}:
+    elif has_own_tokenizer and read_tokenizer_files(source).keys() <= set(MODEL_FILES):
         raise ConfigError(
             f"there is no tokenizer in {source}",
             why="--from-scratch takes the architecture and the tokenizer from that folder",

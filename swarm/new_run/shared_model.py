@@ -12,6 +12,7 @@ from pathlib import Path
 from huggingface_hub import hf_hub_download
 from huggingface_hub.errors import RemoteEntryNotFoundError
 
+from swarm.data.templates.template_files import hub_template_files
 from swarm.data.text.tokenizer_files import TOKENIZER_FILES
 from swarm.errors import ConfigError
 from swarm.host.saved_run import DISPOSABLE_MARKER
@@ -44,13 +45,14 @@ def shared_model_folder(
             download_weights(source, revision=commit)
             weights = sorted(set(SafetensorsCheckpoint(source, revision=commit).file_of.values()))
         names = [*TOKENIZER_FILES, *PROCESSOR_FILES, *([] if weights in ([], [ONE]) else [INDEX]), *weights]
-        names += [CARD_FILE, RUN_FILE]
+        names += [CARD_FILE, RUN_FILE, *hub_template_files(source, commit)]
         files = {name: path for name in names if (path := _download(source, name, commit)) is not None}
         if missing := [name for name in weights if name not in files]:
             raise ConfigError(f"cannot load the weights of {source}", why=f"{missing[0]} is in its index, but missing")
         with new_folder(folder) as fresh:
             (fresh / DISPOSABLE_MARKER).touch()
             for name, path in files.items():
+                (fresh / name).parent.mkdir(exist_ok=True)
                 _link_or_copy(path.resolve(), fresh / name)
     return with_tilde(str(folder))
 

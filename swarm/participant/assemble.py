@@ -59,16 +59,8 @@ class PartBuilder:
         self._config, self._entry, self._network = config, entry, network
         self._home, self._emit = home, emit
         self.base_cache, self._began = BaseCache(home.path, say=self._say), time.monotonic()
-        self._receiver: ModelReceiver | None = None
-        if is_received(entry.base_folder):
-            self._receiver = ModelReceiver(
-                entry.run,
-                network,
-                entry.store,
-                say=self._say,
-                home=home.path,
-                stored=entry.mailbox.collect_base if entry.mailbox else None,
-            )
+        stored = entry.mailbox.collect_base if entry.mailbox else None
+        self._receiver = ModelReceiver(entry.run, network, entry.store, say=self._say, home=home.path, stored=stored)
         self.text_needs = text_needs(entry.run, entry.store, entry.files, network.peer_id)
         self.is_idle = False
         """the user was warned that no peer sends work to this part"""
@@ -168,8 +160,10 @@ class PartBuilder:
         return saved
 
     async def fetch_base(self, fragments: Iterable[int]) -> None:
-        if self._receiver is not None:
+        if is_received(self._entry.base_folder):
             await self._receiver.fetch(fragments)
+        else:
+            await self._receiver.fetch_templates(self._entry.base_folder)
 
     def _say(self, text: str) -> None:
         self._emit(Check("model", text, 0.0))

@@ -9,7 +9,7 @@ import torch
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.rewards.reward import Reward, RewardSource, reward_source
 from swarm.data.rewards.rollouts import RolloutSampler
-from swarm.data.text.tokenizer import load_tokenizer
+from swarm.data.text.tokenizer import training_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
@@ -59,5 +59,5 @@ def sampler_of(
     model."""
     if reward is None:
         return None
-    tokenizer = load_tokenizer(run, rows=vocabulary_of(run), base=base)
+    tokenizer = training_tokenizer(run, rows=vocabulary_of(run), base=base)
     return RolloutSampler(run, tokenizer, reward, warn=lambda text: emit(Warning(text)), swarm_tokens=swarm_tokens)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from transformers import PreTrainedTokenizerBase
+lazy from transformers import PreTrainedTokenizerBase
 
 from swarm.data.templates.default_system import DEFAULT_SYSTEM
 
@@ -22,5 +22,8 @@ def all_sources(tokenizer: PreTrainedTokenizerBase) -> str:
 
 def rewrite_templates(tokenizer: PreTrainedTokenizerBase, rewrite: Callable[[str, str], str]) -> None:
     """Replace each template by `rewrite(name, source)`. Copies of the tokenizer keep theirs."""
-    rewritten = {name: rewrite(name, source) for name, source in templates_of(tokenizer).items()}
-    tokenizer.chat_template = rewritten[DEFAULT] if rewritten.keys() == {DEFAULT} else rewritten or None
+    set_templates(tokenizer, {name: rewrite(name, source) for name, source in templates_of(tokenizer).items()})
+
+
+def set_templates(tokenizer: PreTrainedTokenizerBase, templates: dict[str, str]) -> None:
+    tokenizer.chat_template = templates[DEFAULT] if templates.keys() == {DEFAULT} else templates or None

@@ -28,6 +28,8 @@ PLAIN = (
 )
 """The template for tokenizers that have none."""
 NO_TEMPLATE = "no chat template: training and exports use User: and Assistant:"
+LACKS_TEMPLATES = "lacks_owner_templates"
+"""An attribute of the tokenizer (`training_tokenizer`)"""
 TURNS_AT_ONCE = 32
 """Finding an answer takes two renderings of all that precedes it, so longer chats are rendered in blocks."""
 _MARK = "\ufdd1"
@@ -49,7 +51,7 @@ class ChatTemplate:
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, *, note: Note = ignore_note) -> None:
         self._tokenizer, self._note, self.traits = tokenizer, note, TemplateTraits(tokenizer)
-        self.tokens = ChatTokens(tokenizer, self._plain_chats)
+        self.tokens = ChatTokens(tokenizer, self.plain_chats)
 
     def write(self, chat: dict[str, Any]) -> list[ChatText]:
         """The whole chat as one text. There are several where the template writes earlier turns in another way once
@@ -58,6 +60,12 @@ class ChatTemplate:
         Raises TemplateError for a chat that the template refuses, and ConfigError if it can write none."""
         if self._tokenizer.chat_template in (plain_template(start=False), plain_template(start=True)):
             self._note(NO_TEMPLATE)
+        if chat.get("tools") and getattr(self._tokenizer, LACKS_TEMPLATES, False):
+            raise ConfigError(
+                "this machine cannot write the run's chats with tools as its owner does",
+                why="the model may have a chat template for tools, and the owner has yet to send it",
+                do="try again while the person who started the run is online",
+            )
         escaped = self.tokens.escape(chat)
         if escaped != chat:
             self._note("control tokens inside messages are learnt as ordinary text")
@@ -106,7 +114,8 @@ class ChatTemplate:
         names = ((token, added[token].content.strip()) for token in self.tokens.encode(text).ids if token in added)
         return next((token for token, name in names if name and name not in but), None)
 
-    def _plain_chats(self) -> str:
+    def plain_chats(self) -> str:
+        """Ordinary chats without and with tools, as the templates write them."""
         try:
             return self.traits.two_turns + self.traits.given(PROBE_TOOLS).two_turns
         except ConfigError:  # a model without a usable template still writes plain text

@@ -25,6 +25,6 @@ def completion_template(original: str, *, start: bool) -> str:
     return f"{{% set start = {first} %}}{_BEFORE}" + original.removesuffix("\n") + _AFTER  # as Jinja reads a file
 
 
-def original_template(template: object) -> str:
+def original_template(template: str) -> str:
     """The template inside a `completion_template`; empty for any other."""
-    return str(template).partition(_BEFORE)[2].removesuffix(_AFTER)
+    return template.partition(_BEFORE)[2].removesuffix(_AFTER)

@@ -18,14 +18,21 @@ from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedToken
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.sample import Ids, utf8_size
-from swarm.data.text.chat_template import plain_template
+from swarm.data.templates.named_templates import all_sources, rewrite_templates, set_templates, templates_of
+from swarm.data.templates.owner_templates import owner_templates, without_default
+from swarm.data.templates.template_files import TEMPLATES_FILE
+from swarm.data.text.chat_template import LACKS_TEMPLATES, plain_template
 from swarm.data.text.chat_tokens import EncodedText, bounded_batches, encode_continuation
 from swarm.data.text.completion_template import original_template
-from swarm.data.text.template_traits import add_generation_prompt
+from swarm.data.text.template_traits import TemplateTraits, add_generation_prompt
 from swarm.data.text.tokenizer_files import (
     cache_export_files,
+    covered_files,
+    fetch_templates,
     files_digest,
+    further_templates,
     has_tokenizer_of,
+    needs_owner_templates,
     read_tokenizer_files,
     tokenizer_folder,
 )
@@ -37,6 +44,7 @@ from swarm.host.remote_paths import is_local_folder
 from swarm.model.architecture import architecture
 from swarm.store.inputs import settings_folder
 from swarm.units import is_path, printable
+lazy from swarm.model.adapters.peft_folder import PeftAdapter
 
 BYTES = "bytes"
 EOS = "<eos>"
@@ -66,7 +74,7 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
     Raises ConfigError if the folder or hub id does not exist, has no tokenizer, has no end-of-text token, or has more
     tokens than `rows`; NetworkError if the hub is unreachable."""
     tokenizer = byte_tokenizer() if run.tokenizer == BYTES else _load(run, base)
-    tokenizer.chat_template = original_template(tokenizer.chat_template) or tokenizer.chat_template
+    rewrite_templates(tokenizer, lambda name, source: original_template(source) or source)
     add_generation_prompt(tokenizer)
     has_chats = any(source.format in CHAT_FORMATS for source in run.sources.values())
     if has_chats and not tokenizer.chat_template:
@@ -80,14 +88,42 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
             do=f"set vocab_size to {needed} or more in model.config, or use the model's own tokenizer",
         )
     if rows is not None and rows < len(tokenizer):
-        spell_out_tokens(tokenizer, rows, template=str(tokenizer.chat_template) if has_chats else "")
+        spell_out_tokens(tokenizer, rows, template=all_sources(tokenizer) if has_chats else "")
     return tokenizer
 
 
-def untrained_template(tokenizer: PreTrainedTokenizerBase) -> str | None:
-    """The template that the tokenizer has reserved for its first run on chats."""
+def training_tokenizer(run: RunConfig, *, rows: int, base: str | None) -> PreTrainedTokenizerBase:
+    """`load_tokenizer` for rows that change the model. Where the owner of a stored run may have a template for tools
+    that this machine lacks, the result refuses to write chats with tools."""
+    tokenizer = load_tokenizer(run, rows=rows, base=base)
+    if run.shares_tokenizer and needs_owner_templates(run, source := tokenizer_source(run, base)):
+        has_others = without_default(further_templates(source)) or not TemplateTraits(tokenizer).has_tools
+        setattr(tokenizer, LACKS_TEMPLATES, owner_templates(run) is None and bool(has_others))
+    return tokenizer
+
+
+def open_tokenizer(source: str, revision: str | None = None) -> PreTrainedTokenizerBase:
+    """The tokenizer of a folder or a hub id, with all its chat templates. Raises what transformers does."""
+    # trust_remote_code=False also keeps transformers from asking on the terminal whether to run remote code
+    tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+        source, revision=revision, trust_remote_code=False
+    )
+    cache_export_files(source, revision or "", has_template=bool(tokenizer.chat_template))
+    set_templates(tokenizer, templates_of(tokenizer) | further_templates(source, revision or ""))
+    return tokenizer
+
+
+def adapter_tokenizer(adapter: PeftAdapter) -> PreTrainedTokenizerBase:
+    """The tokenizer of an adapter, which may have its only template in the files of its base. Raises ConfigError."""
+    tokenizer = adapter.load_tokenizer()
+    set_templates(tokenizer, templates_of(tokenizer) or fetch_templates(adapter.base, adapter.revision or ""))
+    return tokenizer
+
+
+def untrained_template(tokenizer: PreTrainedTokenizerBase) -> str | dict[str, str] | None:
+    """The template, or the named ones, that the tokenizer has reserved for its first run on chats."""
     template = tokenizer.init_kwargs.get(UNTRAINED_TEMPLATE)
-    return template if isinstance(template, str) else None
+    return template if isinstance(template, str | dict) else None
 
 
 def spell_out_tokens(tokenizer: PreTrainedTokenizerBase, rows: int, *, template: str = "") -> None:
@@ -163,17 +199,27 @@ def _load(run: RunConfig, base: str | None) -> PreTrainedTokenizerBase:
             else "it has changed on the hub: export the model at a peer that still has it, and start a new run",
         )
     # chats override `split_special_tokens`, which changes the backend for all threads that share it
-    return copy.deepcopy(tokenizer) if tokenizer.split_special_tokens else copy.copy(tokenizer)
+    tokenizer = copy.deepcopy(tokenizer) if tokenizer.split_special_tokens else copy.copy(tokenizer)
+    if run.tokenizer_digest and TEMPLATES_FILE not in (covered_files(run, source) or ()):
+        set_templates(tokenizer, _uncovered_templates(run, source, templates_of(tokenizer)))
+    return tokenizer
+
+
+def _uncovered_templates(run: RunConfig, source: str, found: dict[str, str]) -> dict[str, str]:
+    """The templates of a run whose digest leaves out the further ones. Those of a folder count only if the run names
+    it, and only until the owner has signed some."""
+    further = further_templates(source, run.tokenizer_revision)
+    own = {name: template for name, template in found.items() if name not in further}
+    is_named = not run.shares_tokenizer or Path(source) == Path(run.tokenizer).expanduser()
+    signed = owner_templates(run)
+    return own | (without_default(further) if signed is None and is_named else signed or {})
 
 
 @functools.lru_cache(maxsize=1)
 def _parse(source: str, revision: str, digest: str) -> object:
     """Parsing a vocabulary takes up to seconds, and training, validation and the scorecard each need it. The `digest`
     of the files is only a part of the cache's key."""
-    # trust_remote_code=False also keeps transformers from asking on the terminal whether to run remote code
-    tokenizer = AutoTokenizer.from_pretrained(source, revision=revision or None, trust_remote_code=False)
-    cache_export_files(source, revision)
-    return tokenizer
+    return open_tokenizer(source, revision or None)
 
 
 def byte_tokenizer() -> PreTrainedTokenizerFast:

@@ -6,12 +6,21 @@ Two peers with different tokenizers would train one model on two meanings of eac
 import contextlib
 import hashlib
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
 import httpx2
 from huggingface_hub import hf_hub_download, try_to_load_from_cache
 
 from swarm.config import RunConfig
+from swarm.data.templates.template_files import (
+    PROCESSOR_TEMPLATE,
+    TEMPLATES_FILE,
+    folder_templates,
+    pack_templates,
+    processor_templates,
+)
+from swarm.errors import ConfigError
 from swarm.host.remote_paths import is_local_folder
 from swarm.store.inputs import settings_folder
 
@@ -23,6 +32,8 @@ VOCABULARY_FILES = (
     "merges.txt",
     "vocab.txt",
 )
+MODEL_FILES = ("generation_config.json", "config.json")
+"""These belong to the model, but name the stop tokens and the tokenizer's class."""
 TOKENIZER_FILES = (
     "tokenizer.json",
     *VOCABULARY_FILES,
@@ -30,31 +41,58 @@ TOKENIZER_FILES = (
     "special_tokens_map.json",
     "added_tokens.json",
     "chat_template.jinja",
-    "generation_config.json",
-    "config.json",
+    TEMPLATES_FILE,
+    *MODEL_FILES,
 )
-"""The last two belong to the model, but name the stop tokens and the tokenizer's class."""
 
 
 def read_tokenizer_files(source: str, revision: str = "") -> dict[str, bytes]:
     """Map file names to their content, for a folder or for a hub id whose tokenizer is cached. For a hub id only the
-    vocabulary is included, so that a run survives changes to the settings there."""
-    folder = Path(source).expanduser()
-    if folder.is_dir():
-        return {name: (folder / name).read_bytes() for name in TOKENIZER_FILES if (folder / name).is_file()}
-    for name in ("tokenizer.json", *VOCABULARY_FILES):
-        if isinstance(path := try_to_load_from_cache(source, name, revision=revision or None), str):
-            return {name: Path(path).read_bytes()}
-    return {}
+    vocabulary and a processor's template are included, so that a run survives changes to the settings there.
+
+    Raises OSError and ConfigError."""
+    is_folder = Path(source).expanduser().is_dir()
+    names = TOKENIZER_FILES if is_folder else ("tokenizer.json", *VOCABULARY_FILES)
+    files = {name: content for name in names if (content := _read(source, revision, name)) is not None}
+    templates = further_templates(source, revision)
+    if not is_folder:
+        return _vocabulary(files) | ({TEMPLATES_FILE: pack_templates(templates)} if files and templates else {})
+    # also without further templates, so that the digest says that there are none
+    return files | {TEMPLATES_FILE: pack_templates(templates)} if files.keys() - MODEL_FILES else files
 
 
-def cache_export_files(source: str, revision: str) -> None:
-    """Download the small files that only an export copies, so that it will need no hub. It asks again if this fails."""
+def further_templates(source: str, revision: str = "") -> dict[str, str]:
+    """The chat templates that a tokenizer's own files lack. transformers itself gets the named ones of a hub id."""
+    folder, read = Path(source).expanduser(), partial(_read, source, revision)
+    return folder_templates(folder, read) if folder.is_dir() else processor_templates(read)
+
+
+def fetch_templates(source: str, revision: str = "") -> dict[str, str]:
+    """`further_templates` for a tokenizer that has no template, and may be from the hub."""
+    cache_export_files(source, revision, has_template=False)
+    return further_templates(source, revision)
+
+
+def _read(source: str, revision: str, name: str) -> bytes | None:
+    if (folder := Path(source).expanduser()).is_dir():
+        return (folder / name).read_bytes() if (folder / name).is_file() else None
+    path = try_to_load_from_cache(source, name, revision=revision or None)
+    return Path(path).read_bytes() if isinstance(path, str) else None
+
+
+def _vocabulary(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    return dict(list(files.items())[:1])
+
+
+def cache_export_files(source: str, revision: str, *, has_template: bool) -> None:
+    """Download the small files that transformers leaves out, so that an export will need no hub. It asks again if
+    this fails. `has_template`: the tokenizer has a chat template of its own."""
     if Path(source).is_dir():
         return
     # without tokenizer.json, another vocabulary file could change the result of `read_tokenizer_files`
     has_json = isinstance(try_to_load_from_cache(source, "tokenizer.json", revision=revision or None), str)
-    for name in ("generation_config.json", *(VOCABULARY_FILES if has_json else ())):
+    names = ["generation_config.json", *(VOCABULARY_FILES if has_json else ())]
+    for name in names if has_template else [*names, PROCESSOR_TEMPLATE]:
         if try_to_load_from_cache(source, name, revision=revision or None) is None:
             with contextlib.suppress(OSError, ValueError, httpx2.HTTPError):
                 hf_hub_download(source, name, revision=revision or None)
@@ -77,9 +115,22 @@ def tokenizer_folder(run: RunConfig, base: str | None) -> Path | None:
 
 
 def has_tokenizer_of(run: RunConfig, source: str) -> bool:
+    return not run.tokenizer_digest or covered_files(run, source) is not None
+
+
+def covered_files(run: RunConfig, source: str) -> dict[str, bytes] | None:
+    """Those files of `source` that have the run's digest; None if it has another tokenizer. In a copy of a hub model,
+    the digest covers only the vocabulary, and that of a stored run may leave out the further templates."""
     try:
-        files = read_tokenizer_files(source, run.tokenizer_revision) if run.tokenizer_digest else {}
-    except OSError:
-        return False
-    vocabulary = dict(list(files.items())[:1])  # all that the digest covers in a copy of a hub model
-    return not run.tokenizer_digest or run.tokenizer_digest in (files_digest(files), files_digest(vocabulary))
+        files = read_tokenizer_files(source, run.tokenizer_revision)
+    except OSError, ConfigError:
+        return None
+    templates = {TEMPLATES_FILE: files.pop(TEMPLATES_FILE)} if TEMPLATES_FILE in files else {}
+    choices = (part | more for part in (files, _vocabulary(files)) for more in (templates, {}))
+    return next((choice for choice in choices if files_digest(choice) == run.tokenizer_digest), None)
+
+
+def needs_owner_templates(run: RunConfig, source: str) -> bool:
+    """Whether it is a stored run from a folder whose digest says nothing of further templates."""
+    has_owner = run.access is not None and run.access.owner is not None
+    return run.shares_tokenizer and has_owner and TEMPLATES_FILE not in (covered_files(run, source) or [TEMPLATES_FILE])

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from swarm.data.stream.held_out_data import held_out_chats
+from swarm.data.templates.named_templates import all_sources
 from swarm.data.text.completion_template import original_template
 from swarm.data.text.messages import Message
 from swarm.errors import SwarmError
@@ -44,7 +45,7 @@ def probe_prompts(target: OpenedModel, count: int) -> list[ProbePrompt]:
             for chats in held_out_chats(target.run, most=4 * count, files=target.files).values():
                 found += [chat["prompt"] if "completion" in chat else _question(chat["messages"]) for chat in chats]
     found = [prompt for prompt in found if prompt and len(str(prompt)) <= LONGEST_PROBE_CHARS]
-    if original_template(target.tokenizer.chat_template):  # users ask through the template, so that is compared
+    if original_template(all_sources(target.tokenizer)):  # users ask through the template, so that is compared
         found = [[{"role": "user", "content": one}] if isinstance(one, str) else one for one in found]
     if target.prompt_format.is_chat:
         found += [[{"role": "user", "content": question}] for question in GENERAL_QUESTIONS]

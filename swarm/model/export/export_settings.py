@@ -14,7 +14,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.config.local_paths import without_origins
 from swarm.errors import ConfigError
-from swarm.model.architecture import from_values
+from swarm.model.architecture import from_values, without_switches
 
 TOKENIZER_FILE = "tokenizer_config.json"
 GENERATION_FILE = "generation_config.json"
@@ -48,7 +48,9 @@ def for_use(folder: Path, tokenizer: PreTrainedTokenizerBase, generation: Mappin
             if not isinstance(values.get(key), list):
                 values[key] = token
         if path.name == GENERATION_FILE:
-            values |= {key: value for key, value in generation.items() if key not in values and key[0] != "_"}
+            values |= {
+                key: value for key, value in without_switches(generation).items() if key not in values and key[0] != "_"
+            }
             values["eos_token_id"] = stop_tokens(values["eos_token_id"], generation.get("eos_token_id"))
             if values.get("pad_token_id") is None:
                 values["pad_token_id"] = eos  # otherwise generate() warns at each call that it uses it
@@ -58,13 +60,19 @@ def for_use(folder: Path, tokenizer: PreTrainedTokenizerBase, generation: Mappin
 
 
 def _tokenizer_settings(values: dict[str, Any], tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
-    values = {key: value for key, value in values.items() if key not in OF_THIS_MACHINE and not key.endswith("_file")}
+    values = {
+        key: value
+        for key, value in without_switches(values).items()
+        if key not in OF_THIS_MACHINE and not key.endswith("_file")
+    }
     if values.get("tokenizer_class") == "TokenizersBackend":  # transformers 4 knows the same class by this name only
         values["tokenizer_class"] = "PreTrainedTokenizerFast"
     if isinstance(values.get("extra_special_tokens"), list):
         values["additional_special_tokens"] = values.pop("extra_special_tokens")
     if isinstance(tokenizer.chat_template, str):  # Ollama's import does not read chat_template.jinja
         values["chat_template"] = tokenizer.chat_template
+    elif tokenizer.chat_template:
+        values["chat_template"] = [{"name": name, "template": one} for name, one in tokenizer.chat_template.items()]
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is not None and backend.post_processor is None:
         values["add_bos_token"] = False  # llama.cpp's default is to begin each text with a start token
@@ -80,6 +88,12 @@ def _tokenizer_settings(values: dict[str, Any], tokenizer: PreTrainedTokenizerBa
         for token, added in sorted(tokenizer.added_tokens_decoder.items())
     }
     return values
+
+
+def without_code(name: str, content: bytes) -> bytes:
+    """A processor's file without its `auto_map`, since an export has no Python files."""
+    has_map = name.endswith(".json") and b'"auto_map"' in content
+    return json.dumps(without_switches(json.loads(content)), indent=2).encode() if has_map else content
 
 
 def stop_tokens(*tokens: int | list[int] | None) -> int | list[int]:

@@ -79,9 +79,11 @@ def add_vocabulary(writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, *, ro
     others = [token for token in stops if token != end]
     for add, token in zip((writer.add_eot_token_id, writer.add_eom_token_id), reversed(others), strict=False):
         add(token)
-    if tokenizer.chat_template:
+    if templates := tokenizer.chat_template:
+        named = {"default": templates} if isinstance(templates, str) else templates
         # llama.cpp sets `date_string` to today, which would replace the date that Llama 3 was trained with
-        writer.add_chat_template(re.sub(r"\bdate_string\b", "training_date", tokenizer.get_chat_template()))
+        fixed = {name: re.sub(r"\bdate_string\b", "training_date", source) for name, source in named.items()}
+        writer.add_chat_template([{"name": name, "template": source} for name, source in fixed.items()])
 
 
 def show_tokens(file: Path, tokens: Sequence[int]) -> None:

@@ -59,7 +59,8 @@ def export(
         weights.write(fresh, dtype=dtype, max_shard_bytes=max_shard_bytes, extras=extras)
         tokenizer.save_pretrained(fresh)
         export_settings.for_use(fresh, tokenizer, generation)
-        for name, content in {**extras.files, **more_files}.items():
+        processor = {name: export_settings.without_code(name, content) for name, content in extras.files.items()}
+        for name, content in {**processor, **more_files}.items():
             (fresh / name).write_bytes(content)
 
 

@@ -16,7 +16,6 @@ from safetensors import SafetensorError
 from transformers import (
     MODEL_FOR_CAUSAL_LM_MAPPING,
     MODEL_FOR_MULTIMODAL_LM_MAPPING,
-    AutoConfig,
     GenerationConfig,
     PreTrainedConfig,
     PreTrainedModel,
@@ -25,7 +24,15 @@ from transformers.modeling_utils import load_state_dict
 from transformers.utils.hub import cached_file
 
 from swarm.errors import ConfigError, one_line
-from swarm.model.architecture import INVALID, from_values, hub_error, is_folder, read_config, weights_mismatch_error
+from swarm.model.architecture import (
+    INVALID,
+    from_values,
+    hub_config,
+    hub_error,
+    is_folder,
+    read_config,
+    weights_mismatch_error,
+)
 from swarm.model.support.trial import find_structure
 from swarm.model.weights.folder_check import check_folder
 from swarm.model.weights.quantized_weights import (
@@ -61,7 +68,7 @@ def load_pretrained(
         check_folder(Path(source))
     download_weights(source, revision=revision)
     try:
-        config = copy.deepcopy(config) or AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
+        config = copy.deepcopy(config) or hub_config(source, revision)
         is_plain = quantization_method(config) in (None, *DECODED_METHODS)
         if files := _safetensors_files(source, revision) if is_plain else []:
             options["state_dict"] = _read_tensors(files, config, is_read_only=is_read_only)

@@ -21,7 +21,7 @@ from swarm.config.local_paths import published
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.data.sources.found_format import with_found_formats
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
-from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
+from swarm.data.text.tokenizer_files import files_digest, has_tokenizer_of, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
@@ -36,6 +36,7 @@ from swarm.model.skeleton import build_skeleton
 from swarm.model.source_config import with_file_config
 from swarm.model.weights.initial_weights import is_sliceable
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, check_has_safetensors
+from swarm.network.wire.keys import Keypair
 from swarm.participant.collector import is_needed_owner
 from swarm.participant.entry.base_rounding import is_rounded, with_training_kept
 from swarm.participant.entry.disk_check import check_disk
@@ -66,7 +67,7 @@ from swarm.store.inputs import is_received
 from swarm.store.references import NOT_HELD
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model, open_initial_state
-from swarm.train.holding.kept_model import keep_model, store_extras
+from swarm.train.holding.kept_model import keep_model, keep_owner_templates, store_extras
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_growth import with_grown_model
 from swarm.train.holding.plan.memory_modes import MemoryMode
@@ -154,7 +155,7 @@ def _has_same_model(draft: RunDraft, written: RunConfig, home: Path, emit: Calla
     """Whether the folders that the file names still have the tokenizer, the config and the weights of a stored run."""
     run, folder, source = draft.run, draft.weights_from, written.model.source
     is_local = is_path(written.tokenizer) or Path(written.tokenizer).is_dir()
-    if is_local and run.tokenizer_digest not in ("", _with_tokenizer_digest(written).tokenizer_digest):
+    if is_local and not has_tokenizer_of(run, written.tokenizer):
         return False
     if source is not None and is_folder(source):
         config = read_config(Path(source).expanduser())
@@ -288,10 +289,11 @@ def _keep_model(
 ) -> None:
     store = home.run_store(run.run_id)
     source = resolve_base_folder(run, store, base)
-    if kept_base(run, store):
-        return
-    source = None if is_received(source) else source
     try:
+        keep_owner_templates(run, store, source, Keypair(home.key_bytes()))
+        if kept_base(run, store):
+            return
+        source = None if is_received(source) else source
         keep_model(run, home.path, source, held)
         if source is not None:
             store.base_stamp.write(folder_stamp(source))

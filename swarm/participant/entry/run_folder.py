@@ -13,6 +13,7 @@ from swarm.data.files.local_files import FROM_NETWORK, FilesBelow, LocalFiles
 from swarm.data.files.member_files import MemberFiles
 from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.templates.owner_templates import use_owner_templates
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.home import Home
 from swarm.host.hub.gated_models import use_local_copy
@@ -90,6 +91,7 @@ def resolve_base_folder(run: RunConfig, store: RunStore, base: str | None) -> st
     """The folder with the frozen base model and the tokenizer: the user's copy, or that of the run's objects.
     A given `base` is saved in the run's `store` and found there at the next start. None: the run needs none.
     Raises ConfigError."""
+    use_owner_templates(run, store)
     if base == FROM_PEERS:
         store.base.delete()
         store.base_from_peers.write("")

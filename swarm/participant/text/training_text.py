@@ -14,7 +14,7 @@ from swarm.data.shared.division import Division
 from swarm.data.stream.concatenated_stream import open_data
 from swarm.data.stream.mixture import open_mixture
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
-from swarm.data.text.tokenizer import load_tokenizer
+from swarm.data.text.tokenizer import training_tokenizer
 from swarm.errors import StateError
 from swarm.model.architecture import architecture
 from swarm.train.holding.held_model import check_model
@@ -41,7 +41,7 @@ def open_text(
     `longest_row`: as in `make_example_maker`.
     """
     rows = vocabulary_of(run)
-    tokenizer = load_tokenizer(run, rows=rows, base=base)
+    tokenizer = training_tokenizer(run, rows=rows, base=base)
     if not run.is_mixture:
         is_resumed = bool(saved) and "opening" not in saved
         stream = open_data(
@@ -85,7 +85,7 @@ def open_shared_stream(
     """Open the stream of a run with shared text, whose chunks are in `store`. `own` and `others`: as in
     `SharedStream`."""
     rows = vocabulary_of(run)
-    tokenizer = load_tokenizer(run, rows=rows, base=base)
+    tokenizer = training_tokenizer(run, rows=rows, base=base)
     unshared = open_mixture(
         run,
         tokenizer,

@@ -13,7 +13,14 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from swarm.config import RunConfig
-from swarm.data.text.tokenizer_files import read_tokenizer_files, tokenizer_folder
+from swarm.data.templates.owner_templates import (
+    owner_templates,
+    owner_templates_file,
+    sign_templates,
+    use_owner_templates,
+    without_default,
+)
+from swarm.data.text.tokenizer_files import covered_files, further_templates, needs_owner_templates, tokenizer_folder
 from swarm.errors import ConfigError, DiskFull
 from swarm.host.files import atomic_write
 from swarm.host.saved_run import saved_runs
@@ -22,6 +29,7 @@ from swarm.model.base.nf4_kernel import in_stored_layout
 from swarm.model.base.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.lora import base_digest, frozen_tensors
 from swarm.model.support.extras import extras_digest, pack_extras
+from swarm.network.wire.keys import Keypair
 from swarm.store.garbage import free_bytes
 from swarm.store.inputs import base_file, extras_file, tokenizer_object
 from swarm.train.holding.base_cache import DISK_RESERVE_BYTES, BaseCache
@@ -36,7 +44,7 @@ def keep_model(run: RunConfig, home: Path, source: str | None, held: HeldModel |
     folder = RunStore.of(home, run.run_id).objects
     folder.mkdir(mode=0o700, exist_ok=True)
     if run.shares_tokenizer and (original := tokenizer_folder(run, source)) is not None:
-        write_tokenizer(tokenizer_object(folder, run), read_tokenizer_files(str(original)))
+        write_tokenizer(tokenizer_object(folder, run), covered_files(run, str(original)) or {})
     if source is None or run.model.source is not None or not run.shares_base:
         return
     missing = {i: layout for i, layout in enumerate(base_layouts(run)) if not link_base(run, i, folder, home)}
@@ -57,6 +65,21 @@ def keep_model(run: RunConfig, home: Path, source: str | None, held: HeldModel |
         write(index)
 
 
+def keep_owner_templates(run: RunConfig, store: RunStore, source: str | None, owner: Keypair) -> None:
+    """Sign the further chat templates of the owner's folder, if the run's digest does not cover them. Raises
+    SwarmError."""
+    folder = (
+        (tokenizer_folder(run, source) or tokenizer_folder(run, str(store.objects))) if run.shares_tokenizer else None
+    )
+    if folder is None or not needs_owner_templates(run, str(folder)):
+        return
+    use_owner_templates(run, store)
+    file = owner_templates_file(run, store)
+    signed, found = owner_templates(run), without_default(further_templates(str(folder)))
+    if signed is None or (signed != found and folder != file.parent):  # the run's own copy has no further templates
+        write_tokenizer(file.parent, {file.name: sign_templates(run, found, owner)})
+
+
 def store_extras(run: RunConfig, source: str | None, store: RunStore) -> None:
     """Store the model's extras, at the peer that starts a run from the folder `source`. Raises ConfigError and
     HomeError."""
@@ -72,7 +95,7 @@ def store_extras(run: RunConfig, source: str | None, store: RunStore) -> None:
 
 def write_tokenizer(folder: Path, files: Mapping[str, bytes]) -> None:
     """Write the files of a tokenizer. Its readers compare it with the run's digest. Raises HomeError and OSError."""
-    folder.mkdir(mode=0o700, exist_ok=True)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name, content in files.items():
         atomic_write(folder / name, content)
 

@@ -21,7 +21,14 @@ from safetensors import SafetensorError, safe_open
 
 from swarm.codec.transfer import current_stream, new_stream, on_stream
 from swarm.config import RunConfig
-from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
+from swarm.data.templates.owner_templates import OWNER_TEMPLATES, is_signed, owner_templates, owner_templates_file
+from swarm.data.text.tokenizer_files import (
+    TOKENIZER_FILES,
+    covered_files,
+    files_digest,
+    needs_owner_templates,
+    tokenizer_folder,
+)
 from swarm.errors import BadMessage, HomeError, NetworkError, PeerGone, PeerRefused
 from swarm.host import operations
 from swarm.host.blobs import Blob, open_blob
@@ -47,6 +54,7 @@ MODEL = "model"
 """The kind of its requests, and the holder of the lease on its downloads"""
 MAX_TOKENIZER_BYTES = 200_000_000
 """Gemma's files, which are among the largest, have 40 MB"""
+MAX_TEMPLATES_BYTES = 2_000_000
 SENDERS_TRIED = 8
 
 HeldTensors = Callable[[int], Mapping[str, torch.Tensor]]
@@ -82,6 +90,7 @@ class ModelShelf(Shelf):
         self._tensors = tensors
         self._cache = cache
         self._objects = store.objects
+        self._templates = owner_templates_file(run, store)
         self._reader = BaseReader(self._file_of)
         self.base_read_at = -math.inf
         """When another peer has last asked for a part of the base, on the monotonic clock"""
@@ -89,13 +98,16 @@ class ModelShelf(Shelf):
         for index, layout in enumerate(base_layouts(run) if run.shares_base else []):
             self._blobs[run.base_digests[index]] = base_blob(run, layout, partial(self._read, index))
         if run.shares_tokenizer and (folder := tokenizer_folder(run, base)) is not None:
-            self._blobs[run.tokenizer_digest] = join_files(read_tokenizer_files(str(folder)))
+            self._blobs[run.tokenizer_digest] = join_files(covered_files(run, str(folder)) or {})
 
     async def find(self, link: Link, header: dict[str, Any]) -> Blob:
         digest = str(header.get("digest"))
         if digest and digest == self._run.extras_digest:
             with contextlib.suppress(OSError):
                 return open_blob(inputs.extras_file(self._objects, self._run))
+        if digest == OWNER_TEMPLATES:
+            with contextlib.suppress(OSError):
+                return open_blob(self._templates)
         if digest not in self._blobs:
             raise PeerRefused(NOT_HERE)
         return self._blobs[digest]
@@ -140,6 +152,7 @@ class ModelReceiver:
         self._layouts = base_layouts(run) if run.shares_base else []
         self._liars: set[str] = set()
         self._patience = Patience()
+        self._has_asked_for_templates = False
 
     async def fetch(self, fragments: Iterable[int]) -> None:
         """Get the tokenizer, the extras, and the base of these fragments. Raises HomeError on a full disk."""
@@ -148,6 +161,7 @@ class ModelReceiver:
             objects = await asyncio.to_thread(open_objects, self._store)
             if run.shares_tokenizer and not await asyncio.to_thread(tokenizer_folder, run, str(folder)):
                 await self._fetch_tokenizer(inputs.tokenizer_object(folder, run))
+            await self.fetch_templates(str(folder))
             wanted = await asyncio.to_thread(self._wanted, fragments if self._layouts else ())
             if not (missing := await asyncio.to_thread(prepare_downloads, wanted)):
                 return
@@ -160,6 +174,32 @@ class ModelReceiver:
         except OSError as error:
             why = str(error.strerror or error)
             raise HomeError(f"cannot write to {folder}", why=why, do="check permissions and free space") from None
+
+    async def fetch_templates(self, base: str | None) -> None:
+        """Get the owner's further chat templates, if a stored run needs them. `base`: where this machine has the run's
+        model."""
+        run, file = self._run, owner_templates_file(self._run, self._store)
+        if self._has_asked_for_templates or not run.shares_tokenizer or owner_templates(run) is not None:
+            return
+        self._has_asked_for_templates = True
+        folder = await asyncio.to_thread(tokenizer_folder, run, base)
+        if folder is None or not await asyncio.to_thread(needs_owner_templates, run, str(folder)):
+            return
+
+        async def fetch(peer_id: str) -> None:
+            content = await pull_bytes(
+                self._network.endpoint,
+                peer_id,
+                {"kind": MODEL, "digest": OWNER_TEMPLATES},
+                MAX_TEMPLATES_BYTES,
+                digest_of=lambda sent: OWNER_TEMPLATES if is_signed(run, sent) else "",
+            )
+            await asyncio.to_thread(write_tokenizer, file.parent, {file.name: content})
+
+        with contextlib.suppress(OSError, HomeError):  # only chats with tools need them, and those report it
+            file.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if not await self._from_peers("the owner's chat templates", fetch) and self._stored is not None:
+                await self._stored({file.name: file}, "the owner's chat templates")  # verified when they are read
 
     def _wanted(self, fragments: Iterable[int]) -> dict[Incoming, int | None]:
         """Each file with its fragment, which is None for the extras."""

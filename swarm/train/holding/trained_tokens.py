@@ -10,9 +10,10 @@ from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.shards import find_shards
+from swarm.data.templates.named_templates import all_sources
 from swarm.data.text.cell_values import Note
+from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.special_tokens import SpecialTokens
-from swarm.data.text.template_traits import TemplateTraits
 from swarm.data.text.tokenizer import load_tokenizer, untrained_template
 from swarm.errors import ConfigError
 from swarm.model.architecture import architecture, match_folder
@@ -75,7 +76,7 @@ def _untrained_tokens(run: RunConfig, folder: str | None, files: LocalFiles) -> 
     checkpoint = SafetensorsCheckpoint(source, revision=None if folder else run.model.revision)
     found = untrained_tokens(checkpoint, whole, used)
     if template := untrained_template(tokenizer):  # after a short pretraining, their rows still look random
-        found = sorted({*found, *(token for token in used if added[token] in template)})
+        found = sorted({*found, *(token for token in used if added[token] in str(template))})
     if any(phase.spec.has_sentinels for phase in run.phases):  # these tokens are unused by definition
         special = SpecialTokens.of(tokenizer, rows)
         found = list(dict.fromkeys([*found, *special.modes, *special.sentinels]))
@@ -90,7 +91,7 @@ def used_added_tokens(run: RunConfig, tokenizer: Any, files: LocalFiles) -> list
     texts = [str(tokenizer.eos_token)]
     for source in run.named_sources().values():
         if source.format in CHAT_FORMATS:
-            texts += [str(tokenizer.chat_template), TemplateTraits(tokenizer).two_turns]
+            texts += [all_sources(tokenizer), ChatTemplate(tokenizer).plain_chats()]
         if source.files:
             with contextlib.suppress(ConfigError):  # reading the text reports it
                 samples = (sample for shard in find_shards(source, files=files) for sample in shard.samples())
