@@ -1,5 +1,6 @@
 """Relates the length of a run to its model and its texts, and warns about a plan that cannot give a useful model."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
@@ -15,6 +16,8 @@ from swarm.units import format_count, format_ratio
 USUAL_TOKENS_PER_PARAMETER = 20
 FEWEST_TOKENS_PER_PARAMETER = 1.5
 USUAL_PASSES = 5.0
+ROUNDING = 0.9
+"""A run's length is rounded, so it may fall this far short of its passes"""
 MEMORIZING_PASSES = 10
 FLUENT_PARAMETERS = 10_000_000
 
@@ -52,7 +55,8 @@ def plan_warnings(run: RunConfig, config: PeerConfig, text_tokens: Mapping[str, 
     if total < FEWEST_TOKENS_PER_PARAMETER * parameters:
         yield (
             f"{format_ratio(total / parameters)} tokens per parameter are too few for a useful model: this one needs "
-            f"about {format_count(USUAL_TOKENS_PER_PARAMETER * parameters)} tokens. {_better_plan(config)}"
+            f"about {format_count(USUAL_TOKENS_PER_PARAMETER * parameters)} tokens. "
+            + _better_plan(run, config, text_tokens)
         )
     yield from repetition_warnings(run, text_tokens)
     rows = architecture(run).get_text_config().vocab_size
@@ -81,12 +85,16 @@ def repetition_warnings(run: RunConfig, text_tokens: Mapping[str, int]) -> Itera
                 yield f"{name} {risk}. Divide its share of the mixture by {format_ratio(excess)}"
 
 
-def _better_plan(config: PeerConfig) -> str:
+def _better_plan(run: RunConfig, config: PeerConfig, text_tokens: Mapping[str, int]) -> str:
     if not is_new_model(config.model):
         return "This chooses a size for your text and your time: swarm start new DATA --duration 8h"
     if config.size or config_settings(given_settings(config)):
         return "With --duration alone, a size is chosen that suits your text and your time"
-    return f"Add text, or fine-tune a model that knows the language already: {FINE_TUNE}"
+    # more text helps only a run that ends because it has read its text often enough
+    passes = max(passes_by_source(run, text_tokens).values(), default=math.inf)
+    has_spare_text = passes < ROUNDING * (config.epochs or USUAL_PASSES)
+    more = "Train for longer" if has_spare_text else "Add text"
+    return f"{more}, or fine-tune a model that knows the language already: {FINE_TUNE}"
 
 
 def _count_parameters(run: RunConfig) -> int:

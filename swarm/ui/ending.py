@@ -70,6 +70,9 @@ def ending_of(
         "share it": f"{hf_command()} upload --private {out} {out}",
         "train on": f"{start_words('start')} {out} FOLDER{where}",
     }
+    if run.model.from_scratch:  # a small model has much to learn, and adapters would save little memory
+        steps["train on"] += " --full"
+        steps["extend it"] = f"{start_words('run')} set --total-tokens {2 * tokens}{where}"
     if ollama_options is None:
         del steps["in Ollama"]
     verdict = scorecard.verdict if scorecard is not None else ""

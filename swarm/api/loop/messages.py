@@ -26,7 +26,7 @@ class Messages:
         if isinstance(event, Warning):
             self._warn(_in_steps(event.text))
         elif isinstance(event, Check) and event.name != "reachable":
-            self._say(_in_steps(event.text.partition("\n")[0]))
+            self._say(_in_steps(f"{event.name}: {event.text}".partition("\n")[0]))
         elif isinstance(event, Activity) and event.state == "waiting":
             self._say(f"waiting {event.text}")
         elif isinstance(event, Operations):

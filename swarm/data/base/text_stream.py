@@ -41,16 +41,24 @@ def invalid_position(why: str) -> StateError:
     return StateError("the position in the data is not valid", why=why[:200], do=do)
 
 
-def empty_source(name: str) -> ConfigError:
-    key = name if name == "data" else f"sources.{name}"
-    do = f"check the files of {key}, or lower held_out_percent"
-    return ConfigError(f"the source {name!r} has no training data", why="every document is empty or held out", do=do)
+def empty_source(name: str, *, has_rows: bool) -> ConfigError:
+    """`has_rows`: it has usable rows, which are then all held out."""
+    what = f"the source {name!r} has no training data"
+    if has_rows:
+        return ConfigError(what, why="all of it is held out", do="add more text, or lower held_out_percent")
+    return ConfigError(
+        what, why="each document is empty, or each row lacks its question or its answer", do=_check(name)
+    )
+
+
+def _check(name: str) -> str:
+    return f"check the files of {name if name == 'data' else f'sources.{name}'}"
 
 
 def empty_epoch(name: str) -> ConfigError:
     return ConfigError(
         f"the source {name!r} has no training data for this peer",
         why="a whole epoch yields no row, as when every prompt is too long for this peer's rows",
-        do=f"{empty_source(name).do}. Long prompts need the whole model on this machine, or a new run with a larger "
+        do=f"{_check(name)}. Long prompts need the whole model on this machine, or a new run with a larger "
         "--sequence-length",
     )

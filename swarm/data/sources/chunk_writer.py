@@ -38,7 +38,7 @@ from swarm.data.shared.manifest import (
 )
 from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import HeldOutRule, content_key, split_samples
-from swarm.data.sources.shards import find_shards
+from swarm.data.sources.shards import find_shards, has_rows
 from swarm.errors import ConfigError
 from swarm.host.files import read_at
 from swarm.units import format_bytes, printable
@@ -90,7 +90,7 @@ def write_shared_text(
             warn=warn,
         )
         if found is None:
-            raise empty_source(name)
+            raise empty_source(name, has_rows=has_rows(shards))
         sources[name] = found
     return _write_manifest(folder, TextManifest(sources=sources))
 

@@ -73,6 +73,10 @@ class ShardFile(NamedTuple):
     size: int = 0
 
 
+def has_rows(shards: list[Shard]) -> bool:
+    return any(sample.text for shard in shards for sample in shard.samples())
+
+
 def find_shards(
     source: SourceConfig,
     *,

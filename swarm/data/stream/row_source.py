@@ -24,7 +24,7 @@ from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import HeldOutRule, SplitSample, split_samples
 from swarm.data.sources.interleaved import interleave_if_large
-from swarm.data.sources.shards import cache_settings, find_shards
+from swarm.data.sources.shards import cache_settings, find_shards, has_rows
 from swarm.data.stream.sample_blocks import BLOCK_TASKS, SampleBlocks, ShuffledBlocks, StreamedBlocks, TaskBlocks
 from swarm.data.stream.sample_reader import ReadSettings, SampleFile, TextCopy, encode_samples
 from swarm.data.text.special_tokens import SpecialTokens
@@ -85,8 +85,8 @@ class SampleSource:
     def check_first_sample(self) -> None:
         """Read the first sample, to find errors early. Raises ConfigError if the source is empty or no sample fits its
         format, and the errors of `shards`."""
-        if not any(sample.text for shard in self.shards() for sample in shard.samples()):
-            raise empty_source(self.name)
+        if not has_rows(self.shards()):
+            raise empty_source(self.name, has_rows=False)
         any(next(shard.samples(), None) for shard in self.rule().eval_shards or ())
 
     def train(self) -> list[Sample] | SampleFile | TextCopy:
@@ -97,7 +97,7 @@ class SampleSource:
             if self._train is None or (isinstance(self._train, TextCopy) and self._train.has_failed()):
                 self._train = self._read()
             if not len(self._train):
-                raise empty_source(self.name)
+                raise empty_source(self.name, has_rows=self.is_shared or has_rows(self._found()))
             return self._train
 
     def held_out(self) -> Iterator[Sample]:

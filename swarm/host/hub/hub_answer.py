@@ -46,6 +46,8 @@ def find_hub_answer(error: BaseException) -> HubAnswer | None:
         ):
             why = "HF_HUB_OFFLINE is set, and this machine has no copy"
             return HubAnswer(why, "unset it, and connect to the internet", may_pass=True, wait_s=None)
+        if type(cause).__name__ == "UnusableCertificates":  # from hub_client.py
+            return HubAnswer(str(cause), "correct that variable, or unset it", may_pass=False)
         response = getattr(cause, "response", None)
         code = "RepoNotFound" if type(cause).__name__ == "RepositoryNotFoundError" else ""  # also for a bare 401
         if response is not None and (answer := _read(response.status_code, response.headers, code)) is not None:
@@ -72,6 +74,9 @@ def _read(status: int, headers: Any, default_code: str) -> HubAnswer | None:
         return HubAnswer(*refusal, may_pass=False)
     if status == 401:
         return HubAnswer("the hub answers 401: it does not accept your token", LOG_IN, may_pass=False)
+    if status == 402:
+        do = "wait until it is renewed or raise it on huggingface.co, or use a local copy"
+        return HubAnswer("the hub answers 402: your account has used up its download allowance", do, may_pass=False)
     if status == 403:
         do = f"check that no proxy or mirror (HF_ENDPOINT) blocks it; if it needs a token with access, {LOG_IN}"
         return HubAnswer("the hub answers 403: access is denied", do, may_pass=False)

@@ -200,6 +200,17 @@ class _UnusableProxy(httpx2.BaseTransport):
         raise httpx2.ProxyError("ALL_PROXY, HTTP_PROXY and HTTPS_PROXY must be http or socks5 URLs, and NO_PROXY hosts")
 
 
+class UnusableCertificates(httpx2.ConnectError):
+    """The certificates that the environment names cannot be read."""
+
+
+class _WithoutCertificates(httpx2.BaseTransport):
+    def handle_request(self, request: httpx2.Request) -> httpx2.Response:
+        raise UnusableCertificates(
+            f"SSL_CERT_FILE is {os.environ.get('SSL_CERT_FILE')}, and no certificates can be read there"
+        )
+
+
 def _make_client() -> httpx2.Client:
     for name, value in list(os.environ.items()):
         if name.lower().endswith("_proxy") and value.startswith("socks://"):  # as GNOME writes it
@@ -210,3 +221,5 @@ def _make_client() -> httpx2.Client:
         return make()
     except ValueError, httpx2.InvalidURL:
         return make(transport=_UnusableProxy())
+    except OSError:
+        return make(transport=_WithoutCertificates())

@@ -118,6 +118,16 @@ class NamedToolChoice(BaseModel):
     function: FunctionName
 
 
+class AllowedTools(BaseModel):
+    mode: Literal["auto", "required"]
+    tools: list[NamedToolChoice]
+
+
+class AllowedToolChoice(BaseModel):
+    type: Literal["allowed_tools"]
+    allowed_tools: AllowedTools
+
+
 class ResponseSchema(BaseModel):
     definition: dict[str, Any] = Field(alias="schema")
     strict: bool | None = None
@@ -137,10 +147,10 @@ class ResponseFormat(BaseModel):
 class ChatRequest(GenerationRequest):
     messages: list[ChatMessage] = Field(min_length=1, max_length=MAX_MESSAGES)
     tools: list[dict[str, Any]] = []
-    tool_choice: Literal["auto", "none", "required"] | NamedToolChoice = "auto"
+    tool_choice: Literal["auto", "none", "required"] | NamedToolChoice | AllowedToolChoice = "auto"
     response_format: ResponseFormat = ResponseFormat(type="text")
     parallel_tool_calls: bool = True
-    reasoning_effort: Literal["none", "minimal", "low", "medium", "high", "xhigh"] | None = None
+    reasoning_effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None = None
     chat_template_kwargs: dict[str, bool | int | str | None] = {}
     continue_final_message: bool = False
     add_generation_prompt: bool = True
@@ -171,6 +181,18 @@ class ChatRequest(GenerationRequest):
             raise ValueError("each of the tools must be a function with a name")
         if not (self.add_generation_prompt or self.continue_final_message):
             raise ValueError("add_generation_prompt can be false only with continue_final_message")
+        return self
+
+    @model_validator(mode="after")
+    def _offers_allowed_tools(self) -> ChatRequest:
+        """The model is shown only those, and `tool_choice` becomes their mode."""
+        if isinstance(self.tool_choice, AllowedToolChoice):
+            allowed = self.tool_choice.allowed_tools
+            names = [one.function.name for one in allowed.tools]
+            self.tools = [tool for tool in self.tools if tool["function"]["name"] in names]
+            if len(self.tools) < len(set(names)):
+                raise ValueError("tool_choice allows a function that is not among the tools")
+            self.tool_choice = allowed.mode
         return self
 
     @model_validator(mode="after")

@@ -197,6 +197,9 @@ def find_adapter(
     if "num_virtual_tokens" in config or config.get("task_type") not in (None, "CAUSAL_LM"):
         why = f"it is of type {config.get('peft_type')}, for {config.get('task_type')}"
         raise ConfigError(what, why=why, do="use a LoRA adapter of a causal language model")
+    if config.get("alora_invocation_tokens"):
+        why = "it is an activated LoRA (aLoRA), which applies only after certain tokens, and so cannot be merged"
+        raise ConfigError(what, why=why, do="use it with PEFT itself, or use a plain LoRA adapter")
     if not named or not isinstance(named, str):
         raise ConfigError(what, why="it does not name its base model", do=_NAME_BASE)
     return PeftAdapter(source, folder, str(Path(named).expanduser()), revision, config)

@@ -15,12 +15,14 @@ import swarm
 from swarm.api.loop.frozen_sample import FrozenSample
 from swarm.api.loop.loop_participant import WeightCopies
 from swarm.api.loop.loop_run import check_same_model, draft_run, peak_rate
+from swarm.api.loop.messages import Messages
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.state import outer_step, policy, result_size
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import AccessConfig, canonical_json, load_run, run_from_json
 from swarm.errors import ConfigError
+from swarm.events import Check
 from swarm.network.wire.keys import Keypair
 from tests.plugins import installed_plugins
 
@@ -263,3 +265,8 @@ def test_an_example_joins_with_at_most_five_added_lines(example):
     rest = "\n".join(line for line in lines if not line.endswith("# added"))
     compile(rest, example, "exec")
     assert len(lines) - len(rest.splitlines()) <= 5 and "swarm" not in rest
+
+
+def test_a_line_that_a_script_prints_names_its_subject(capsys):
+    Messages(progress=True)(Check("mailbox", "leaving the model after 20 tokens there", 0.0))
+    assert capsys.readouterr().err == "swarm: mailbox: leaving the model after 20 steps there\n"

@@ -10,6 +10,7 @@ from typing import Any
 
 import datasets
 import pytest
+from huggingface_hub import close_session
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, SourceConfig, load_run
 from swarm.data.files.local_files import LocalFiles
@@ -88,6 +89,27 @@ def test_gated_or_private_repository_explains_how_to_log_in(kind: str, hub: Smal
     error = refusal(kind, "some/private")
     assert isinstance(error, ConfigError) and "HF_TOKEN" in error.do
     assert hub.waits == [], "to ask again would not help"
+
+
+@pytest.mark.parametrize("kind", READERS)
+def test_a_used_up_allowance_is_named(kind: str, hub: SmallHub) -> None:
+    hub.answers["some/thing"] = (402, {"X-Error-Code": "EgressLimitReached"})
+    error = refusal(kind, "some/thing")
+    assert "download allowance" in error.why and "check" not in error.do
+
+
+@pytest.mark.parametrize("content", [None, "no certificate"])
+@pytest.mark.parametrize("kind", ["model", "tokenizer"])
+def test_unreadable_certificates_are_named(kind, content, hub, tmp_path, monkeypatch):
+    if content:
+        (tmp_path / "ca.pem").write_text(content)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+    close_session()
+    try:
+        error = refusal(kind, "some/thing")
+    finally:
+        close_session()
+    assert "SSL_CERT_FILE" in error.why and "unset it" in error.do
 
 
 @pytest.mark.parametrize("kind", ["model", "weights", "tokenizer"])

@@ -100,7 +100,16 @@ def test_empty_source_is_refused(tmp_path: Path) -> None:
         SampleSource(
             "cot", run_over({"cot": {"format": "cot", "files": [str(tmp_path / "c.json")]}}).sources["cot"]
         ).train()
-    assert "sources.cot" in caught.value.do
+    assert "sources.cot" in caught.value.do and "held_out" not in caught.value.do
+
+
+@pytest.mark.parametrize("read", [SampleSource.train, SampleSource.check_first_sample])
+def test_a_table_without_answers_is_not_blamed_on_the_held_out_rows(tmp_path, read):
+    (file := tmp_path / "rows.csv").write_text("question,answer\n" + "Why?,\n" * 9)
+    source = run_over({"rows": {"format": "chat", "files": [str(file)]}}).sources["rows"]
+    with pytest.raises(ConfigError) as caught:
+        read(SampleSource("rows", source))
+    assert "its answer" in caught.value.why and "held_out" not in caught.value.do
 
 
 def test_streams_give_what_is_kept(p3: Any) -> None:

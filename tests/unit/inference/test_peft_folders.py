@@ -138,3 +138,11 @@ def test_a_base_in_4_bits_is_dequantized(tmp_path):
     model.dequantize(torch.float32).save_pretrained(tmp_path / "rounded")  # 4-bit kernels may compute in bfloat16
     expected = peft_adapter(tmp_path / "adapter", tmp_path / "rounded")
     torch.testing.assert_close(logits(tmp_path / "adapter", base=str(base)), expected, atol=1e-4, rtol=1e-4)
+
+
+def test_an_activated_lora_is_refused_as_such(tmp_path):
+    config = peft.LoraConfig(task_type="CAUSAL_LM", target_modules=["q_proj"], alora_invocation_tokens=[5, 6])
+    peft.get_peft_model(chat_model(tmp_path / "base"), config).save_pretrained(tmp_path / "adapter")
+    with pytest.raises(ConfigError) as caught, open_model(tmp_path / "adapter", base=str(tmp_path / "base"), say=print):
+        pass
+    assert "aLoRA" in caught.value.why and "base" not in caught.value.do

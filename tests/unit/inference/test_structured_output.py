@@ -8,6 +8,7 @@ import pydantic
 import pytest
 import torch
 
+from swarm.inference.serving.schemas import ChatRequest, RequestError, parse_request
 from tests.unit.inference.test_generation import Parrot
 from tests.unit.inference.test_serve import CHAT, serving
 
@@ -88,6 +89,20 @@ def test_with_tools_and_a_schema_the_model_chooses(client, monkeypatch, first, i
     monkeypatch.setattr(Noise, "favorite", ord(first))
     message = client.chat.completions.parse(**ASK, tools=TOOLS[:1], response_format=Entry).choices[0].message
     assert bool(message.tool_calls) == (message.parsed is None) == is_call
+
+
+def allowed(mode, *names):
+    return {"type": "allowed_tools", "allowed_tools": {"mode": mode, "tools": [*map(named, names)]}}
+
+
+def test_only_allowed_tools_are_offered_and_called(client):
+    [choice] = client.chat.completions.create(**ASK, tools=TOOLS, tool_choice=allowed("required", "ping")).choices
+    assert [call.function.name for call in choice.message.tool_calls] == ["ping"]
+    body = {**ASK, "tools": TOOLS, "tool_choice": allowed("auto", "Entry"), "reasoning_effort": "max"}
+    request = parse_request(ChatRequest, json.dumps(body).encode())
+    assert [one["name"] for one in request.callable_functions] == ["Entry"] and not request.forces_call
+    with pytest.raises(RequestError, match="not among the tools"):
+        parse_request(ChatRequest, json.dumps(body | {"tool_choice": allowed("auto", "absent")}).encode())
 
 
 def test_a_truncated_call_is_not_a_call(client):

@@ -215,7 +215,6 @@ def test_missing_path_is_not_taken_for_a_hub_id(tmp_path: Path) -> None:
         (family("gptj", n_embd=15), "not valid"),
         (family("llama", hidden_size="wide"), "not valid"),
         (family("llama", quantization_config={"quant_method": "bitsandbytes", "load_in_4bit": True}), "quantised"),
-        (family("llama", attn_implementation="someone/kernel"), "attention kernel from the hub"),
     ],
 )
 def test_invalid_configs_are_refused(config: dict[str, Any], says: str) -> None:

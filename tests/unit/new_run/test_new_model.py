@@ -130,6 +130,13 @@ def test_a_preview_warns_and_writes_nothing(asked, monkeypatch):
     assert "With --duration alone" in shown and not Path(asked.home).exists()
 
 
+@pytest.mark.parametrize(("passes", "advice"), [(0.49, "Train for longer"), (3, "Train for longer"), (5, "Add text")])
+def test_a_short_run_is_told_to_add_text_only_if_it_has_used_up_its_text(passes, advice):
+    run = replace(RUN, model=ModelConfig(config=shape_of_size(10**7).config()))
+    sizes = dict.fromkeys(run.named_sources(), round(run.train.total_tokens / passes))
+    assert advice in next(plan_warnings(run, PeerConfig(model="new", duration="2min"), sizes))
+
+
 def test_passes_follow_the_mixture_of_each_phase():
     sources = {name: SourceConfig(files=[name]) for name in ("novels", "tales")}
     phases = [PhaseConfig(tokens=500_000, mixture={"novels": 1}), PhaseConfig(mixture={"novels": 4, "tales": 1})]

@@ -14,6 +14,7 @@ from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.run_warnings import export_limits
 from swarm.ui.ending import ending_of
 from tests.unit.inference.export.chat_models import chat_model
+from tests.unit.inference.support import make_run
 from tests.unit.model.published_support import shallow_checkpoint
 
 MISTRAL_SMALL = {"model_type": "mistral3", "text_config": {"model_type": "mistral"}}
@@ -61,3 +62,10 @@ def test_the_summary_offers_ollama_only_if_it_works(tmp_path):
     with Home.open(tmp_path / "home") as home:
         assert "in Ollama" in ending_of(run, home, tokens=1).next_steps
         assert "in Ollama" not in ending_of(run, home, tokens=1, ollama_options=None).next_steps
+
+
+def test_a_pretraining_ends_with_how_to_extend_it_and_to_train_all_its_weights(tmp_path):
+    run, _ = make_run(tmp_path, model={"from_scratch": True})
+    with Home.open(tmp_path / "home") as home:
+        steps = ending_of(run, home, tokens=1000).next_steps
+    assert steps["train on"].endswith(" --full") and "run set --total-tokens 2000" in steps["extend it"]
