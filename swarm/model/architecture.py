@@ -6,6 +6,7 @@ Every mistake in the config raises a ConfigError that says what to change.
 import json
 import re
 from collections.abc import Collection, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import torch
 from huggingface_hub.errors import StrictDataclassError
 from transformers import AutoConfig, PreTrainedConfig
 from transformers.utils import import_utils
+lazy from transformers import AutoTokenizer, PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
 from swarm.config.loop import own_loop_error
@@ -132,9 +134,22 @@ def from_values(values: dict[str, Any]) -> PreTrainedConfig:
 
 def hub_config(source: str, revision: str | None) -> PreTrainedConfig:
     """The config of a model on the hub. Raises OSError, ConfigError and the errors in `INVALID`."""
-    # trust_remote_code=False also keeps transformers from asking on the terminal whether to run unknown code
-    published = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
-    return from_values(published.to_dict() | {"name_or_path": source})
+    try:
+        # trust_remote_code=False also keeps transformers from asking on the terminal whether to run unknown code
+        values = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False).to_dict()
+    except StrictDataclassError:  # switches may exclude each other
+        values, _ = PreTrainedConfig.get_config_dict(source, revision=revision)
+    return from_values(values | {"name_or_path": source})
+
+
+def auto_tokenizer(source: str, revision: str | None) -> PreTrainedTokenizerBase:
+    """The tokenizer of a folder or a hub id. Raises what transformers does, and ConfigError."""
+    load = partial(AutoTokenizer.from_pretrained, source, revision=revision, trust_remote_code=False)
+    try:
+        tokenizer: PreTrainedTokenizerBase = load()
+    except StrictDataclassError:  # it reads config.json, and refuses switches that exclude each other
+        tokenizer = load(config=from_values(PreTrainedConfig.get_config_dict(source, revision=revision)[0]))
+    return tokenizer
 
 
 def without_switches(values: Mapping[str, Any]) -> dict[str, Any]:

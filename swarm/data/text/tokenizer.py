@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
-from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
+from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
@@ -41,7 +41,7 @@ from swarm.host.hub.gated_models import local_copy_or
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 from swarm.host.hub.hub_client import install_hub_client
 from swarm.host.remote_paths import is_local_folder
-from swarm.model.architecture import architecture
+from swarm.model.architecture import architecture, auto_tokenizer
 from swarm.store.inputs import settings_folder
 from swarm.units import is_path, printable
 lazy from swarm.model.adapters.peft_folder import PeftAdapter
@@ -104,10 +104,7 @@ def training_tokenizer(run: RunConfig, *, rows: int, base: str | None) -> PreTra
 
 def open_tokenizer(source: str, revision: str | None = None) -> PreTrainedTokenizerBase:
     """The tokenizer of a folder or a hub id, with all its chat templates. Raises what transformers does."""
-    # trust_remote_code=False also keeps transformers from asking on the terminal whether to run remote code
-    tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
-        source, revision=revision, trust_remote_code=False
-    )
+    tokenizer = auto_tokenizer(source, revision)
     cache_export_files(source, revision or "", has_template=bool(tokenizer.chat_template))
     set_templates(tokenizer, templates_of(tokenizer) | further_templates(source, revision or ""))
     return tokenizer

@@ -20,14 +20,14 @@ from huggingface_hub import hf_hub_download, snapshot_download, try_to_load_from
 from huggingface_hub.errors import EntryNotFoundError
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
-from transformers import AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes, import_peft
 from swarm.host.libraries.installation import require
 from swarm.host.store.run_store import RunStore
-from swarm.model.architecture import architecture, hub_error
+from swarm.model.architecture import architecture, auto_tokenizer, hub_error
 from swarm.model.export.peft_adapter import CONFIG_FILE, PREFIX, WEIGHTS_FILE
 from swarm.model.support.extras import composite_prefixes
 from swarm.model.weights.folder_check import is_same_weight
@@ -134,7 +134,7 @@ class PeftAdapter:
         has_own = (self.folder / "tokenizer_config.json").is_file()
         source, revision = (str(self.folder), None) if has_own else (self.base, self.revision)
         try:
-            tokenizer = AutoTokenizer.from_pretrained(source, revision=revision, trust_remote_code=False)
+            tokenizer = auto_tokenizer(source, revision)
             if len(tokenizer) < 2 or tokenizer.eos_token_id is None:
                 raise ValueError("neither has a tokenizer with an EOS token")
         except _LOAD_ERRORS as error:

@@ -101,7 +101,8 @@ def test_all_templates_pass_through_a_mailbox(tmp_path, is_stored):
 @pytest.mark.slow
 def test_the_digest_of_a_new_run_covers_each_template(tmp_path):
     run, _ = started(tmp_path)
-    assert has_tokenizer_of(run, str(folder := tmp_path / "elsewhere"))
+    folder = tmp_path / "elsewhere"
+    assert has_tokenizer_of(run, str(folder))
     (folder / "additional_chat_templates" / "tool_use.jinja").write_text(CHATML)
     assert not has_tokenizer_of(run, str(folder))
 
@@ -134,7 +135,7 @@ def test_a_stored_run_keeps_the_default_template_that_it_has_trained_with(tmp_pa
 @pytest.mark.slow
 def test_the_template_of_a_processor_is_found_in_a_folder_and_on_the_hub(tmp_path, monkeypatch):
     with small_hub(tmp_path, monkeypatch) as hub:
-        folder = model_with(hub.folder("ada/tiny"), CHATML, as_processor=True)
+        folder = model_with(hub.add("models", "ada/tiny"), CHATML, as_processor=True)
         with open_model(folder, device="cpu", say=print) as target:
             assert target.tokenizer.chat_template == CHATML
         run, _ = make_run(tmp_path, model={"config": None, "source": "ada/tiny"}, tokenizer="ada/tiny")

@@ -65,8 +65,8 @@ def test_a_stored_run_with_switches_is_exported_and_keeps_its_config(tmp_path):
 
 def test_switches_are_dropped_from_a_hub_model_and_from_inner_configs(tmp_path, monkeypatch):
     with small_hub(tmp_path, monkeypatch) as hub:
-        chat_model(folder := hub.folder("ada/tiny"))
-        edit(folder / "config.json", return_dict=False, attn_implementation="someone/kernel")
+        chat_model(folder := hub.add("models", "ada/tiny"))
+        edit(folder / "config.json", **SWITCHES)
         run = RunConfig("hub", ModelConfig(source="ada/tiny"), data=DataConfig(stdlib=True))
         config = architecture(replace(run, tokenizer="ada/tiny"))
     assert config.return_dict and config._attn_implementation is None
