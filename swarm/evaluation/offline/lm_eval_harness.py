@@ -14,6 +14,7 @@ import torch
 from swarm.errors import ConfigError, one_line
 from swarm.evaluation.offline.harness_replies import with_parsed_replies
 from swarm.host.libraries.installation import install_command
+from swarm.model.architecture import from_values, read_config
 
 
 def run_lm_eval(
@@ -42,9 +43,11 @@ def run_lm_eval(
             why=str(error),
             do=f"install swarm-train[eval], or run: {install_command('lm_eval[hf]>=0.4.13')}",
         ) from None
-    model_args = {"pretrained": str(folder)}
+    model_args: dict[str, Any] = {"pretrained": str(folder)}
     if base is not None:
         model_args = {"pretrained": base, "peft": str(folder), "tokenizer": str(folder)}
+    if (weights := Path(model_args["pretrained"]).expanduser()).joinpath("config.json").is_file():
+        model_args["config"] = from_values(read_config(weights))  # without the switches of another machine
     if device == "auto":  # the harness chooses no other accelerator by itself
         device = "cuda" if torch.cuda.is_available() else "cpu"
     if device == "cpu":
