@@ -82,6 +82,7 @@ class ReplyParser:
         if open_thought(end, self._thought_tags):
             return True
         is_switched_off = any(end.endswith(tags.end) for tags in self._thought_tags)
+        is_switched_off |= self._plain.traits.thinks_only_on_request
         is_known = any(tags.end in all_sources(self._tokenizer) for tags in self._thought_tags)
         return (is_known or bool(self._own_thought)) and not is_switched_off
 
@@ -134,33 +135,24 @@ class ReplyParser:
 
     @cached_property
     def _markup(self) -> list[Field]:
-        patterns = [*self._plain.patterns, *self._with_tools.patterns]
-        own = self._own_fields.get("content", {})
-        patterns += [own[key] for key in ("open_pattern", "close_pattern") if own.get(key)]
-        patterns += [re.escape(own[key]) for key in ("open", "close") if isinstance(own.get(key), str)]
-        # a pattern must consume something, or the parser would find it forever
-        return [{"open_pattern": rf"(?:{one})(?<!\G)", "close_pattern": ""} for one in dict.fromkeys(patterns)]
+        content = self._own_fields.get("content", {})
+        own = [content[key] for key in ("open_pattern", "close_pattern") if content.get(key)]
+        own += [re.escape(content[key]) for key in ("open", "close") if isinstance(content.get(key), str)]
+        probed = dict.fromkeys(self._plain.patterns + self._with_tools.patterns)
+        return [*map(_skipping, probed), *filter(self._spares_text, map(_skipping, own))]
 
     def _fields(self, call_formats: list[Field]) -> dict[str, Field]:
+        """Of two fields that match the same text, transformers takes the one whose name sorts first."""
+        thoughts = [self._thought_field(tags, call_formats) for tags in self._thought_tags] + self._own_thought
+        kinds = [(_THOUGHT, thoughts), (_CALL, call_formats), (_MARKUP, self._markup)]
+        ranked = [(kind, field) for kind, fields in kinds for field in fields]
+        return {f"{rank:02} {kind}": field for rank, (kind, field) in enumerate(ranked)}
+
+    def _thought_field(self, tags: ThoughtTags, call_formats: list[Field]) -> Field:
         """A thought begins the reply or follows a call. One that a control token opens can stand anywhere."""
-        starts = "|".join(
-            [r"\A", *(re.escape(one["close"]) for one in call_formats if isinstance(one.get("close"), str))]
-        )
-        thoughts = [
-            {
-                "open_pattern": ("" if self._tokens.control.search(start) else f"(?<={starts})")
-                + rf"\s*{re.escape(start)}",
-                "close": end,
-            }
-            for start, end in self._thought_tags
-        ]
-        # of two fields that match the same text, the one whose name sorts first is taken
-        kinds = {_THOUGHT: thoughts + self._own_thought, _CALL: call_formats, _MARKUP: self._markup}
-        return {
-            f"{rank} {number} {kind}": field
-            for rank, (kind, fields) in enumerate(kinds.items())
-            for number, field in enumerate(fields)
-        }
+        call_ends = [re.escape(one["close"]) for one in call_formats if isinstance(one.get("close"), str)]
+        place = "" if self._tokens.control.search(tags.start) else rf"(?<={'|'.join([r'\A', *call_ends])})"
+        return {"open_pattern": rf"{place}\s*{re.escape(tags.start)}", "close": tags.end}
 
     def _read(self, text: str, fields: dict[str, Field], tools: Any, *, is_final: bool) -> ParsedReply | None:
         """None if a field cannot read its text."""
@@ -198,11 +190,10 @@ class ReplyParser:
         before = self._decode(end)
         text = self._decode(end + ids)[len(before) :]
         places = [place for place, token in enumerate(ids, 1) if token in self._hidden]
-        if len(self._tokens.control.findall(text)) > len(places):
+        control, escape = self._tokens.control, self._tokens.escape
+        if len(control.findall(text)) > len(places):
             ends = {len(self._decode(end + ids[:place])) - len(before) for place in places}
-            text = self._tokens.control.sub(
-                lambda one: one[0] if one.end() in ends else self._tokens.escape(one[0]), text
-            )
+            text = control.sub(lambda found: found[0] if found.end() in ends else escape(found[0]), text)
         return before, text
 
     def _until_stop(self, ids: Sequence[int]) -> list[int]:
@@ -213,6 +204,11 @@ class ReplyParser:
 
     def _decode(self, ids: Sequence[int]) -> str:
         return str(self._tokenizer.decode(list(ids)))
+
+
+def _skipping(pattern: str) -> Field:
+    """A field without a body. It must move on from where the search began, or the parser would find it forever."""
+    return {"open_pattern": rf"(?:{pattern})(?<!\G)", "close_pattern": ""}
 
 
 def reply_parser(tokenizer: PreTrainedTokenizerBase) -> ReplyParser:

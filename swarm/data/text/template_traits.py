@@ -166,9 +166,8 @@ class TemplateTraits:
         """The tags that the template writes around a thought, those that it or the vocabulary only names, and
         training's own."""
         named = tags_named_in(all_sources(self._tokenizer))
-        named += [
-            tags for tags in tags_named_in(" ".join(self._tokenizer.get_added_vocab())) if "think" in tags.end.lower()
-        ]
+        in_vocabulary = tags_named_in(" ".join(self._tokenizer.get_added_vocab()))
+        named += [tags for tags in in_vocabulary if "think" in tags.end.lower()]  # a user's own tags stay in the answer
         return [*dict.fromkeys([*self.written_thought_tags, *named, THINK])]
 
     @cached_property
@@ -190,6 +189,13 @@ class TemplateTraits:
             ]
         end = between[: tag.end()] if (tag := TAG.search(between)) else between
         return [ThoughtTags(start.strip(), end.strip())] if start.strip() and end.strip() else []
+
+    @cached_property
+    def thinks_only_on_request(self) -> bool:
+        try:
+            return self._try([_ASKED], is_question=True) != self._try([_ASKED], is_question=True, **THINKING_OPTIONS)
+        except ConfigError:
+            return False
 
     @cached_property
     def keeps_think_tags(self) -> bool:

@@ -98,6 +98,13 @@ def test_gemma_4_has_thoughts_that_its_template_only_removes():
     assert parsed(trl_tokenizer("gemma4"), "<|channel>thought\nHm.<channel|>Yes") == ("Yes", "Hm.", [])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "thinks"), [("gptoss", True), ("qwen3", True), ("gemma4", False), ("llama3", False)])
+def test_only_a_model_that_thinks_by_default_gets_room_for_it(name, thinks):
+    tokenizer = trl_tokenizer(name)
+    assert reply_parser(tokenizer).may_think(ChatTemplate(tokenizer).question_ids([QUESTION])) == thinks
+
+
 def test_a_tokenizer_may_describe_replies_that_its_template_does_not_write():
     tokenizer = letter_tokenizer()
     call = {"open": "CALL", "close": "END", "content": "json"}
