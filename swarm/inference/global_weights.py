@@ -394,8 +394,8 @@ def _saved(
         progress.is_complete,
         stored_provenance(store) or Provenance(),
         store,
-        _stored_harm(store, run, states),
-        progress.awaits_rollback,
+        harm=_stored_harm(store, run, states),
+        is_rolled_back=progress.awaits_rollback,
     )
 
 
