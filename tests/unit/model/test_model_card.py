@@ -88,7 +88,7 @@ def test_the_example_is_python_and_says_how_prompts_are_read() -> None:
     prefixed = example(render_model_card(facts(has_bidirectional_prompt=True, leading_ids=[50257])))
     for code in (plain, prefixed):
         ast.parse(code)
-    assert "is_causal" not in plain and "import torch" not in plain
+    assert "is_causal" not in plain and "skip_special_tokens" not in plain, "labels can be special tokens"
     assert "model.config.is_causal = False" in prefixed and "torch.tensor([[50257]])" in prefixed
     assert "Do not compute a text's likelihood" in render_model_card(facts(has_bidirectional_prompt=True))
     assert "Do not compute a text's likelihood" not in render_model_card(facts())
