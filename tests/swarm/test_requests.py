@@ -28,7 +28,7 @@ from tests.swarm.support import peers_in_process, write_run
 
 CONNECTING = {"ping", "probe", "introduce", "knock", "forward", "offer"}
 """Outside a run, these need no admission. They carry only ids and addresses. Inside a run, they need it too."""
-MAILBOX = {"mailbox_open", "mailbox_read", "mailbox_claim", "mailbox_begin", "mailbox_write", "mailbox_commit"}
+MAILBOX = {f"mailbox_{verb}" for verb in ("open", "uses", "read", "claim", "begin", "write", "commit")}
 GROUP = {"group_wait", "group_post"}
 MEMBERS = {
     *("run", "status", "notice", "keys", "advances", "layers", "overview", "provenance"),

@@ -27,7 +27,7 @@ from pydantic import Field
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.access.address_keys import AddressKeys, split_credential
-from swarm.network.access.tickets import Ticket, decode
+from swarm.network.access.tickets import Grant, Ticket, decode
 from swarm.network.wire import frames
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
@@ -214,7 +214,7 @@ class Membership:
         for peer_id, invitation, signers in ticket.entries():
             if self._met.get(peer_id) != signers:
                 if self._uses[invitation.key] >= invitation.uses:
-                    return f"its invitation was for {invitation.uses}, and others have used it"
+                    return used_up(invitation)
                 self._remember(peer_id, signers)
                 if invitation.uses > CROWD_USES:
                     self._crowd_invitations.add(invitation.key)
@@ -273,6 +273,10 @@ class Membership:
         keep(signed)
         self.take(signed)
 
+    def used_invitations(self) -> dict[str, str]:
+        """The invitation of each peer that was admitted here."""
+        return {peer_id: signers[-1] for peer_id, signers in self._met.items() if signers}
+
     def open_invitation_of(self, peer_id: str) -> str | None:
         """The invitation that a peer came with, if it is known here and has not been withdrawn."""
         return next((key for key in self._met.get(peer_id, [])[-1:] if key not in self._removed), None)
@@ -294,6 +298,11 @@ class Membership:
         if notice.run_id != self._run_id:
             raise BadMessage("a notice about another run")
         return notice
+
+
+def used_up(invitation: Grant) -> str:
+    """The reason to refuse one more holder."""
+    return f"its invitation was for {invitation.uses}, and others have used it"
 
 
 def run_of_ticket(word: str) -> str:

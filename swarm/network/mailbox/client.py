@@ -2,6 +2,7 @@
 NetworkError."""
 
 import asyncio
+import contextlib
 import itertools
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -11,7 +12,7 @@ from pydantic import Field
 
 from swarm.errors import BadMessage, ConfigError, PeerGone, PeerRefused
 from swarm.network.access.membership import MAX_NOTICE_BYTES, Membership
-from swarm.network.mailbox.server import MAILBOX_HINT, MAX_LISTED_MEMBERS, PIECE_CALLS, BoxGeneration
+from swarm.network.mailbox.server import MAILBOX_HINT, MAX_LISTED_MEMBERS, PIECE_CALLS, BoxGeneration, Uses
 from swarm.network.mailbox.store import MAX_INDEX_BYTES, PIECE_BYTES, piece_id
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.transport.incoming_requests import Answer
@@ -43,8 +44,12 @@ class MailboxClient:
     def __init__(self, rendezvous: RendezvousLinks, membership: Membership) -> None:
         self._rendezvous, self._membership = rendezvous, membership
         self._link: Link | None = None
+        self._told: tuple[Link | None, dict[str, str]] | None = None
+        """the uses of invitations that the box has from this peer, and the link that they were sent on"""
         self.host = ""
         """of the mailbox that was found last; empty if none was"""
+        self.refusal = ""
+        """why the mailbox has not admitted this peer at the last `open`"""
 
     async def find(self) -> bool:
         """Whether a rendezvous peer has a mailbox. Of several, all members choose the one with the lowest id. Raises
@@ -60,7 +65,8 @@ class MailboxClient:
         return self._link is not None
 
     async def open(self, known_generation: int) -> OpenedBox:
-        """Show this peer's ticket, and exchange removal notices. Call it after `find`, and before other methods."""
+        """Show this peer's ticket, exchange removal notices, and say who has used an invitation. Call it after `find`,
+        and before other methods."""
         members = self._membership
         header, body = await self._call(
             "mailbox_open",
@@ -71,12 +77,27 @@ class MailboxClient:
         opened = parse(_Opened, header)
         if opened.notice_bytes:
             members.take(body[: opened.notice_bytes])
+        self.refusal = opened.refusal
         if opened.refusal:
             raise PeerRefused(opened.refusal)
+        if opened.generation:
+            await self._tell_uses()
+        else:  # an empty box keeps no record
+            self._told = None
         assert self._link is not None
         via = next(maddr for maddr in self._rendezvous.maddrs if peer_id_of(maddr) == self._link.peer_id)
         others = {peer_id: through(via, peer_id) for peer_id in opened.members if _is_peer_id(via, peer_id)}
         return OpenedBox(opened.generation, body[opened.notice_bytes :], others)
+
+    async def _tell_uses(self) -> None:
+        link, used = self._link, self._membership.used_invitations()
+        known = self._told[1] if self._told is not None and self._told[0] is link else None
+        if used == known:
+            return
+        news = Uses(invitations=dict(used.items() - (known or {}).items()))
+        with contextlib.suppress(PeerRefused):  # a mailbox with a full disk can still be read
+            await self._call("mailbox_uses", {}, news.model_dump_json().encode())
+            self._told = link, used
 
     async def reconnect(self, known_generation: int) -> None:
         """Open the box again if the link has broken."""

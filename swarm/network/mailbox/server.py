@@ -1,6 +1,7 @@
 """Answers the members of private runs from a rendezvous peer's mailbox (store.py).
 
     mailbox_open     {ticket, generation} + notice     ->  {generation, members, notice_bytes} + notice + index
+    mailbox_uses     JSON: the invitation of each peer that the caller has admitted
     mailbox_read     {piece}                           ->  the piece
     mailbox_claim    the ids of pieces                 ->  a byte for each: whether it is there
     mailbox_begin    {size, may_evict}
@@ -8,18 +9,21 @@
     mailbox_commit   {after, pieces} + their ids + index  ->  {is_stored}
 
 The ticket selects the box, so that only members reach it, and the owner's removal notice shuts removed members out.
+An invitation admits as many people as it was made for (invitation_uses.py).
 """
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Collection
 from typing import Annotated, Any
 
 from pydantic import Field
 
 from swarm.errors import BadMessage, HomeError, PeerRefused
-from swarm.network.access.membership import MAX_NOTICE_BYTES, Membership
-from swarm.network.access.tickets import MAX_WORD_CHARACTERS, PEERS, decode
+from swarm.network.access.membership import MAX_MET, MAX_NOTICE_BYTES, Membership
+from swarm.network.access.tickets import MAX_WORD_CHARACTERS, PEERS, Ticket, decode
+from swarm.network.mailbox.invitation_uses import InvitationUses
 from swarm.network.mailbox.store import (
     MAX_INDEX_BYTES,
     MAX_PIECES,
@@ -33,12 +37,14 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import BackgroundTasks, shield
 from swarm.network.wire.call_rates import CallRate
-from swarm.network.wire.records import Strict, parse
+from swarm.network.wire.frames import parse_json
+from swarm.network.wire.records import PeerIdText, Strict, parse
 
 MAILBOX_HINT = "mailbox"
 """in the greeting of a peer that has one; other rendezvous peers are sent no tickets"""
 BOX_CALLS, PIECE_CALLS = CallRate(2.0, burst=30), CallRate(200.0, burst=200)
 MAX_LISTED_MEMBERS = 16
+MAX_USES_BYTES = 120 * MAX_MET
 EXPIRE_EVERY_S = 3600.0
 
 PieceId = Annotated[str, Field(pattern=rf"^[0-9a-f]{{{2 * PIECE_ID_BYTES}}}$")]
@@ -51,6 +57,11 @@ class _Open(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
     generation: BoxGeneration
     """whose index the caller has"""
+
+
+class Uses(Strict):
+    invitations: Annotated[dict[PeerIdText, PeerIdText], Field(max_length=MAX_MET)]
+    """by the peers that have used them"""
 
 
 class _Read(Strict):
@@ -74,13 +85,14 @@ class MailboxServer:
 
     def __init__(self, endpoint: Endpoint, store: MailboxStore, *, owners: Collection[str] = ()) -> None:
         self._endpoint, self._store, self._owners = endpoint, store, owners
-        self._opened: dict[str, str] = {}
-        """linked peer -> the box that it was admitted to"""
+        self._opened: dict[str, Ticket] = {}
+        """linked peer -> the ticket with which it was admitted to a box"""
         self._disk, self._admission = asyncio.Lock(), asyncio.Lock()
         self._background = BackgroundTasks()
         commit_bytes = MAX_PIECES * PIECE_ID_BYTES + MAX_INDEX_BYTES
         endpoint.hints[MAILBOX_HINT] = 1
         endpoint.register_handler("mailbox_open", self._on_open, rate=BOX_CALLS, max_body=MAX_NOTICE_BYTES)
+        endpoint.register_handler("mailbox_uses", self._on_uses, rate=BOX_CALLS, max_body=MAX_USES_BYTES)
         endpoint.register_handler("mailbox_read", self._on_read, rate=PIECE_CALLS, steady=True)
         endpoint.register_handler("mailbox_claim", self._on_claim, rate=BOX_CALLS, max_body=MAX_PIECES * PIECE_ID_BYTES)
         endpoint.register_handler("mailbox_begin", self._on_begin, rate=BOX_CALLS)
@@ -96,27 +108,50 @@ class MailboxServer:
             raise PeerRefused("that is not the ticket of this peer")
         if self._owners and ticket.owner not in self._owners:
             raise PeerRefused(f"the mailbox keeps no runs of {ticket.owner}; its operator can add that id")
-        name, members = f"{ticket.owner}.{ticket.run_id}", Membership()
+        name, members = _box_name(ticket), Membership()
         members.expect(ticket)
         async with self._admission:  # or an older notice could overwrite a newer one
             if stored := await self._on_disk(store.notice, name):
                 members.take(stored)
             if body and members.take(body):
                 await self._on_disk(store.save_notice, name, body)
-                for peer_id in [one for one, box in self._opened.items() if box == name and one != link.peer_id]:
+                for peer_id in self._others_in(name, link):
                     self._close(peer_id)  # they show their tickets again
             notice, refusal = members.signed_notice, members.admit(link.peer_id, asked.ticket)
-            if refusal or self._opened.get(link.peer_id) != name:
+            refusal = refusal or await self._change_uses(name, lambda uses: uses.admit(ticket, time.time()))
+            if refusal or self._opened.get(link.peer_id) != ticket:
                 self._close(link.peer_id)
             if refusal:
                 return {"refusal": refusal, "notice_bytes": len(notice)}, notice
-            self._opened[link.peer_id] = name
+            self._opened[link.peer_id] = ticket
         await self._on_disk(store.mark_used, name)
         head = await self._on_disk(store.head, name)
         self._check_backlog(link)
-        others = [peer_id for peer_id, box in self._opened.items() if box == name and peer_id != link.peer_id]
+        others = self._others_in(name, link)
         answer = {"generation": head.generation, "members": others[:MAX_LISTED_MEMBERS], "notice_bytes": len(notice)}
         return answer, notice + (b"" if head.generation == asked.generation else head.index)
+
+    async def _on_uses(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        name, teller = self._box_of(link), self._opened[link.peer_id]
+        used = parse(Uses, parse_json(body)).invitations
+        async with self._admission:
+            await self._change_uses(name, lambda uses: uses.add(used, teller, time.time()))
+        return {}, b""
+
+    async def _change_uses[T](self, name: str, change: Callable[[InvitationUses], T]) -> T:
+        """Store the change before it takes effect, and shut out those who have lost their place by it."""
+        stored = await self._on_disk(self._store.uses, name)
+        uses = InvitationUses.load(stored)
+        result = change(uses)
+        if (record := uses.model_dump_json().encode()) != stored and uses != InvitationUses():
+            await self._on_disk(self._store.save_uses, name, record)
+            for peer_id, ticket in list(self._opened.items()):
+                if _box_name(ticket) == name and uses.admit(ticket, time.time()):
+                    self._close(peer_id)
+        return result
+
+    def _others_in(self, name: str, link: Link) -> list[str]:
+        return [one for one, ticket in self._opened.items() if _box_name(ticket) == name and one != link.peer_id]
 
     async def _on_read(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         content = await self._on_disk(self._store.read, self._box_of(link), parse(_Read, header).piece)
@@ -154,15 +189,15 @@ class MailboxServer:
     def _box_of(self, link: Link) -> str:
         if link.peer_id not in self._opened:
             raise PeerRefused("no box is open")
-        return self._opened[link.peer_id]
+        return _box_name(self._opened[link.peer_id])
 
     def _check_backlog(self, link: Link) -> None:
         if self._endpoint.waiting_bytes(link.peer_id) > PIECE_BYTES:
             raise PeerRefused("earlier responses have not been read")
 
     def _close(self, peer_id: str) -> None:
-        if (name := self._opened.pop(peer_id, None)) is not None:
-            self._background.spawn(self._on_disk(self._store.end_upload, name, peer_id))
+        if (ticket := self._opened.pop(peer_id, None)) is not None:
+            self._background.spawn(self._on_disk(self._store.end_upload, _box_name(ticket), peer_id))
 
     async def _expire_forever(self) -> None:
         while True:
@@ -179,3 +214,7 @@ class MailboxServer:
         except (HomeError, OSError) as error:  # its text has paths of this machine
             log.warning("the mailbox cannot use its disk: %s", error)
             raise PeerRefused("the disk of the mailbox is full or has failed") from None
+
+
+def _box_name(ticket: Ticket) -> str:
+    return f"{ticket.owner}.{ticket.run_id}"

@@ -3,6 +3,7 @@
     mailbox/OWNER.RUN_ID/pieces/ID    up to 1 MiB, named by its hash
     mailbox/OWNER.RUN_ID/head         a generation number, the ids of the pieces in use, and a sealed index
     mailbox/OWNER.RUN_ID/notice       the owner's newest removal notice
+    mailbox/OWNER.RUN_ID/uses         who has used which invitation (invitation_uses.py)
 
 A writer uploads pieces and then replaces the head in one step, so an interrupted upload changes nothing. Its pieces
 stay for a day, so that it can continue, but give way to any other upload. A new head deletes those that it replaces.
@@ -95,16 +96,31 @@ class MailboxStore:
             os.utime(self._folder / name, (self._clock(),) * 2)
 
     def notice(self, name: str) -> bytes:
-        with contextlib.suppress(FileNotFoundError):
-            return (self._folder / name / "notice").read_bytes()
-        return b""
+        return self._read_record(name, "notice")
 
     def save_notice(self, name: str, signed: bytes) -> None:
         """Store a box's notice of removals. It is stored even if the quota is used up, since a removal must not fail
         for that."""
         assert len(signed) <= MAX_NOTICE_BYTES
+        self._write_record(name, "notice", signed)
+
+    def uses(self, name: str) -> bytes:
+        return self._read_record(name, "uses")
+
+    def save_uses(self, name: str, record: bytes) -> None:
+        """Store who has used a box's invitations. Only the record of a crowd needs room in the quota."""
+        if len(record) > MAX_NOTICE_BYTES:
+            self._make_room(name, len(record) - len(self.uses(name)), may_evict=False)
+        self._write_record(name, "uses", record)
+
+    def _read_record(self, name: str, file: str) -> bytes:
+        with contextlib.suppress(FileNotFoundError):
+            return (self._folder / name / file).read_bytes()
+        return b""
+
+    def _write_record(self, name: str, file: str, content: bytes) -> None:
         if name in self._boxes:
-            atomic_write(self._folder / name / "notice", signed)
+            atomic_write(self._folder / name / file, content)
             self._collect(name)
 
     def read(self, name: str, piece: str) -> bytes:

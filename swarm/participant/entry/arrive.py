@@ -312,6 +312,8 @@ class SwarmConnection:
             deadline_s = join.FIRST_TRY_S if self._waits else self._config.join_timeout_s
             return await join.connect(endpoint, maddrs, deadline_s=deadline_s)
         except NobodyAnswers as error:
+            if self._mailbox is not None and self._mailbox.refusal:
+                raise join.not_admitted(self._mailbox.refusal) from None
             has_answered = error.why == join.HAS_NO_RUN or MUST_UPDATE in error.why
             advice = "" if has_answered else await self.own_relay.join_advice(self._network.relayed_links)
             if not self._waits:

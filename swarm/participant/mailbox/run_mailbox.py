@@ -101,6 +101,11 @@ class RunMailbox:
         return self._box.members if self._box is not None and self.is_reachable else {}
 
     @property
+    def refusal(self) -> str:
+        """Why the mailbox does not admit this peer; empty if it has not said so."""
+        return printable(self._client.refusal) if self._client is not None else ""
+
+    @property
     def is_working(self) -> bool:
         return self.is_reachable and not self.problem
 
