@@ -75,6 +75,7 @@ MARKS = {
     "media": "that a chat is about a picture, a sound or a video outside its text",
     "free_text": "that short answers are free text, whose exact matches validation need not count",
     "same_sample": "that runs with any seed are validated on the same sample of the held-out rows",
+    "more_tokens": "the access tokens of further services, such as Groq and OpenRouter",
 }
 """What `ignored_marks` may list. A mark that a run noticed only midway would put trained text among the held-out."""
 REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"

@@ -31,6 +31,7 @@ _FIRST_FORMAT_OF_MARK = {
     "media": 11,
     "free_text": 11,
     "same_sample": 11,
+    "more_tokens": 11,
 }
 
 

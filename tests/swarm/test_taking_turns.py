@@ -4,12 +4,15 @@ import json
 import shlex
 import shutil
 import time
+import zlib
 from pydoc_data.topics import topics
 
 import pytest
 
 from swarm.cli import evaluate, export, invite, remove
 from swarm.cli import run as run_command
+from swarm.data.shared.chunk_store import split_cleaned
+from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.errors import NotAdmitted, PeerRefused
 from swarm.network.mailbox.client import MailboxClient
 from swarm.network.mailbox.store import MailboxStore
@@ -154,6 +157,31 @@ def test_a_killed_peers_work_and_the_owners_changes_reach_a_friend_who_has_met_n
     owner = group.join("owner")
     assert deposit_work(owner.participant)
     assert owner.participant.entry.mailbox.snapshot.signer == owner.participant.network.peer_id
+
+
+@pytest.mark.nightly
+def test_the_owner_replaces_a_chunk_with_a_token_that_an_earlier_release_has_deposited(friends, monkeypatch, tmp_path):
+    def has_token(peer):
+        chunks = [split_cleaned(file.read_bytes())[1] for file in peer.home.path.rglob("*.chunk")]
+        assert chunks
+        return token.encode() in b"".join(map(zlib.decompress, chunks))
+
+    token = "gsk_" + "aB3d" * 13
+    (tmp_path / "notes.txt").write_text(f"My key:\n{token}\n" + "\n\n".join(topics.values())[:50_000])
+    stored_source = {"files": [str(tmp_path / "notes.txt")], "ignored_marks": ["more_tokens"]}
+    with monkeypatch.context() as patch:
+        patch.setattr(ChunkCleaner, "has_token", lambda *_: False)
+        group = friends(changes={"data": stored_source})
+        line = group.invitation()
+        assert deposit_work(group.owner.participant)
+        group.owner.close()
+    owner = group.join("owner")
+    assert deposit_work(owner.participant) and has_token(owner)
+    owner.close()
+    ada = group.join("ada", **line)
+    ada.participant.start_averaging()
+    train(ada)
+    assert not has_token(ada)
 
 
 @pytest.mark.nightly

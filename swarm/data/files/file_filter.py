@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
-from swarm.data.files.credentials import has_credentials
+from swarm.data.files.credentials import FIRST_FORMS
 from swarm.data.files.file_content import ending
 from swarm.data.files.named_splits import PROSE, TABLES, TEXTS
 from swarm.units import printable
@@ -193,12 +193,14 @@ def _read_rules(folder: Path) -> GitIgnoreSpec | None:
 
 def holds_credentials(path: Path) -> bool:
     """Whether the name or the content of this file shows that it holds credentials. A token in code or configuration
-    is often beside passwords that no pattern finds, whereas tables and prose lose only their row (credentials.py)."""
+    is often beside passwords that no pattern finds, whereas tables and prose lose only their row (credentials.py).
+
+    The list of files identifies a stored run's text, so it keeps its forms. The reader drops a file with another."""
     if _NAME.fullmatch(path.name):
         return True
     if path.name in _ACCOUNT_FILES and path.with_name(_CHAT_EXPORT).exists():  # e-mail address and phone number
         return True
-    if ending(path) in (*TABLES, *TEXTS, *PROSE):
+    if not is_code(path):
         return False
     try:
         status = path.stat()
@@ -207,8 +209,13 @@ def holds_credentials(path: Path) -> bool:
         return False
 
 
+def is_code(path: Path) -> bool:
+    """Whether a file is code or configuration, as opposed to a table or prose."""
+    return ending(path) not in (*TABLES, *TEXTS, *PROSE)
+
+
 @functools.lru_cache(maxsize=2**17)
 def _scan(path: str, size: int, modified_ns: int) -> bool:
     """Cached by size and time of modification, because a peer lists its folder again to notice changes."""
     content = Path(path).read_bytes().replace(b"\0", b"")  # so that ASCII in UTF-16 is found too
-    return has_credentials(content.decode("latin-1"))
+    return FIRST_FORMS.occur_in(content.decode("latin-1"))

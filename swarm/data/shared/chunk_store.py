@@ -2,7 +2,8 @@
 
     manifest.json   the list of chunks (manifest.py)
     DIGEST.added    a list of the chunks that the owner has added (additions.py)
-    DIGEST.chunk    one chunk, compressed with zlib. Peers send these bytes as they are
+    DIGEST.chunk    one chunk, compressed with zlib. Peers send these bytes as they are. In a stored run, it can be
+                    a cleaned copy (cleaned_chunks.py): `CLEANED`, the owner's signature, and then the compressed rows
 
 File names are digests, so no name from the network becomes a path. A chunk is checked when it arrives and whenever it
 is read. A damaged one is deleted, and is then fetched again.
@@ -25,6 +26,7 @@ from swarm.host.files import create_temporary, replace_path
 
 MANIFEST_FILE, CHUNK_ENDING, ADDED_ENDING = "manifest.json", ".chunk", ".added"
 COMPRESSION_LEVEL = 3
+CLEANED, SIGNATURE_BYTES = b"cleaned:", 64
 
 
 class ChunkStore:
@@ -106,13 +108,15 @@ class ChunkStore:
     def samples(self, chunk: TextChunk) -> list[Sample] | None:
         """The samples of a chunk. None if the chunk is not here. Raises ConfigError if the run's own chunk does not
         hold samples."""
-        found = self._read(chunk)
-        if found is None:
-            return None
         with self._changed:
             if chunk.digest in self._sizes:
                 self._sizes[chunk.digest] = self._sizes.pop(chunk.digest)
-        return _decode_samples(found[1])
+        return self.peek(chunk)
+
+    def peek(self, chunk: TextChunk) -> list[Sample] | None:
+        """Like `samples`, but the chunk does not count as used."""
+        found = self._read(chunk)
+        return None if found is None else _decode_samples(found[1])
 
     def held_out(self, source: str) -> list[Sample] | None:
         """The held-out samples of a source; None if they are not here."""
@@ -120,7 +124,8 @@ class ChunkStore:
         return [] if found is None or found.held_out is None else self.samples(found.held_out)
 
     def add(self, chunk: TextChunk, compressed: bytes) -> None:
-        """Keep what a peer has sent. Raises BadMessage if it is not this chunk, and DiskFull."""
+        """Keep what a peer has sent. Raises BadMessage if it is not this chunk, and DiskFull. The caller checks the
+        signature of a cleaned copy."""
         if _checked(chunk, compressed) is None:
             raise BadMessage("a chunk of the shared text does not match its digest")
         write_private(self._path(chunk.digest), compressed)
@@ -189,7 +194,13 @@ def write_chunk(folder: Path, content: bytes) -> TextChunk:
 
 def max_compressed_bytes(chunk: TextChunk) -> int:
     """The largest size of a chunk after compression. Text that cannot be compressed grows a little."""
-    return chunk.size + chunk.size // 1000 + 64
+    return chunk.size + chunk.size // 1000 + 64 + len(CLEANED) + SIGNATURE_BYTES
+
+
+def split_cleaned(sent: bytes) -> tuple[bytes, bytes]:
+    """(signature, compressed rows). The signature is empty unless this is a cleaned copy."""
+    end = len(CLEANED) + SIGNATURE_BYTES
+    return (sent[len(CLEANED) : end], sent[end:]) if sent.startswith(CLEANED) else (b"", sent)
 
 
 def write_private(path: Path, content: bytes) -> None:
@@ -223,15 +234,18 @@ def _read_verified(path: Path, digest: str) -> bytes | None:
     return content if hashlib.sha256(content).hexdigest() == digest else None
 
 
-def _checked(chunk: TextChunk, compressed: bytes) -> bytes | None:
-    """The content, if it has the chunk's digest. No more than the chunk's size is ever decompressed."""
+def _checked(chunk: TextChunk, sent: bytes) -> bytes | None:
+    """The content, if it has the chunk's digest. No more than the chunk's size is ever decompressed. A cleaned copy has
+    only zlib's checksum."""
+    signature, compressed = split_cleaned(sent)
     decompressor = zlib.decompressobj()
     try:
         content = decompressor.decompress(compressed, chunk.size + 1)
     except zlib.error:
         return None
-    is_whole = decompressor.eof and not decompressor.unused_data and len(content) == chunk.size
-    return content if is_whole and hashlib.sha256(content).hexdigest() == chunk.digest else None
+    is_whole = decompressor.eof and not decompressor.unused_data
+    is_right = signature or (len(content), hashlib.sha256(content).hexdigest()) == (chunk.size, chunk.digest)
+    return content if is_whole and is_right else None
 
 
 def _decode_samples(content: bytes) -> list[Sample]:

@@ -10,8 +10,9 @@ from pathlib import Path
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
+from swarm.data.files import file_filter
 from swarm.data.files.corpus_text import read_text
-from swarm.data.files.credentials import has_credentials, without_secret_lines
+from swarm.data.files.credentials import ALL_FORMS, forms_of
 from swarm.data.files.csv_rows import read_csv
 from swarm.data.files.file_content import BLOCK, begins_with, ending, explain
 from swarm.data.files.file_rows import Pick, Row, read_tables
@@ -75,16 +76,26 @@ def read_samples(
 
 
 def without_credentials(
-    read: Callable[[Note], Iterable[Sample | ConfigError]], file: Path, note: Note
+    read: Callable[[Note], Iterable[Sample | ConfigError]], file: Path, size: int, source: SourceConfig, note: Note
 ) -> Iterator[Sample | ConfigError]:
-    """What `read` yields of a file. A row with credentials becomes empty, and a document loses only such lines."""
-    is_table = ending(file) in ROW_READERS
+    """What `read` yields of a file. A row with credentials becomes empty, and so does code from a filtered folder. Any
+    other document loses only such lines."""
+    forms = forms_of(source.ignored_marks)
     for sample in read(note):
-        if isinstance(sample, Sample) and has_credentials(f"{sample.definition}\n{sample.prompt}\n{sample.text}"):
-            is_row = is_table or bool(sample.prompt)
-            note(f"{'rows' if is_row else 'lines'} of {file.name} with an access token or a private key are left out")
-            sample = Sample(sample.name, "" if is_row else without_secret_lines(sample.text))
+        if isinstance(sample, Sample) and forms.occur_in_sample(sample):
+            part = "rows" if ending(file) in ROW_READERS or sample.prompt else "lines"
+            if part == "lines" and forms is ALL_FORMS and _is_filtered_code(file, size, source):
+                note(f"{file.name} has an access token, and is left out")
+                sample = Sample(sample.name, "")
+            else:
+                note(f"{part} of {file.name} with an access token or a private key are left out")
+                sample = Sample(sample.name, forms.without_their_lines(sample.text) if part == "lines" else "")
         yield sample
+
+
+def _is_filtered_code(file: Path, size: int, source: SourceConfig) -> bool:
+    is_named = any(Path(pattern).name == file.name for pattern in [*source.files, *source.eval_files])
+    return file_filter.is_code(file) and size <= file_filter.MAX_SCANNED_BYTES and not (source.all_files or is_named)
 
 
 def encoding_of(path: Path, source: SourceConfig, note: Note = ignore_note) -> str:

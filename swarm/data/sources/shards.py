@@ -215,7 +215,7 @@ def _as_shards(
 
     def keep_good(index: int, read: ReadAll, *, passed: int = 0) -> Iterator[Sample]:
         if source.hub is None:
-            read = partial(without_credentials, read, Path(names[index]))
+            read = partial(without_credentials, read, Path(names[index]), sizes[index], source)
         return left_out.keep_good(index, read, passed=passed)
 
     def read_section(index: int, file: Divisible, section: Section) -> Iterator[tuple[int, Sample]]:

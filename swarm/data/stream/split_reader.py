@@ -122,6 +122,8 @@ class ChunkRows:
                 samples = self.store.samples(chunk)
                 if samples is None:
                     return None
+                if not samples:  # a cleaned copy has lost its only row
+                    return []
                 for other_pass in [cached for cached in self._cache if cached[1] == chunk.digest]:
                     del self._cache[other_pass]  # or a short text would be in memory several times
                 rng = seeded_rng(self._key, *key)

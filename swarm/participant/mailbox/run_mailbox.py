@@ -18,6 +18,7 @@ from pathlib import Path
 from swarm.averaging.state.control import Amendment
 from swarm.config import RunConfig, canonical_json
 from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
+from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.blobs import Blob, LazyBytes
@@ -70,6 +71,7 @@ class RunMailbox:
         self._emit = emit
         self._client: MailboxClient | None = None
         self._box: RunBox | None = None
+        self._cleaner: ChunkCleaner | None = None
         self._busy = asyncio.Lock()
         self.problem = ""
         """the warning that is active"""
@@ -366,7 +368,8 @@ class RunMailbox:
         files = dict(old.files) if old is not None else {}
         if own.states and _state_files(files) == self._damaged:
             progress = None  # once it is replaced, a friend who is further deposits a good copy
-        blobs = await asyncio.to_thread(self._new_text, run, files)
+        blobs, with_tokens = await asyncio.to_thread(self._new_text, run, files)
+        files = {name: file for name, file in files.items() if name not in with_tokens}
         is_ahead = own_progress is not None and own_progress.is_ahead_of(progress)
         # the last validation comes after the last checkpoint, which may have been deposited already
         is_own = is_last and old is not None and old.signer == self._network.peer_id
@@ -385,7 +388,7 @@ class RunMailbox:
         if _withholds_text(amendment):
             files = {name: file for name, file in files.items() if not _has_rows(name)}
             blobs = {name: blob for name, blob in blobs.items() if not _has_rows(name)}
-        if progress is None or not (blobs or amendment != known or self._has_withheld_text()):
+        if progress is None or not (blobs or with_tokens or amendment != known or self._has_withheld_text()):
             return None
         if len(files) + len(blobs) > MAX_SNAPSHOT_FILES:
             raise too_large_for_mailbox()
@@ -399,10 +402,20 @@ class RunMailbox:
             files=files | await self._box.upload(blobs),
         )
 
-    def _new_text(self, run: RunConfig, files: Mapping[str, SealedFile]) -> dict[str, Blob]:
-        found = {f"text/{path.name}": path for path in text_folder(self._store, run).glob("*")}
+    def _new_text(self, run: RunConfig, files: Mapping[str, SealedFile]) -> tuple[dict[str, Blob], set[str]]:
+        """The files of the text to upload, and the names of those in the box that have an access token."""
+        folder = text_folder(self._store, run)
+        found = {f"text/{path.name}": path for path in folder.glob("*")}
         names = [name for name in found if name not in files and re.fullmatch(SNAPSHOT_FILE_NAME, name)]
-        return {name: _file_blob(found[name]) for name in names}
+        blobs, with_tokens = {name: _file_blob(found[name]) for name in names}, set()
+        cleaner = self._cleaner = self._cleaner or ChunkCleaner(run, self._network.keypair)
+        for file_name, cleaned in cleaner.replacements(folder):
+            name = f"text/{file_name}"
+            if name in files and files[name].size == found[name].stat().st_size:
+                with_tokens.add(name)
+            if (blobs.pop(name, None) is not None or name in with_tokens) and cleaned is not None:
+                blobs[name] = cleaned
+        return blobs, with_tokens
 
     @contextlib.contextmanager
     def _reporting(self, what: str, risk: str = "training apart can lose work") -> Iterator[None]:

@@ -16,6 +16,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.config.consent import CHOICES, ROWS_DELETED
 from swarm.data.base.sample import Sample
 from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.data.shared.division import Division
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.chunk_writer import file_digest, write_own_text
@@ -72,7 +73,8 @@ class SharedText:
         self._store = ChunkStore.open(files.folder, run.text_digest)
         budget = text_budget_bytes(config.spare_disk, store.folder)
         self._max_bytes = math.inf if self._is_origin else budget
-        self._fetcher = TextFetcher(network, warn=self._warn)
+        self._cleaner = ChunkCleaner(run, network.keypair)
+        self._fetcher = TextFetcher(network, self._cleaner, warn=self._warn)
         self._fetching: concurrent.futures.Future[None] | None = None
         self._following: concurrent.futures.Future[None] | None = None
         self._watching: concurrent.futures.Future[None] | None = None
@@ -91,7 +93,7 @@ class SharedText:
         local = None if self._is_origin else self._files.local
         shards = own_shards(self._run, local, warn=self._warn) if local is not None else {}
         store = self._store = self._network.run(self._get_manifest())
-        self._server.share(TEXT, TextShelf(store, self._check_withheld))
+        self._server.share(TEXT, TextShelf(store, self._cleaner, self._check_withheld))
         if self._deleted is not None:
             self._watching = self._network.submit(self._watch_files())
         self._fetcher.limit_bytes = min(EARLY_TEXT_BYTES, self._max_bytes)

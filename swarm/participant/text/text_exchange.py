@@ -27,6 +27,7 @@ import numpy as np
 from pydantic import Field
 
 from swarm.data.shared.chunk_store import MANIFEST_FILE, ChunkStore, max_compressed_bytes, write_private
+from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.data.shared.manifest import MAX_MANIFEST_BYTES, TextChunk, TextManifest, parse_list
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.blobs import Blob
@@ -49,6 +50,7 @@ TEXT_CALL_S, SLOWEST_BYTES_PER_S = 30.0, 10_000
 OFFER_S, FETCH_POLL_S = 2.0, 0.2
 """Interval between asking a peer for its chunks, and between checks for chunks to fetch"""
 WITHHELD = "the owner has deleted rows of the text, and has yet to choose between a new run and the original text"
+HAS_TOKEN = "a part of the text has an access token, and only the owner's peer can send it without that"
 
 
 class TextRequest(Strict):
@@ -59,9 +61,10 @@ class TextRequest(Strict):
 class TextShelf(Shelf):
     """Shares only the chunks that the run's lists name, so a peer's own text cannot be asked for."""
 
-    def __init__(self, store: ChunkStore, is_withheld: Callable[[], Awaitable[bool]]) -> None:
+    def __init__(self, store: ChunkStore, cleaner: ChunkCleaner, is_withheld: Callable[[], Awaitable[bool]]) -> None:
         super().__init__()
         self._store = store
+        self._cleaner = cleaner
         self._is_withheld = is_withheld
         manifest = (store.folder / MANIFEST_FILE).read_bytes()
         self._lists = {hashlib.sha256(manifest).hexdigest(): manifest}
@@ -85,8 +88,8 @@ class TextShelf(Shelf):
         refuse_if_unread(link)
         if (chunk := self._store.chunks.get((await self._admit(header)).digest)) is None:
             return await super().chunk(link, header)
-        if (content := await asyncio.to_thread(self._store.compressed, chunk)) is None:
-            raise PeerRefused("that chunk is not here")
+        if (content := await asyncio.to_thread(self._cleaner.sendable, self._store, chunk)) is None:
+            raise PeerRefused(HAS_TOKEN if self._store.has(chunk) else "that chunk is not here")
         return {}, content
 
     async def _admit(self, header: dict[str, Any]) -> TextRequest:
@@ -111,7 +114,7 @@ class _Offer:
 class TextFetcher:
     """Fetches a run's shared text from other peers, on the network's event loop."""
 
-    def __init__(self, network: Network, *, warn: Callable[[str], None]) -> None:
+    def __init__(self, network: Network, cleaner: ChunkCleaner, *, warn: Callable[[str], None]) -> None:
         self.limit_bytes = 0.0
         """Chunks are fetched in advance until the store has this size. Those that training needs are fetched in any
         case, and then others are deleted"""
@@ -120,6 +123,7 @@ class TextFetcher:
         self.problem = ""
         """why the last request has failed"""
         self._network, self._warn = network, warn
+        self._cleaner = cleaner
         self._offers: dict[str, _Offer] = {}
         self._ask_again_at: dict[str, float] = {}
         """by peer id; infinite for a peer that has sent something wrong"""
@@ -222,11 +226,17 @@ class TextFetcher:
         self._under_way.add(chunk)
         try:
             body = await self._ask(peer_id, "chunk", header, max_answer=max_compressed_bytes(chunk))
+            if self._cleaner.is_forged(chunk, body):
+                raise BadMessage("a changed chunk of the shared text is not signed by the owner")
             await asyncio.to_thread(store.add, chunk, body)
             self.fetched_at = time.monotonic()
             self._is_quick = self.fetched_at - began < QUICK_FETCH_S
         except NetworkError as error:
-            self._failed(peer_id, error)
+            if HAS_TOKEN in error.summary and peer_id in self._offers:  # it can still send the others
+                self._offers[peer_id].held.discard(chunk.digest)
+                self.problem = HAS_TOKEN
+            else:
+                self._failed(peer_id, error)
         finally:
             self._under_way.discard(chunk)
 

@@ -13,10 +13,12 @@ import pytest
 
 from swarm.config.run import canonical_json
 from swarm.data.shared.chunk_store import write_chunk
+from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.data.text.tokenizer_files import tokenizer_folder
 from swarm.errors import PeerRefused, StateError
 from swarm.host.store.run_store import RunStore
 from swarm.inference.swarm_download import fetch_model
+from swarm.network.wire.keys import Keypair
 from swarm.participant.entry.run_folder import FROM_PEERS, resolve_base_folder
 from swarm.participant.text.text_exchange import TEXT, TextFetcher, TextShelf
 from swarm.store import chunks, garbage, inputs, pull, server
@@ -221,10 +223,11 @@ def test_the_digest_of_a_base_that_the_run_does_not_share_gives_no_access(starte
 def test_only_the_listed_text_is_given_and_only_while_it_is_not_withheld(tmp_path):
     run, store = share_numbered(tmp_path, 300)
     is_withheld = AsyncMock(return_value=False)
-    swarm = Swarm(TEXT, ada=TextShelf(store, is_withheld))
+    cleaner = ChunkCleaner(run, Keypair(bytes(32)))
+    swarm = Swarm(TEXT, ada=TextShelf(store, cleaner, is_withheld))
 
     async def fetch_text():
-        fetcher = TextFetcher(swarm, warn=pytest.fail)
+        fetcher = TextFetcher(swarm, cleaner, warn=pytest.fail)
         fetcher.limit_bytes = 10**9
         copy = await fetcher.fetch_manifest(tmp_path / "copy", run.text_digest)
         fetching = asyncio.ensure_future(fetcher.run_forever(copy, max_bytes=lambda: 10**9))

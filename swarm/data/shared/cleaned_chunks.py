@@ -1,0 +1,78 @@
+"""Keeps access tokens in the shared text of a stored run from newcomers.
+
+That text was made when fewer tokens were recognized, and its digests cannot change. So nobody sends a chunk that has
+one. The owner's peer sends a signed copy without those rows instead, which the others keep and pass on in its place.
+"""
+
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.data.base.sample import Sample
+from swarm.data.files.credentials import ALL_FORMS, MORE_TOKENS
+from swarm.data.shared.chunk_store import (
+    ADDED_ENDING,
+    CHUNK_ENDING,
+    CLEANED,
+    COMPRESSION_LEVEL,
+    ChunkStore,
+    encode_sample,
+    split_cleaned,
+)
+from swarm.data.shared.manifest import TextChunk, file_sources
+from swarm.network.wire.keys import Keypair, verify
+
+
+class ChunkCleaner:
+    """Safe from any thread. `keypair`: this peer's."""
+
+    def __init__(self, run: RunConfig, keypair: Keypair) -> None:
+        self._run_id = run.run_id
+        self._text_digest = run.text_digest
+        self._owner = run.access.owner if run.access is not None else None
+        self._keypair = keypair
+        self._may_have_tokens = any(MORE_TOKENS in source.ignored_marks for source in file_sources(run).values())
+        self._has_token: dict[str, bool] = {}
+
+    def has_token(self, store: ChunkStore, chunk: TextChunk) -> bool:
+        """Whether this peer's copy of a chunk must not be sent."""
+        if self._may_have_tokens and chunk.digest not in self._has_token and (samples := store.peek(chunk)):
+            self._has_token[chunk.digest] = any(map(ALL_FORMS.occur_in_sample, samples))
+        return self._has_token.get(chunk.digest, False)
+
+    def sendable(self, store: ChunkStore, chunk: TextChunk) -> bytes | None:
+        """What this peer may send for a chunk, if anything."""
+        if not self.has_token(store, chunk):
+            return store.compressed(chunk)
+        if self._keypair.peer_id != self._owner or (samples := store.peek(chunk)) is None:
+            return None
+        compressed = zlib.compress(b"".join(map(encode_sample, _without_tokens(samples))), COMPRESSION_LEVEL)
+        return CLEANED + self._keypair.sign(self._signed(chunk, compressed)) + compressed
+
+    def replacements(self, folder: Path) -> Iterator[tuple[str, bytes | None]]:
+        """The name of each file of the text that must not be sent, and what may be sent in its place."""
+        store = ChunkStore.open(folder, self._text_digest) if self._may_have_tokens else None
+        if store is None:
+            return
+        if lists := list(folder.glob(f"*{ADDED_ENDING}")):  # each contains the earlier ones
+            store.load_additions(max(lists, key=lambda path: path.stat().st_size).stem)
+        for chunk in store.chunks.values():
+            if self.has_token(store, chunk):
+                yield chunk.digest + CHUNK_ENDING, self.sendable(store, chunk)
+
+    def is_forged(self, chunk: TextChunk, sent: bytes) -> bool:
+        """Whether this is a cleaned copy that the run's owner has not signed."""
+        signature, compressed = split_cleaned(sent)
+        return bool(signature) and not (self._owner and verify(self._owner, self._signed(chunk, compressed), signature))
+
+    def _signed(self, chunk: TextChunk, compressed: bytes) -> bytes:
+        return f"swarm cleaned chunk\0{self._run_id}\0{chunk.digest}\0".encode() + compressed
+
+
+def _without_tokens(samples: list[Sample]) -> Iterator[Sample]:
+    for sample in samples:
+        if not ALL_FORMS.occur_in_sample(sample):
+            yield sample
+        elif sample.kind == "text" and (text := ALL_FORMS.without_their_lines(sample.text)):
+            yield Sample(sample.name, text)
