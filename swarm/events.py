@@ -233,6 +233,10 @@ class Validation(Event):
     """The loss on each source, if there are several"""
     general_loss: float | None = None
     """The loss on a fixed passage of English, which rises if the model forgets. None for a new model"""
+    answers: int = 0
+    """Generated answers, including those that cannot be right or wrong"""
+    defects: dict[str, int] = field(default_factory=dict)
+    """How many of the `answers` repeat themselves, do not end, or are empty"""
 
     @property
     def score(self) -> tuple[str, float]:
@@ -296,6 +300,7 @@ class Failed(Event):
     """What the user can do"""
 
 
+FORGETTING_TOPIC = "forgetting"
 TOLD_TO_STOP = "told to stop"
 """`Left.reason` after Ctrl+C or `swarm stop`"""
 Listener = Callable[[Event], None]

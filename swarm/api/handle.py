@@ -26,7 +26,7 @@ from swarm.ui.stored_run import stored_status
 from swarm.units import DURATIONS, printable
 lazy from swarm.inference.current_model import load_current_model
 lazy from swarm.inference.global_weights import Which, from_home
-lazy from swarm.inference.run_export import export_adapter, export_run
+lazy from swarm.inference.run_export import export_adapter, export_run, has_export
 lazy from swarm.inference.swarm_download import keeping_downloads
 lazy from swarm.participant.contacts.invitation import invite_line, with_name
 
@@ -176,12 +176,13 @@ class PeerHandle:
         `checkpoint` is "newest", "best" (on held-out text), or "auto": the best one if the run is complete and has
         overfitted. `license` and `language`, such as "mit" and "en,de", are for the model card.
 
-        With "auto", it raises `SwarmError` and writes nothing if the original model is clearly better."""
+        With "auto", it raises `SwarmError` and writes nothing if the original model is clearly better, or if a model
+        with degenerated answers would replace an export."""
         self._write_checkpoint()
         with keeping_downloads(Path(folder)):
             weights = from_home(self.home, run_id=self.run_id, with_base=not adapter, say=self._say, which=checkpoint)
             if checkpoint == "auto":
-                weights.check_wanted('checkpoint="{}"')
+                weights.check_wanted('checkpoint="{}"', replaces=has_export(Path(folder)))
             weights = replace(weights, provenance=weights.provenance.with_choices(license, language))
             (export_adapter if adapter else export_run)(weights, Path(folder), say=print_stderr)
         return Path(folder).expanduser().resolve()

@@ -96,6 +96,11 @@ def run(options: argparse.Namespace) -> int:
         return _export(options, targets)
 
 
+def _may_replace(options: argparse.Namespace) -> bool:
+    has_file = bool(options.gguf) and Path(options.gguf).expanduser().exists()
+    return has_file or options.ollama is not None or (options.out is not None and run_export.has_export(options.out))
+
+
 def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
     Provenance().with_choices(options.license, options.language)  # a mistake is reported before any download
     if options.out is not None:
@@ -121,7 +126,7 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None) -> int:
             which=which,
         )
     if which == "auto":
-        found.check_wanted()
+        found.check_wanted(replaces=_may_replace(options))
     found = replace(found, provenance=found.provenance.with_choices(options.license, options.language))
     if targets is not None:
         targets.prepare(found, _torch_dtype(options.dtype))

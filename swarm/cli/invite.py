@@ -49,7 +49,9 @@ lazy from swarm.network.access.invitation_word import encode_invitation, shorten
 lazy from swarm.network.wire.maddr import maddr_scope, who_can_join
 lazy from swarm.participant.contacts.invitation import invite_line, with_name
 lazy from swarm.participant.contacts.inviting import (
+    OPEN_TERMS,
     FriendMessage,
+    describe_terms,
     friend_message,
     invitation_notes,
     preparation_message,
@@ -94,7 +96,7 @@ def run(options: argparse.Namespace) -> int:
         print_line(join, config, options.name, is_short=is_short, folder=home.path)
     _print_notes([arrival_note(home, config)])
     if line.ticket_id is None:
-        print_stderr(f"For {config.run_id}.\nThis run is open: anyone who has the line can join, and pass it on.")
+        print_stderr(f"For {config.run_id}.\n{OPEN_TERMS}")
         return 0
     _print_notes([takeover_note(home.run_store(config.run_id), options.name)])
     _print_terms(options, until, f"The owner of {config.run_id} withdraws it with:\nswarm remove {line.ticket_id}")
@@ -147,7 +149,7 @@ def _invite_to_group(until: float, options: argparse.Namespace) -> int:
 
 def _print_terms(options: argparse.Namespace, until: float, withdrawal: str) -> None:
     people = options.name or ("one person" if options.uses == 1 else f"{options.uses} people")
-    print_wrapped(f"For {people}, until {time.strftime('%Y-%m-%d %H:%M', time.localtime(until))}. {withdrawal}")
+    print_wrapped(f"{describe_terms(people, until)} {withdrawal}")
 
 
 def _send_code(join: str, options: argparse.Namespace, home: Home, config: RunConfig | None) -> None:

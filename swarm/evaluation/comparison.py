@@ -19,11 +19,9 @@ from swarm.train.storage.scorecard import (
     ComparedScore,
     Scorecard,
 )
-from swarm.train.storage.verdict import RowScores, judge_metric, paired, verdict_of
+from swarm.train.storage.verdict import UNCLEAR, RowScores, describe_degeneration, judge_metric, paired, verdict_of
 
 OVERLAP = "overlap (chrF)"
-DEGENERATE_SHARE, FEWEST_DEGENERATE = 0.1, 2
-"""By how much the answers with a defect must increase for a warning"""
 REPEATED_SHARE = 1 / 3
 """Of the pairs of words in a repetitive answer"""
 
@@ -54,9 +52,12 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
         scores += compared_score(
             f"{run.all_phases()[-1].objective} loss", old, new, "loss", [loss_terms(after, used, loss)] * 2
         )
-    warnings = _degeneration(before, after, common.answers)
+    defects = [count_defects(one, common.answers) for one in (before, after)]
+    warnings = describe_degeneration(defects[0], defects[1], len(common.answers))
     samples = _samples(before, after, used.answers, has_degenerated=bool(warnings))
     verdict = verdict_of(old, new) if any(common) else ""
+    if warnings and verdict == UNCLEAR:
+        verdict = "worse"
     if not math.isfinite(sum(filter(None, new["loss"]))):
         verdict = "worse"
         warnings.append("the loss is not finite, so the model has diverged")
@@ -135,13 +136,8 @@ def _defects(measured: Measurement, indices: list[int]) -> dict[str, set[int]]:
     }
 
 
-def _degeneration(before: Measurement, after: Measurement, indices: list[int]) -> list[str]:
-    earlier = _defects(before, indices)
-    return [
-        f"the answers have degenerated: {len(rows)} of {len(indices)} {defect}, against {len(earlier[defect])} before"
-        for defect, rows in _defects(after, indices).items()
-        if len(rows) - len(earlier[defect]) >= max(FEWEST_DEGENERATE, DEGENERATE_SHARE * len(indices))
-    ]
+def count_defects(measured: Measurement, indices: list[int]) -> dict[str, int]:
+    return {defect: len(rows) for defect, rows in _defects(measured, indices).items()}
 
 
 def _samples(

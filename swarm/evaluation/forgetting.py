@@ -15,12 +15,11 @@ from swarm.data.text.general_text import GENERAL_TEXT as GENERAL_TEXT
 from swarm.data.text.general_text import general_row, is_pretrained
 from swarm.evaluation.dataset import GENERAL_SOURCE, Example, text_example
 from swarm.evaluation.measurement import Measurement
-from swarm.events import Event, Validation, Warning
+from swarm.events import FORGETTING_TOPIC, Event, Validation, Warning
 from swarm.train.storage.scorecard import ComparedScore, Scorecard
 
 FORGETTING_NATS = 0.5
 """A rise of the loss by this much multiplies the perplexity by 1.65"""
-TOPIC = "forgetting"
 ADVICE = "If it should keep its general abilities, lower the learning rate, or add general text to the data"
 PREFIX_ADVICE = (
     "That loss is causal, and usually rises while a model learns bidirectional prompts. A lower learning rate limits it"
@@ -76,7 +75,7 @@ class ForgettingWatch:
         warning = describe_forgetting(first.general_loss, result.general_loss, self._advice)
         if warning and not self._has_warned:
             self._has_warned = True
-            self._emit(Warning(warning, TOPIC))
+            self._emit(Warning(warning, FORGETTING_TOPIC))
         elif self._has_warned and result.general_loss < first.general_loss + FORGETTING_NATS / 2:
             self._has_warned = False
-            self._emit(Warning("the model has recovered on general text", TOPIC, is_over=True))
+            self._emit(Warning("the model has recovered on general text", FORGETTING_TOPIC, is_over=True))

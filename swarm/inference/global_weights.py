@@ -48,7 +48,7 @@ from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.storage.company_file import missed_end_note
 from swarm.train.storage.scorecard import MAX_SCORECARD_BYTES, Scorecard, read_scorecard
 from swarm.train.storage.state_file import StateReader
-from swarm.train.storage.validation_record import MILESTONES, change_of, read_validations
+from swarm.train.storage.validation_record import MILESTONES, change_of, is_baseline, read_validations
 from swarm.ui.scorecard_text import verdict_line
 from swarm.ui.status import validation_line
 
@@ -109,15 +109,21 @@ class GlobalWeights:
     """The score by which the original model is clearly better than these weights; empty if there is none"""
     is_rolled_back: bool = False
     """whether the owner has discarded these weights"""
+    degeneration: str = ""
+    """How the answers of these weights have degenerated; empty if they have not"""
 
-    def check_wanted(self, option: str = "--{}") -> None:
+    def check_wanted(self, option: str = "--{}", *, replaces: bool = False) -> None:
         """Check that these weights are fit for a plain export. Raises StateError for weights that are exported only if
-        they are asked for by name. `option` formats such a name as the user would give it."""
+        they are asked for by name. `option` formats such a name as the user would give it. `replaces`: the
+        export would take the place of an earlier one."""
         has_best = self.store is not None and bool(numbered_folders(self.store.best))
         anyway = "To export it anyway, add " + " or ".join(map(option.format, ["newest", *["best"] * has_best]))
         if self.harm:
             do = f"keep the original, or train again with a lower --lr or more text. {anyway}"
             raise StateError("the original model is better, so nothing is exported", why=self.harm, do=do)
+        if self.degeneration and replaces:
+            do = f"train again with a lower --lr or more text, or choose a new folder. {anyway}"
+            raise StateError("this model does not replace an earlier export", why=self.degeneration, do=do)
         if self.is_rolled_back:
             why = "the owner has returned the run to earlier weights"
             raise StateError("this model was discarded", why=why, do=f"start your peer, and try again. {anyway}")
@@ -230,8 +236,9 @@ def _from_own_swarm(
     names = {**read_names(store), **found.chosen_names}
     provenance = stored_provenance(store) or found.provenance
     harm = found.harm or _stored_harm(store, run, found.states)
+    degeneration = found.degeneration or _stored_degeneration(store, found.states)
     files = noted_files(run, store) or LocalFiles()
-    return replace(found, chosen_names=names, provenance=provenance, files=files, harm=harm)
+    return replace(found, chosen_names=names, provenance=provenance, files=files, harm=harm, degeneration=degeneration)
 
 
 def from_swarm(
@@ -282,6 +289,7 @@ def from_swarm(
             provenance=provenance or Provenance(),
             harm=_harm_in(card),
             home=home,
+            degeneration=card.degeneration if card else "",
         )
 
 
@@ -396,6 +404,7 @@ def _saved(
         store,
         harm=_stored_harm(store, run, states),
         is_rolled_back=progress.awaits_rollback,
+        degeneration=_stored_degeneration(store, states),
     )
 
 
@@ -433,7 +442,15 @@ def _whole_model(
 def _harm_in(card: Scorecard | None) -> str:
     if card is None or card.verdict != "worse":
         return ""
-    return f"on held-out rows: {verdict_line(card)}" if card.scores else "the loss is not finite"
+    return card.degeneration or (f"on held-out rows: {verdict_line(card)}" if card.scores else "the loss is not finite")
+
+
+def _stored_degeneration(store: RunStore, states: Sequence[GlobalState]) -> str:
+    card = read_scorecard(store)
+    if card is not None and card.verdict and card.digests == [state.digest for state in states]:
+        return card.degeneration
+    record = read_validations(store)
+    return record.degeneration_at(min(state.tokens for state in states)) if record else ""
 
 
 def _stored_harm(store: RunStore, run: RunConfig, states: Sequence[GlobalState]) -> str:
@@ -442,9 +459,9 @@ def _stored_harm(store: RunStore, run: RunConfig, states: Sequence[GlobalState])
     if card is not None and card.verdict and card.digests == [state.digest for state in states]:
         return _harm_in(card)
     record = read_validations(store)
-    if record is None or record.first.swarm_tokens:
-        return ""
     tokens, control = min(state.tokens for state in states), states[0].control
+    if record is None or not is_baseline(record.first, total_tokens(run, control.changes)):
+        return ""
     result = record.best if record.best.swarm_tokens == tokens else record.newest
     earliest = tokens - RECENT_MILESTONES * total_tokens(run, control.changes) / MILESTONES
     if result.swarm_tokens <= max(earliest, control.rollback_tokens) or change_of(record.first, result) != "worse":

@@ -153,8 +153,12 @@ def _new_frozen_rows(found: GlobalWeights) -> dict[str, torch.Tensor]:
     return {name: model.get_parameter(f"{name}.weight")[-count:] for name in names}
 
 
+def has_export(folder: Path) -> bool:
+    return any(folder.expanduser().glob("*.safetensors"))
+
+
 def _keep_earlier_export(folder: Path, *, say: Say) -> None:
-    if any(folder.glob("*.safetensors")):
+    if has_export(folder):
         keep_replaced(folder, run_id_of_export(folder) or "unknown-run", say)
 
 

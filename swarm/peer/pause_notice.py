@@ -14,7 +14,7 @@ from pathlib import Path
 
 from swarm.errors import NetworkError, SwarmError
 from swarm.host.home import Home
-from swarm.host.own_process import own_process
+from swarm.host.own_process import own_process, take_arguments
 from swarm.host.store.run_store import RunStore
 lazy from swarm.averaging.texts.listing import TextPeer
 lazy from swarm.network.wire.keys import Keypair, friendly_name
@@ -50,7 +50,7 @@ class PauseNotice:
         if not is_delivered and time.monotonic() >= self._due_at:
             self.close()
             self._due_at = time.monotonic() + REPEAT_S
-            delivery = own_process("-m", __name__, str(self._home.path), self._run_id)
+            delivery = own_process("-m", __name__, arguments=[str(self._home.path), self._run_id])
             self._child = subprocess.Popen(**delivery, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
     def withdraw(self) -> None:
@@ -109,4 +109,5 @@ def deliver(home: Home, run_id: str) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(0 if deliver(Home.open(Path(sys.argv[1]), exclusive=False), sys.argv[2]) else 1)
+    folder, paused_run_id = take_arguments("swarm pause notice")
+    sys.exit(0 if deliver(Home.open(Path(folder), exclusive=False), paused_run_id) else 1)

@@ -43,6 +43,7 @@ from swarm.peer.options.kept_invitation import with_kept_invitation
 from swarm.peer.options.last_limits import store_limits
 from swarm.peer.options.mdns_choice import with_mdns_choice
 from swarm.peer.options.meant_run import meant_run
+from swarm.peer.options.resume_command import resume_command
 from swarm.peer.options.stored_role import store_role
 from swarm.peer.pause_notice import PauseNotice
 from swarm.peer.process_shell import open_log_and_socket
@@ -213,6 +214,7 @@ class Peer:
         self._stop = Stop()
         self._participant: Participant | None = None
         """set once the peer has joined"""
+        self._page: Page | None = None
         self._last = Activity("stopped")
         """the state in which the page is left when this process ends"""
         self._stack = contextlib.ExitStack()
@@ -243,8 +245,11 @@ class Peer:
         pause = self._steering.pause_reason()
         if not config.new_swarm and not config.initial_peers:
             self._dashboard.recall(home, saved_run(home, config.run_id).run_id)
-        elif pause and (run := meant_run(config, home)):  # otherwise the start soon tells for certain
+        elif (run := meant_run(config, home)) and pause:
             self._dashboard.recall(home, run.run_id)
+        elif run:  # the start soon tells for certain
+            self._dashboard.enter(home.run_store(run.run_id, make=False))
+        self._dashboard.is_pause_asked = self._steering.is_pause_asked
         if pause:  # before the page's first answer
             self._dashboard(Activity("paused", pause))
 
@@ -263,15 +268,14 @@ class Peer:
 
     def _open_page(self) -> None:
         config, home = self._config, self._home
-        commands = {"resume": "follow" if FOLLOWING_VARIABLE in os.environ else "start", "status": "status"}
-        page = Page(
+        page = self._page = Page(
             config.page_port,
             self._dashboard,
             on_command=self._handle_command,
             key=page_key(home.path),
             phone=config.phone,
             last_port=home.page_port,
-            commands={purpose: start_words(name) + home_option(home) for purpose, name in commands.items()},
+            commands={"resume": resume_command(config, home), "status": start_words("status") + home_option(home)},
         )
         self._stack.callback(lambda: page.close(self._last))
         if config.page_port is None:
@@ -382,12 +386,13 @@ class Peer:
                 config = write_run_file(config, self._home, bus.emit)
             participant = join_swarm(config, self._home, bus, on_run=self._begin_records)
             stack.callback(self._shut_down, participant, participant.close)
+        self._offer_to_resume(participant, self._config)
         stack.enter_context(announcing(participant, self._home, config, bus.emit))
         stack.callback(self._dashboard.save_view)
         if participant.is_complete():  # no `Ready` or `Progress` may follow
             self._dashboard.recall(self._home, participant.run.run_id)
         else:
-            self._dashboard.recall_validations(participant.entry.folder)
+            self._dashboard.recall_validations(participant.entry.folder, participant.swarm_tokens())
         if config.ui != "json" and (curve := self._dashboard.state.validations):
             self._screen(curve[0])  # so that a resumed run keeps its baseline
             if len(curve) > 1:
@@ -397,6 +402,10 @@ class Peer:
         for name in dict.fromkeys(config.report_to):
             self._report_to(name, participant)
         return participant
+
+    def _offer_to_resume(self, participant: Participant, config: PeerConfig) -> None:
+        if self._page is not None:
+            self._page.commands["resume"] = resume_command(config, self._home, participant.run.run_id)
 
     def _serve_descriptions(self, participant: Participant) -> None:
         """What monitors and model cards need, and training does not."""
@@ -496,6 +505,8 @@ class Peer:
         deposit_work(participant)
         if overdue is not None:
             raise overdue
+        if reason:  # it has reached its --until-tokens
+            self._offer_to_resume(participant, dataclasses.replace(self._config, until_tokens=None))
         if reason or self._stop.asked:
             return reason or TOLD_TO_STOP, 0
         return f"paused {pause}", PAUSED

@@ -104,6 +104,11 @@ class Steering:
     def limits(self) -> dict[str, Any]:
         return {key: getattr(self.config, key) for key in LIMITS_HELP}
 
+    def is_pause_asked(self) -> bool:
+        """Whether there is a pause that `resume` ends."""
+        pause = self._pause
+        return pause is not None and (pause.until is None or self._clock() < pause.until)
+
     def pause_reason(self) -> str:
         """Why the peer must not train now, and until when; empty if it may."""
         pause, hours = self._pause, self.config.hours

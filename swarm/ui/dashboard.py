@@ -1,6 +1,8 @@
 """Collects the state of a running peer for its web page, `swarm status` and Prometheus."""
 
+import contextlib
 import dataclasses
+import math
 import re
 import threading
 import time
@@ -10,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
-from swarm.events import Activity, Event, Operations, Progress
+from swarm.events import Activity, Complete, Event, Operations, Progress, Warning
 from swarm.host.home import Home
 from swarm.host.libraries.installation import ARCHIVE
 from swarm.host.program import runnable
@@ -20,6 +22,7 @@ from swarm.participant.reports.stage_map import format_stage
 from swarm.train.storage.validation_record import read_validations, shown_curve
 from swarm.ui.blocks import ending_block, wrap_words
 from swarm.ui.curve_start import curve_start
+from swarm.ui.ending import home_option
 from swarm.ui.journal import json_safe
 from swarm.ui.peer_summary import summarise_peer
 from swarm.ui.recalled_run import MAX_ROWS, LastView, RecalledRun, at_rest
@@ -37,7 +40,9 @@ from swarm.ui.status import (
 from swarm.units import printable
 lazy from swarm.averaging.state.credit import Credit
 lazy from swarm.participant.contacts.inviting import named_invitation
+lazy from swarm.train.storage.scorecard import Scorecard
 lazy from swarm.ui.contributors import contributor_rows
+lazy from swarm.ui.scorecard_text import scorecard_lines
 
 if TYPE_CHECKING:
     from swarm.network.wire.records import Status as PeerStatus
@@ -62,7 +67,8 @@ METRICS = {
     "no_signal": ("no_signal_ratio", "Share of recent groups whose rewards were all equal"),
 }
 """field of `Progress` -> name and meaning"""
-_TERMINAL_HINT = re.compile(r"[;.] [^;.]*Ctrl\+C[^;]*")
+_TERMINAL_HINT = re.compile(r"[;.] [^;.]*Ctrl\+C[^;]*|, or \w+=True in Python")
+_UNSAVED_TOPIC = "unsaved work"
 
 
 class WatchedPeer(Protocol):
@@ -89,6 +95,8 @@ class Dashboard:
         self._peer: WatchedPeer | None = None
         self._home: Home | None = None
         self._recalled = RecalledRun()
+        self.is_pause_asked: Callable[[], bool] = lambda: self._status.activity.state == "paused"
+        """Whether there is a pause that Resume ends, as opposed to one by the hours. It may not have begun yet"""
 
     @property
     def state(self) -> UiState:
@@ -99,6 +107,8 @@ class Dashboard:
             self._status = apply_event(self._status, event, time.time())
             if isinstance(event, Progress):
                 self._curve.add(round(self._clock() - self._began, 1), event.loss)
+                if event.swarm_tokens >= self._recalled.unsaved_until:
+                    self._status = apply_event(self._status, Warning("", _UNSAVED_TOPIC, is_over=True))
 
     def watch(self, peer: WatchedPeer) -> None:
         """Show the swarm as this peer sees it."""
@@ -107,10 +117,10 @@ class Dashboard:
     def invite(self, name: str) -> dict[str, Any]:
         """A new invitation to the run. Raises SwarmError."""
         if self._peer is not None:
-            return named_invitation(self._peer.home, self._peer.run, name)
+            return named_invitation(self._peer.home, self._peer.run, name, home_option(self._peer.home))
         if self._home is None:
             raise SwarmError("this peer has not joined its run yet", do="try again when it trains")
-        return named_invitation(self._home, saved_run(self._home, self._recalled.run_id), name)
+        return named_invitation(self._home, saved_run(self._home, self._recalled.run_id), name, home_option(self._home))
 
     def attachment(self) -> Path | None:
         """The copy of swarm that `invite` has written for a friend, if any."""
@@ -131,12 +141,15 @@ class Dashboard:
             self._show_recalled(store, dataclasses.replace(RecalledRun.read(store), run_id=""))
 
     def _show_recalled(self, store: RunStore, recalled: RecalledRun) -> None:
-        self.recall_validations(store.folder)
+        kept = recalled.progress if recalled.unsaved_until else None
+        self.recall_validations(store.folder, kept.swarm_tokens if kept else math.inf)
+        text = recalled.unsaved_warning() if recalled.unsaved_until else ""
         with self._lock:
             self._recalled = recalled
             self._status = dataclasses.replace(self._status, progress=None, version=0, members=recalled.view.members)
             if recalled.progress is not None:
                 self._status = apply_event(self._status, recalled.progress)
+            self._status = apply_event(self._status, Warning(text, _UNSAVED_TOPIC, is_over=not text), time.time())
 
     def save_view(self) -> None:
         """Store what the next `recall` cannot derive from the run's other files."""
@@ -145,11 +158,12 @@ class Dashboard:
             view = LastView(ready.peer_id, ready.can_invite, peer.blocks, status.warned, status.members)
             view.write(peer.home.run_store(ready.run_id))
 
-    def recall_validations(self, folder: Path) -> None:
-        """Restore the validation curve from a run's folder."""
+    def recall_validations(self, folder: Path, tokens: float) -> None:
+        """Restore the validation curve from a run's folder. Results beyond these `tokens` are of work that is lost."""
         record = read_validations(RunStore(folder))
+        curve = tuple(one for one in record.curve if one.swarm_tokens <= tokens) if record else ()
         with self._lock:
-            self._status = dataclasses.replace(self._status, validations=() if record is None else record.curve)
+            self._status = dataclasses.replace(self._status, validations=curve)
 
     def document(self, last: Activity | None = None) -> dict[str, Any]:
         """The data that the page shows, ready for JSON. `last`: the state in which this process ends, if it does."""
@@ -158,7 +172,8 @@ class Dashboard:
         # `complete` waits for the swarm, where the owner may have extended the run. The page keeps the result meanwhile
         ending = recalled.ending if recalled.ending and (peer is None or peer.is_complete()) else None
         if peer is None and status.activity.state == "paused":
-            status = dataclasses.replace(status, warned=(*recalled.view.warned, *status.warned))
+            earlier = (one for one in recalled.view.warned if one[1].topic != _UNSAVED_TOPIC)
+            status = dataclasses.replace(status, warned=(*earlier, *status.warned))
         if last is not None:
             activity = Activity("complete") if last.state == "stopped" and (status.complete or ending) else last
             progress = status.progress and at_rest(status.progress)
@@ -170,7 +185,9 @@ class Dashboard:
         else:
             rows = contributor_rows(*peer.contributors(), most=MAX_ROWS)
             found = page_data(status, curve, peer.alive_statuses, rows, blocks=peer.blocks, recalled=recalled)
-        return dict(json_safe(found | {"stored_ending": ending and ending.as_json(), "is_last": last is not None}))
+        found |= {"stored_ending": ending and ending.as_json(), "is_last": last is not None}
+        found |= {"is_pause_asked": self.is_pause_asked(), **_result_texts(status, status.complete or ending)}
+        return dict(json_safe(found))
 
     def lines(self) -> list[str]:
         """A short summary for a terminal."""
@@ -183,6 +200,8 @@ class Dashboard:
         run = [f"run: {run_id}  {model}".rstrip()] if run_id else []
         ending = ending_block(status.complete).splitlines() if status.complete else []
         warned = [line for warning in warnings for line in warning.splitlines()]
+        is_pending = self.is_pause_asked() and status.activity.state != "paused"
+        answers += ["pause: asked for, and begins as soon as it can"] * is_pending
         return [headline(status), *answers, *warned, *ending, "", *detail_lines(status), *run, *links]
 
     def metrics(self) -> str:
@@ -262,8 +281,6 @@ def page_data(
         "curve_start": curve_start(curve),
         "validations_start": curve_start([(one.swarm_tokens, one.loss) for one in status.validations]),
         "rounds": [event.as_json() for event in reversed(status.rounds)],
-        "warnings": [runnable(text) for text in reversed(status.warnings)],
-        "warned_at": [at for at, _ in reversed(status.warned)],
         "fragments": fragments,
         "fragment_layers": [layers([index]) for index in range(len(blocks))],
         "missing": layers(set(range(fragments)).difference(*held)) if held else "",
@@ -272,6 +289,23 @@ def page_data(
             for peer_id, peer in list(statuses.items())[:MAX_ROWS]
         ],
         "contributors": contributors,
+    }
+
+
+def _result_texts(status: UiState, complete: Complete | None) -> dict[str, Any]:
+    """The warnings, newest first, and the remarks on a result. Its scorecard has a section of its own, and its warnings
+    stand with the others."""
+    card = None
+    with contextlib.suppress(ValueError):  # that of a damaged journal
+        card = Scorecard.model_validate(complete.result) if complete and complete.result else None
+    warned: list[tuple[float | None, str]] = [(at, warning.text) for at, warning in status.warned]
+    warned += [(None, text) for text in card.warnings] if card else []
+    elsewhere = scorecard_lines(card) if card else []
+    summary = complete.summary if complete else []
+    return {
+        "warnings": [runnable(text) for _, text in reversed(warned)],
+        "warned_at": [at for at, _ in reversed(warned)],
+        "remarks": " ".join(line for line in summary if line not in elsewhere and not line.startswith((" ", "On "))),
     }
 
 

@@ -13,7 +13,7 @@ from swarm.host.libraries.installation import hf_command
 from swarm.host.program import default_home, start_words
 from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
-from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations
+from swarm.train.storage.validation_record import ValidationRecord, change_of, is_baseline, read_validations
 from swarm.ui.status import member_line, validation_line
 from swarm.units import format_time_left
 lazy from swarm.train.storage.amendment_file import load_amendment
@@ -76,9 +76,12 @@ def ending_of(
     if ollama_options is None:
         del steps["in Ollama"]
     verdict = scorecard.verdict if scorecard is not None else ""
-    if verdict == "worse" or (not verdict and _has_got_worse(record)):
+    if verdict == "worse" or (not verdict and _has_got_worse(record, tokens)):
         summary.append("The original model is better, so keep using it. A plain export refuses this one.")
         steps = {"anyway": steps["export it"] + ("" if source.endswith(" --best") else " --newest")}
+    elif scorecard.degeneration if scorecard and verdict else record and record.degeneration_at(chosen_tokens):
+        summary.append("Its answers have degenerated, so keep using the original. This model replaces no export.")
+        steps = {"anyway": steps["export it"].removesuffix(" --best")}
     if swarm:
         summary.append("This peer holds a part of the model. An export needs a running peer for each part.")
         steps = steps if stays else {"offer it": f"{start_words('peer')} --stay{where}", **steps}
@@ -87,8 +90,8 @@ def ending_of(
     return Complete(summary, steps, None if scorecard is None else scorecard.model_dump())
 
 
-def _has_got_worse(record: ValidationRecord | None) -> bool:
-    if record is None or record.first.swarm_tokens:
+def _has_got_worse(record: ValidationRecord | None, tokens: int) -> bool:
+    if record is None or not is_baseline(record.first, tokens):
         return False
     return change_of(record.first, record.best if record.prefers_best else record.newest) == "worse"
 
@@ -121,7 +124,7 @@ def held_out_summary(record: ValidationRecord) -> list[str]:
     for at, result in {one.swarm_tokens: one for one in (first, chosen, record.newest)}.items():
         mark = " (the best)" if record.prefers_best and at == chosen.swarm_tokens else ""
         lines.append(f"  {f'after {at:,} tokens' if at else 'at the start':<28}{validation_line(result)}{mark}")
-    if _has_got_worse(record):
+    if _has_got_worse(record, record.newest.swarm_tokens):
         lines.append("Training has made the model worse. Try a lower learning rate, or more text.")
     return lines
 

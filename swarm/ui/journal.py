@@ -115,14 +115,25 @@ def thinned_lines(lines: Sequence[bytes], max_bytes: int) -> list[bytes]:
 
 def last_progress(store: RunStore) -> Progress | None:
     """The newest progress near the end of the journal in a run's folder."""
+    for line in reversed(_last_lines(store)):
+        with contextlib.suppress(ValueError, TypeError, KeyError):
+            event = json.loads(line)
+            if event["event"] == Progress.kind and event["loss"] is not None:
+                return Progress(**{key: event[key] for key in event.keys() - {"event", "time"}})
+    return None
+
+
+def has_left(store: RunStore) -> bool:
+    """Whether the peer has left the swarm in an orderly way after its last progress, and so has saved its work."""
+    kinds = re.findall(rb'"event": "(progress|left)"', b"".join(_last_lines(store)))
+    return kinds[-1:] != [b"progress"]
+
+
+def _last_lines(store: RunStore) -> list[bytes]:
     with contextlib.suppress(OSError), store.events.path.open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - JOURNAL_TAIL_BYTES))
-        for line in reversed(file.readlines()):
-            with contextlib.suppress(ValueError, TypeError, KeyError):
-                event = json.loads(line)
-                if event["event"] == Progress.kind and event["loss"] is not None:
-                    return Progress(**{key: event[key] for key in event.keys() - {"event", "time"}})
-    return None
+        return file.readlines()
+    return []
 
 
 def last_ending(store: RunStore) -> Complete | None:

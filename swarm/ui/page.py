@@ -92,7 +92,7 @@ class Page:
         commands: Mapping[str, str] = {},
     ) -> None:
         self.dashboard, self.on_command, self.key = dashboard, on_command, key
-        self._commands = dict(commands)
+        self.commands = dict(commands)
         self._last: dict[str, Any] | None = None
         self._waiting: dict[tuple[str, bool], deque[object]] = {}
         listener = _listen("" if phone else HOST, port, last_port)
@@ -166,7 +166,7 @@ class Page:
 
     def _status(self, *, has_key: bool) -> str:
         document = self._last or self.dashboard.document()
-        return _json(document | {"commands": self._commands} if has_key else public_status(document))
+        return _json(document | {"commands": self.commands} if has_key else public_status(document))
 
     async def _await_last(self, request: Request, *, has_key: bool) -> AsyncIterator[str]:
         """Yields the last status, or null if newer requests have displaced this one."""

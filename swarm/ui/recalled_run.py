@@ -13,9 +13,11 @@ from swarm.config.describe import model_name
 from swarm.errors import HomeError, SwarmError
 from swarm.events import Complete, MemberScore, Progress, Warning
 from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import RunStore
+from swarm.host.store.run_store import RunStore, StoredProgress
+from swarm.store.models import stored_progress
 from swarm.store.references import listed_states
-from swarm.ui.journal import last_ending, last_progress
+from swarm.ui.journal import has_left, last_ending, last_progress
+from swarm.units import format_count
 lazy from swarm.averaging.state.credit import mean_credit
 lazy from swarm.participant.reports.contributor_book import read_names
 lazy from swarm.ui.contributors import contributor_rows
@@ -53,18 +55,41 @@ class RecalledRun:
     contributors: list[dict[str, Any]] = field(default_factory=list)
     ending: Complete | None = None
     view: LastView = LastView()
+    unsaved_until: int = 0
+    """The tokens that the swarm had when this peer ended without saving them; 0 if it has saved its work"""
 
     @classmethod
     def read(cls, store: RunStore) -> RecalledRun:
-        """Read what a run's folder says of it. Damaged files are left out. No weights are read, so this is quick for a
-        model of any size."""
-        model = ""
+        """Read what a run's folder says of it. Damaged files are left out. Large weights are not read, so this is
+        quick for a model of any size."""
+        model, unsaved_until = "", 0
+        progress = reported = last_progress(store)
         with contextlib.suppress(OSError, SwarmError):
-            model = model_name(run_from_json(store.config.path.read_bytes()))
-        if (progress := last_progress(store)) is not None:
-            progress = at_rest(progress)
+            run = run_from_json(store.config.path.read_bytes())
+            model = model_name(run)
+            progress = reported and _as_stored(reported, stored_progress(store, run, is_quick=True))
+        if reported and progress and progress.swarm_tokens < reported.swarm_tokens and not has_left(store):
+            unsaved_until = reported.swarm_tokens
+        progress = progress and at_rest(progress)
         ending = None if store.result_signature() is None else last_ending(store)
-        return cls(store.run_id, model, progress, _stored_contributors(store), ending, LastView.read(store))
+        return cls(
+            store.run_id, model, progress, _stored_contributors(store), ending, LastView.read(store), unsaved_until
+        )
+
+    def unsaved_warning(self) -> str:
+        """Why the progress is less than was shown before. Only if there is `unsaved_until`."""
+        assert self.progress is not None
+        reached, saved = format_count(self.unsaved_until), format_count(self.progress.swarm_tokens)
+        return (
+            f"this peer ended at {reached} tokens without saving, and its checkpoint has {saved}. "
+            "The rest is trained again, unless another peer has it"
+        )
+
+
+def _as_stored(progress: Progress, stored: StoredProgress) -> Progress:
+    """Work that is in no checkpoint has to be repeated, and the owner may have changed the run's length."""
+    length = stored.tokens + stored.missing_tokens if stored.missing_tokens else stored.total_tokens
+    return dataclasses.replace(progress, total_tokens=length, trained_tokens=stored.tokens, swarm_tokens=stored.tokens)
 
 
 def at_rest(progress: Progress) -> Progress:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from swarm.events import (
+    FORGETTING_TOPIC,
     Activity,
     Check,
     Complete,
@@ -103,7 +104,9 @@ def apply_event(status: UiState, event: Event, now: float = 0.0) -> UiState:
     if isinstance(event, MemberScore):
         return replace(status, members=tuple({one.peer_id: one for one in (*status.members, event)}.values()))
     if isinstance(event, Complete):
-        return replace(status, complete=event, activity=Activity("complete"))
+        has_final_loss = bool(event.result and event.result.get("general_loss"))
+        warned = tuple((at, one) for at, one in status.warned if not (has_final_loss and one.topic == FORGETTING_TOPIC))
+        return replace(status, complete=event, activity=Activity("complete"), warned=warned)
     if isinstance(event, Left):
         return replace(status, left=event.reason)
     return status

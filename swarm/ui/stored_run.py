@@ -44,11 +44,6 @@ def stored_status(home: Home, run_id: str | None = None) -> dict[str, Any]:
     ending = stored_ending(run, home, stored)
     dashboard = Dashboard()
     dashboard.recall(home, run.run_id)
-    if (progress := dashboard.state.progress) is not None:  # work that is in no checkpoint has to be repeated
-        length = stored.tokens + stored.missing_tokens if stored.missing_tokens else stored.total_tokens
-        dashboard(
-            dataclasses.replace(progress, total_tokens=length, trained_tokens=stored.tokens, swarm_tokens=stored.tokens)
-        )
     dashboard(ending or Activity("stopped"))
     lines = ending_block(ending).splitlines() if ending else dashboard.lines()
     return {**dashboard.document(), "lines": lines, "pid": None, "pause": "", "limits": {}}

@@ -144,6 +144,27 @@ def test_a_worse_model_is_not_recommended(context):
 
 
 @pytest.mark.nightly
+def test_a_pending_pause_survives_a_reload_and_can_be_cancelled(context):
+    commands = []
+    with contextlib.closing(page_after()) as page:
+        page.on_command = lambda request: commands.append(request["command"])
+        page.dashboard.is_pause_asked = lambda: commands[-1:] == ["pause"]
+        open_tab(context, page.url).get_by_role("button", name="Pause").click()
+        tab = open_tab(context, page.url)
+        expect(tab.locator("#advice")).to_contain_text("A pause is pending")
+        tab.get_by_role("button", name="Cancel the pause").click()
+        expect(tab.locator("#pause")).to_have_text("Pause")
+    assert commands == ["pause", "resume"]
+
+
+@pytest.mark.nightly
+def test_an_older_count_of_answers_has_its_position(context):
+    results = Validation(0, 5.0, 0, 50), Validation(3000, 2.0, 41, 50), Validation(6000, 1.0)
+    with contextlib.closing(page_after(*results)) as page:
+        expect(open_tab(context, page.url).locator("#scores")).to_contain_text("answers right, at 3.0k tokens")
+
+
+@pytest.mark.nightly
 def test_a_double_tap_makes_one_invitation(context):
     names, may_answer = [], threading.Event()
 
@@ -212,7 +233,10 @@ def test_two_real_peers_stop_pause_restart_and_crash(context, tmp_path):
         hers.get_by_role("button", name="Stop").click()
         assert ada.process.wait(90) == 0
         expect(hers.get_by_role("status")).to_have_text("stopped at 0 %")
-        expect(hers.locator("#way-on code")).to_have_text(f"swarm start --home {ada.home}")
+        expect(hers.locator("#way-on code")).to_contain_text(
+            f"--home {ada.home} --run-id={ada.last('ready', 'run_id')}"
+        )
+        expect(hers.locator("#way-on code")).to_contain_text("--listen /ip4/127.0.0.1/tcp/0")
         expect(hers.locator("#contributors")).to_contain_text("ada (you)away")
         assert sum(map(float, re.findall(r"([\d.]+) %", hers.inner_text("#contributors")))) > 99
 
@@ -259,6 +283,7 @@ def test_a_frozen_tab_gets_the_result_of_a_real_run_and_drops_it_for_the_next(co
     with Swarm(tmp_path) as swarm:
         first, link = start_paused(4_000)
         tab = open_tab(context, link)
+        tab.get_by_role("button", name="Stay paused").click()
         tab.get_by_role("button", name="Resume").click()
         expect(tab.locator("#advice")).to_contain_text("Still paused")
         with frozen(tab):

@@ -64,8 +64,7 @@ class Traces:
     def __init__(self, peer: LocalPeer) -> None:
         process = psutil.Process(peer.process.pid)
         self.children = process.children(recursive=True)
-        words = [word for child in self.children for word in child.cmdline()]
-        self.files = [Path(word.removeprefix("-listen=/unix")) for word in words if word.startswith("-listen=/unix")]
+        self.files = [Path(child.cwd(), "control") for child in self.children if child.name() == "p2pd"]
         assert self.files and all(file.is_socket() for file in self.files), "the daemon's socket"
         self.files += [file.parent for file in self.files]
         self.files += [path for path in peer.home.iterdir() if path.name.startswith("p2p-")]
@@ -73,7 +72,7 @@ class Traces:
             maps = Path(f"/proc/{pid}/maps")
             text = maps.read_text() if maps.exists() else ""
             self.files += [Path(name) for name in re.findall("/dev/shm/[^ \n]*", text)]
-        names = sorted(os.path.basename(word) for word in words)
+        names = sorted(os.path.basename(word) for child in self.children for word in child.cmdline())
         assert "watchdog.py" in names and "p2pd" in names
 
     def assert_gone(self) -> None:

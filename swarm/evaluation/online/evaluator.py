@@ -18,7 +18,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.data.rewards.reward import Reward
 from swarm.errors import ConfigError, HomeError
-from swarm.evaluation.comparison import compare
+from swarm.evaluation.comparison import compare, count_defects
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.few_shot import rank_labels, trains_few_shot, with_few_shot_score
 from swarm.evaluation.forgetting import forgetting_advice, with_general_loss
@@ -147,7 +147,9 @@ class Evaluator:
         if loss.has_reference:
             self.measure(states, self.original, Subset(covered.losses, []), math.inf)
         digest = first.held_out if first else self.held_out.digest_of(covered)
-        return replace(validation_of(into, covered, loss, self.original), held_out=digest)
+        result = validation_of(into, covered, loss, self.original)
+        defects = count_defects(into, covered.answers) if covered.answers else {}
+        return replace(result, held_out=digest, answers=len(covered.answers), defects=defects)
 
     def measure(self, states: Sequence[GlobalState], into: Measurement, subset: Subset, seconds: float) -> Subset:
         """Measure the model that the peer holds, and return the part of `subset` for which `seconds` sufficed.

@@ -11,7 +11,12 @@ from swarm.events import Validation, Warning
 from swarm.host.store.run_store import RunStore
 from swarm.participant.control.recovery import RollbackChoice
 from swarm.train.storage.amendment_file import next_amendment
-from swarm.train.storage.validation_record import MILESTONES, change_of, is_clearly_better, read_validations
+from swarm.train.storage.validation_record import (
+    change_of,
+    is_baseline,
+    is_clearly_better,
+    read_validations,
+)
 from swarm.train.storage.verdict import TOO_FEW_ROWS
 
 CLEAR_SHARE = 0.02
@@ -91,8 +96,7 @@ class RateWatch:
             and state.control.rollback_tokens < result.swarm_tokens
             for state in averager.states()
         )
-        # Stages train on during their first measurement, so it rarely has the original weights.
-        has_baseline = first.swarm_tokens < averager.total_tokens() / MILESTONES
+        has_baseline = is_baseline(first, averager.total_tokens())
         return is_current and has_baseline and averager.swarm_tokens() < WATCHED_SHARE * averager.total_tokens()
 
     def _note(self, first: Validation, result: Validation) -> None:

@@ -10,6 +10,7 @@ import contextlib
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import weakref
 from collections.abc import Callable, Iterable
@@ -79,10 +80,11 @@ class P2pd:
             config_file.write_text(CONFIG)
         except OSError as error:
             raise NetworkError(f"cannot write to {folder}", why=str(error), do="choose another --home") from None
+        # Everybody can read the arguments, so they name no folder of the user's where an address allows that.
         arguments = {
-            "listen": f"/unix{runtime}/control",
-            "id": str(key_file),
-            "f": str(config_file),
+            "listen": f"/unix{'/proc/self/cwd' if sys.platform == 'linux' else runtime}/control",
+            "id": key_file.name,
+            "f": config_file.name,
             "natPortMap": "0",  # never change a stranger's router
             "autonat": "1",
             "relay": "0",  # or the flag's default would override CONFIG
@@ -100,10 +102,11 @@ class P2pd:
         else:
             arguments["noListenAddrs"] = "1"
         program = str(files("hivemind.hivemind_cli") / "p2pd")
-        daemon_words = [str(runtime), program, *(f"-{name}={value}" for name, value in arguments.items())]
+        daemon_words = [program, *(f"-{name}={value}" for name, value in arguments.items())]
         try:
             process = subprocess.Popen(
                 **own_process("-I", "-S", watchdog.__file__, *daemon_words, environ=os.environ | limit_environment()),
+                cwd=runtime,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -114,7 +117,7 @@ class P2pd:
             raise NetworkError("cannot start libp2p's daemon", why=str(error)) from None
         _watchdogs.add(process)
         try:
-            p2p = await _attach(process, runtime, arguments["listen"], listen)
+            p2p = await _attach(process, runtime, listen)
             key_file.unlink(missing_ok=True)  # p2pd has read it
             daemon = cls(p2p, process, runtime)
             await daemon._guard.start(runtime / "control")
@@ -152,10 +155,11 @@ class P2pd:
         _end(self._process, self.folder)
 
 
-async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str, listen: list[str]) -> P2P:
+async def _attach(process: subprocess.Popen[bytes], runtime: Path, listen: list[str]) -> P2P:
     """Wait until the daemon answers, and return hivemind's client for it."""
     # this prefix makes replicate() put the client's socket beside the daemon's
     attach: Any = type("SwarmP2P", (P2P,), {"_UNIX_SOCKET_PREFIX": f"/unix{runtime}/"})
+    control = f"/unix{runtime}/control"
     loop = asyncio.get_running_loop()
     deadline = loop.time() + START_TIMEOUT_S
     while True:

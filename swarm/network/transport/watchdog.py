@@ -1,8 +1,8 @@
 """Ends libp2p's daemon when the peer's process ends, in whatever way, SIGKILL included.
 
-It runs as a process of its own in its own session: `python -I -S watchdog.py FOLDER PROGRAM ARGUMENTS...`. It uses only
-the standard library, so that it starts in about 20 ms. It holds the read end of a pipe whose write end only the peer
-has, so the end of file means that the peer is gone. Then it kills the daemon and removes FOLDER with the daemon's
+It runs as a process of its own in its own session: `python -I -S watchdog.py PROGRAM ARGUMENTS...`, in FOLDER. It uses
+only the standard library, so that it starts in about 20 ms. It holds the read end of a pipe whose write end only the
+peer has, so the end of file means that the peer is gone. Then it kills the daemon and removes FOLDER with the daemon's
 sockets. A daemon that is started directly outlives a killed parent and keeps its stdout open (measured with hivemind
 1.1.12).
 """
@@ -65,4 +65,4 @@ def main(folder: str, command: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1], sys.argv[2:]))
+    sys.exit(main(os.getcwd(), sys.argv[1:]))

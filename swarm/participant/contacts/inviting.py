@@ -22,6 +22,7 @@ from swarm.host.libraries.installation import (
     installable_copy,
     public_url,
 )
+from swarm.host.program import start_words
 from swarm.host.store.last_plan import needed_memory
 from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
@@ -37,6 +38,11 @@ from swarm.units import DURATIONS, format_bytes, format_time_left, is_peer_name
 from swarm.version import VERSION
 
 KEYLESS_NOTE = "This run has no key (--no-key): anyone who finds the port of one of its peers can join."
+OPEN_TERMS = "This run is open: anyone who has the line can join, and pass it on."
+
+
+def describe_terms(people: str, until: float) -> str:
+    return f"For {people}, until {time.strftime('%Y-%m-%d %H:%M', time.localtime(until))}."
 
 
 def may_invite(run: RunConfig, home: Home, peer_id: str) -> bool:
@@ -131,6 +137,8 @@ def _request(folder: Path, run: RunConfig | None) -> str:
 def describe_upload(run: RunConfig, store: RunStore, progress: dict[str, Any]) -> str:
     """What a friend will send. Until the peer's `progress` has a speed, only the total can be forecast."""
     if progress.get("daily_bytes") and progress["seconds_left"] is not None:
+        if (days := progress["seconds_left"] / DURATIONS["d"]) < 1:
+            return f"about {format_bytes(round(days * progress['daily_bytes']))} for the rest of the run"
         return f"about {format_bytes(progress['daily_bytes'])} a day"
     if not run.averaging.method.has_inner_steps:
         return ""
@@ -168,16 +176,23 @@ def _wrapped(text: str) -> str:
     return textwrap.fill(text, 79, break_on_hyphens=False, break_long_words=False)
 
 
-def named_invitation(home: Home, run: RunConfig, name: str) -> dict[str, Any]:
-    """An invitation for one person and one week, as the web page shows it. Raises SwarmError."""
+def named_invitation(home: Home, run: RunConfig, name: str, home_option: str = "") -> dict[str, Any]:
+    """An invitation for one person and one week, as the web page shows it. `home_option`: what a command needs to find
+    the home folder. Raises SwarmError."""
     if name and not is_peer_name(name):
         raise ConfigError("a name must be at most 40 visible characters")
-    line = invite_line(home, run, until=time.time() + 7 * DURATIONS["d"], name=name.strip())
+    until = time.time() + 7 * DURATIONS["d"]
+    line = invite_line(home, run, until=until, name=name.strip())
+    terms = OPEN_TERMS
+    if line.ticket_id is not None:
+        withdrawal = f"{start_words('remove')} {line.ticket_id}{home_option}"
+        terms = f"{describe_terms('one person', until)} The owner withdraws it with: {withdrawal}"
     command = with_name(line.command, name.strip() or None)
     message = friend_message(shortened(command), invitation_in(command).maddrs, home.path, run)
     return {
         "line": message.line,
         "message": "\n\n".join([message.opening, message.line, *message.details]),
+        "terms": terms,
         "notes": [*message.sender_notes, *invitation_notes(command, run)],
         "attachment": message.attachment.name if message.attachment else "",
     }

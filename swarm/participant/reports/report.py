@@ -62,6 +62,8 @@ class ProgressReporter:
         """The names of the other peers whose passes stand still"""
         self._data_parallel: DataParallelTraffic | None = None
         self._traffic = DailyTraffic()
+        self._loss: float | None = None
+        """The one that was reported last"""
 
     def events(self, peer: ReportedPeer, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
         """Yield the events that describe the peer's state now. `own` and `others`: the statuses of the peer and of the
@@ -77,7 +79,8 @@ class ProgressReporter:
                 run.train.step_tokens,
             )
         missing = missing_fragments(run.fragments, view.held(), others) if view is not None else []
-        if progress := progress_event(peer, others.values(), self._data_parallel):
+        if progress := progress_event(peer, others.values(), self._data_parallel, last_loss=self._loss):
+            self._loss = progress.loss
             progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), peer.blocks))
             amended = run if view is None else view.changes().applied_to(run)
             daily_bytes = self._traffic.measured(progress.bytes_sent, is_alone=not others, now=time.monotonic())
@@ -208,10 +211,14 @@ class DataParallelTraffic:
 
 
 def progress_event(
-    peer: ReportedPeer, others: Collection[Status], data_parallel: DataParallelTraffic | None
+    peer: ReportedPeer,
+    others: Collection[Status],
+    data_parallel: DataParallelTraffic | None,
+    *,
+    last_loss: float | None = None,
 ) -> Progress | None:
     """Build the peer's `Progress` event. None until a loss is known. A peer that reads no data reports the mean loss of
-    the others."""
+    the others, or its `last_loss` while they have none, since the other figures still change."""
     trainer = peer.trainer
     averager = peer.averager
     view = peer.run_view
@@ -219,9 +226,9 @@ def progress_event(
     loss = trainer.loss if trainer else None
     if loss is None:
         known = [status.loss for status in others if status.loss is not None]
-        if not known:
-            return None
-        loss = sum(known) / len(known)
+        loss = sum(known) / len(known) if known else last_loss
+    if loss is None:
+        return None
     learning_rate = None
     if trainer and averager and peer.run.loop is None:
         learning_rate = averager.learning_rate()

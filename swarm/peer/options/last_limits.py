@@ -1,4 +1,5 @@
-"""The limits of a home folder's last start. `swarm start` and `swarm join` keep them if they are given no option."""
+"""The limits and the network options of a home folder's last start. `swarm start` and `swarm join` keep them if they
+are given no option."""
 
 import contextlib
 import dataclasses
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config import PeerConfig
+from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError
 from swarm.host.program import print_stderr, start_words
 from swarm.host.store.unwritten import write_soon
@@ -18,17 +20,22 @@ from swarm.units import format_bytes
 
 LIMITS_FILE = "last-limits.json"
 SIZE_LIMITS = ("max_memory", "max_gpu_memory", "max_upload")
-KEPT_LIMITS = tuple(dict.fromkeys([*SIZE_LIMITS, "max_fragments", *LIMITS_HELP]))
+NETWORK_OPTIONS = ("listen", "announce", "no_introductions", "open_port", "page", "phone")
+KEPT_LIMITS = tuple(dict.fromkeys([*SIZE_LIMITS, "max_fragments", *LIMITS_HELP, *NETWORK_OPTIONS]))
 
 
 def with_last_limits(config: PeerConfig, arguments: Sequence[str]) -> PeerConfig:
-    """The config of a command with these `arguments`. It is unchanged if they name more than the home folder, and the
-    options that a waiting peer advises."""
+    """The config of a command with these `arguments`. It is unchanged if they name more than the home folder, the run,
+    and the options that a waiting peer advises."""
     others = [word for word in arguments if word not in ("--alone", "--rebuild")]
-    if not re.fullmatch(r"(--home[=\0][^\0]*)?", "\0".join(others)) or not (kept := _dropped_limits(config)):
+    if not re.fullmatch(r"(\0--(home|run-id)[=\0][^\0]*)*", "\0".join(["", *others])) or not (
+        kept := _dropped_limits(config)
+    ):
         return config
     lifting = f"{start_words('peer')} {shlex.join(arguments)}".strip()
-    print_stderr(f"note: keeping {_describe(kept)} from the last start. To resume without limits: {lifting}")
+    print_stderr(
+        f"note: keeping {_describe(kept)} from the last start. To resume without limits or other options: {lifting}"
+    )
     return dataclasses.replace(config, **kept)
 
 
@@ -40,20 +47,27 @@ def store_limits(config: PeerConfig) -> str:
 
 
 def _limits_of(config: PeerConfig) -> dict[str, Any]:
-    return {key: getattr(config, key) for key in KEPT_LIMITS if getattr(config, key) != getattr(PeerConfig, key)}
+    return {key: getattr(config, key) for key in KEPT_LIMITS if getattr(config, key) != OPTIONS[key].default}
 
 
 def _dropped_limits(config: PeerConfig) -> dict[str, Any]:
     """The stored limits for which `config` has no value. A damaged file counts as empty."""
     with contextlib.suppress(OSError, ValueError, TypeError, ConfigError):
         stored = dict(json.loads((Path(config.home).expanduser() / LIMITS_FILE).read_bytes()))
-        last = parse_peer_config([f"--{key}={stored[key]}" for key in KEPT_LIMITS if key in stored], {})
+        last = parse_peer_config(
+            [word for key in KEPT_LIMITS if key in stored for word in _words(key, stored[key])], {}
+        )
         return {key: value for key, value in _limits_of(last).items() if key not in _limits_of(config)}
     return {}
 
 
 def _describe(limits: Mapping[str, Any]) -> str:
-    words = []
-    for key, value in limits.items():
-        words += [f"--{key.replace('_', '-')}", format_bytes(value).replace(" ", "") if key in SIZE_LIMITS else value]
-    return " ".join(map(str, words))
+    shown = {
+        key: format_bytes(value).replace(" ", "") if key in SIZE_LIMITS else value for key, value in limits.items()
+    }
+    return " ".join(word for key, value in shown.items() for word in _words(key, value))
+
+
+def _words(key: str, value: object) -> list[str]:
+    values = [] if value is True else value if isinstance(value, list) else [value]
+    return [f"--{key.replace('_', '-')}", *map(str, values)]

@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from swarm.config import MAX_FRAGMENTS
 from swarm.host.store.run_store import RunStore
-from swarm.train.storage.verdict import ScoreVerdict
+from swarm.train.storage.verdict import DEGENERATED, ScoreVerdict
 
 SCORECARD_FILE = RunStore.scorecard.path.name
 """In an export"""
@@ -78,6 +78,13 @@ class Scorecard(_Record):
     @property
     def shown_scores(self) -> list[ComparedScore]:
         return [*self.scores, *filter(None, [self.bits_per_byte, self.general_loss])]
+
+    @property
+    def degeneration(self) -> str:
+        """The warning that the answers have degenerated. Empty if clearly more of them are right nevertheless."""
+        if any(score.name in ("answers right", "reward") and score.verdict == "better" for score in self.scores):
+            return ""
+        return next((warning for warning in self.warnings if warning.startswith(DEGENERATED)), "")
 
 
 def prefers_greedy(card: Scorecard | None) -> bool:

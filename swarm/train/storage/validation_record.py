@@ -16,6 +16,8 @@ from swarm.train.storage.verdict import (
     TOO_FEW_ROWS,
     UNCLEAR,
     PairedTotals,
+    describe_degeneration,
+    judge_metric,
     paired_totals,
     verdict_of,
     verdict_of_texts,
@@ -62,6 +64,14 @@ class ValidationRecord:
     def to_json(self) -> str:
         return json.dumps(dataclasses.asdict(self))
 
+    def degeneration_at(self, tokens: int) -> str:
+        """As `Scorecard.degeneration`, by the last result up to these `tokens` that has answers."""
+        first = self.first
+        last = next((one for one in reversed(self.curve) if one.answers and one.swarm_tokens <= tokens), first)
+        if last.rows and first.rows and judge_metric(first.rows, last.rows, "reward") == "better":
+            return ""
+        return next(iter(describe_degeneration(first.defects, last.defects, last.answers)), "")
+
     @property
     def prefers_best(self) -> bool:
         """Whether there is a best checkpoint that is clearly better than the newest weights that were measured."""
@@ -83,6 +93,12 @@ class ValidationRecord:
         if change == TOO_FEW_ROWS:
             change = _change_of_means(texts)
         return change == "worse"
+
+
+def is_baseline(first: Validation, total_tokens: int) -> bool:
+    """Whether a first result can stand for the original model. Stages train on during their first measurement, so it
+    rarely has the original weights."""
+    return first.swarm_tokens < total_tokens / MILESTONES
 
 
 def change_of(earlier: Validation, later: Validation, *, level: float = LEVEL) -> str:

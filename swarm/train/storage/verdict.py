@@ -19,6 +19,9 @@ CLEAR_LOSS_SHARE = 0.01
 """A smaller relative difference of two losses does not matter, however many tokens they were measured on"""
 FEWEST_ROWS = 10
 UNCLEAR, TOO_FEW_ROWS = "no clear change", "too few rows to tell"
+DEGENERATED = "the answers have degenerated"
+DEGENERATE_SHARE, FEWEST_DEGENERATE = 0.1, 2
+"""By how much the answers with a defect must increase to count as degenerated"""
 
 
 @dataclass(frozen=True)
@@ -131,3 +134,12 @@ def _p_value(totals: PairedTotals, *, is_binary: bool) -> float:
     if variance_of_mean <= 0:  # every row has changed by the same amount, for which the test is undefined
         return 0.0
     return float(2 * stats.t.sf(abs(mean) / math.sqrt(variance_of_mean), totals.rows - 1))
+
+
+def describe_degeneration(before: Mapping[str, int], after: Mapping[str, int], num_answers: int) -> list[str]:
+    """A warning for each defect that has clearly spread. The mappings count the answers that have each defect."""
+    return [
+        f"{DEGENERATED}: {count} of {num_answers} {defect}, against {before[defect]} before"
+        for defect, count in after.items()
+        if count - before.get(defect, count) >= max(FEWEST_DEGENERATE, DEGENERATE_SHARE * num_answers)
+    ]

@@ -286,7 +286,8 @@ def test_a_model_that_is_named_after_its_text_has_that_name_once():
     [
         (100_000, {}, "about 15 MB for the whole run"),
         (100_000, {"daily_bytes": 108 * 10**9, "seconds_left": None}, "about 15 MB for the whole run"),
-        (100_000, {"daily_bytes": 25 * 10**9, "seconds_left": 60}, "about 25 GB a day"),
+        (100_000, {"daily_bytes": 25 * 10**9, "seconds_left": 10**6}, "about 25 GB a day"),
+        (100_000, {"daily_bytes": 24 * 10**9, "seconds_left": 3600}, "about 1 GB for the rest of the run"),
         (3 * 10**9, {}, "up to 54 GB a day at 10 Mbit/s"),
     ],
 )

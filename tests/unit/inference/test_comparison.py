@@ -108,6 +108,8 @@ def test_a_dpo_result_has_a_real_baseline_and_a_warning_if_its_answers_degenerat
     ]
     assert card.warnings == ["the answers have degenerated: 3 of 20 repeat themselves, against 0 before"]
     assert (card.samples[0].before, card.samples[0].after) == ("yes", "not_so not_so")
+    assert card.verdict == "better" and card.degeneration == card.warnings[0]
+    assert compare(taken(11, ["no"] * 20), taken(11, ["-" * 30] * 20), dataset.whole).verdict == "worse"
     assert not compare(before, taken(19, ["yes"] * 19 + [""]), dataset.whole).warnings
     assert is_repetitive("aaaaaaaaaa") and not is_repetitive("It is what it is, and so the story of the cat ends.")
 

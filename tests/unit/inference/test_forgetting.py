@@ -8,12 +8,12 @@ import pytest
 import torch
 
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.evaluation.forgetting import GENERAL_TEXT, TOPIC, general_examples
+from swarm.evaluation.forgetting import GENERAL_TEXT, general_examples
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.online.stored_model import StoredModel
 from swarm.evaluation.online.time_budget import TimeBudget
-from swarm.events import Warning
+from swarm.events import FORGETTING_TOPIC, Warning
 from swarm.host.store.run_store import RunStore
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.scorecard_text import scorecard_markdown
@@ -36,7 +36,9 @@ def test_first_validation_that_shows_forgetting_warns_until_the_model_recovers(t
     results = peer.train((10_000, 0.01), (20_000, 1.0), (30_000, 2.0), (100_000, 0.0))
     ids = torch.tensor([list(GENERAL_TEXT.encode()[:32])])
     assert results[0].general_loss == pytest.approx(weights.load().model(ids, labels=ids).loss.item(), abs=1e-3)
-    warning, recovery = [event for event in peer.events if isinstance(event, Warning) and event.topic == TOPIC]
+    warning, recovery = [
+        event for event in peer.events if isinstance(event, Warning) and event.topic == FORGETTING_TOPIC
+    ]
     assert f"to {results[2].general_loss:.2f}" in warning.text and recovery.is_over
     assert not results[0].left_out and not results[0].source_losses
     record = read_validations(RunStore(tmp_path))
@@ -84,7 +86,7 @@ def test_run_in_stages_warns_too(tmp_path, weights):
         validator._loss = lambda row, _, loss=loss: loss if bytes(row.tokens[0, :4]) == b"Most" else 1.0
         validator._measure()
     assert [(one.loss, one.general_loss) for one in events[:2]] == [(1.0, 3.0), (1.0, 4.0)]
-    assert events[2].topic == TOPIC
+    assert events[2].topic == FORGETTING_TOPIC
 
 
 def test_a_measurement_in_stages_that_a_rollback_interrupts_is_not_reported(tmp_path, weights):

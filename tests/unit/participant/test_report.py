@@ -40,16 +40,21 @@ class Links:
     answered_bytes = Counter(chunk=4, manifest=3, result=2)
 
 
-def told(trainer: Any, *others: Status, data_parallel: Any = None) -> Any:
+def told(trainer: Any, *others: Status, data_parallel: Any = None, **more: Any) -> Any:
     network = SimpleNamespace(endpoint=Links())
     node: Any = SimpleNamespace(trainer=trainer, averager=None, run_view=None, network=network, swarm_tokens=lambda: 9)
-    return report.progress_event(node, others, data_parallel)
+    return report.progress_event(node, others, data_parallel, **more)
 
 
 def test_progress_is_of_this_peer_and_the_speed_of_all() -> None:
     event = told(Trainer(), holding(0, loss=4.0, tokens_per_s=25.0), holding(1))
     assert (event.loss, event.tokens, event.swarm_tokens, event.peers) == (2.0, 300, 9, 3)
     assert event.tokens_per_s == 75.0 and (event.bytes_sent, event.bytes_received) == (11, 22)
+
+
+def test_a_later_stage_goes_on_reporting_when_the_first_has_left() -> None:
+    event = told(None, last_loss=3.0)
+    assert (event.loss, event.peers, event.names, event.tokens_per_s) == (3.0, 1, [], 0.0)
 
 
 def test_later_stage_shows_the_loss_of_the_others() -> None:

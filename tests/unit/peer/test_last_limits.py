@@ -32,6 +32,14 @@ def test_the_options_that_end_a_wait_keep_them(started, tmp_path):
     assert started("--alone") == started("--home", str(tmp_path), "--rebuild") == LIMITS
 
 
+def test_a_peer_on_loopback_stays_there(tmp_path, monkeypatch):
+    configs, network = [], {"listen": ["/ip4/127.0.0.1/tcp/0", "/ip6/::1/tcp/0"], "page": "8597", "phone": True}
+    monkeypatch.setattr(start, "launch", lambda config: configs.append(config) or 0)
+    store_limits(PeerConfig(home=str(tmp_path), **network))
+    start.main(["--run-id", "first-0123456789ab", "--home", str(tmp_path)])
+    assert {key: getattr(configs[0], key) for key in network} == network
+
+
 def test_a_variable_comes_before_a_kept_limit(started, monkeypatch):
     monkeypatch.setenv("SWARM_MAX_UPLOAD", "2MB")
     assert started() == LIMITS | {"max_upload": 2 * 10**6}

@@ -1,6 +1,7 @@
 """A peer that is not in the swarm shows the run that its command means, and nothing of any other."""
 
 import dataclasses
+import shlex
 import sys
 from subprocess import run as run_program
 from types import SimpleNamespace
@@ -9,7 +10,7 @@ import pytest
 
 from swarm.cli import monitor
 from swarm.config import PeerConfig
-from swarm.events import Activity, Complete, MemberScore, Ready, Warning
+from swarm.events import FORGETTING_TOPIC, Activity, Complete, Left, MemberScore, Progress, Ready, Validation, Warning
 from swarm.host.home import Home
 from swarm.host.run_lookup import record_inputs
 from swarm.host.saved_run import save_run
@@ -17,8 +18,14 @@ from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.run_files import add_run_file, options_of
 from swarm.participant.entry.run_folder import folder_stamp
 from swarm.peer.options.meant_run import meant_run
+from swarm.peer.options.peer_options import parse_peer_config
+from swarm.peer.options.resume_command import resume_command
+from swarm.train.storage.scorecard import ComparedScore, Scorecard
+from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.dashboard import Dashboard
+from swarm.ui.journal import json_line
 from swarm.ui.recalled_run import LastView, RecalledRun
+from swarm.ui.scorecard_text import scorecard_lines
 from tests.unit.cli.test_runs_command import FIRST, store
 
 ENDING = Complete(["The run is complete."], {"export it": "swarm export first"})
@@ -72,6 +79,52 @@ def test_a_run_is_shown_while_it_is_joined_but_commands_do_not_act_on_it_yet(hom
     dashboard = Dashboard()
     dashboard.enter(home.run_store(FIRST.run_id))
     assert (dashboard.document()["outlook"], dashboard.document()["run_id"]) == (["40 % done"], "")
+
+
+def test_after_a_kill_the_page_has_the_checkpoint_and_says_what_is_lost(home):
+    files = home.run_store(FIRST.run_id)
+    reached = Progress(9, 540, 1.0, 1.0, 1, total_tokens=500)
+    results = tuple(Validation(tokens, 1.0) for tokens in (0, 300, 500))
+    write_validations(files, ValidationRecord("", *results, results))
+    files.events.path.write_text(json_line(reached))
+    dashboard = recalled(home)
+    seen = dashboard.document()
+    assert seen["outlook"] == ["40 % done"] and [one["swarm_tokens"] for one in seen["validations"]] == [0, 300]
+    assert "ended at 540 tokens without saving" in seen["warnings"][0]
+    dashboard(reached)
+    assert dashboard.document()["warnings"] == []
+    files.events.path.write_text(json_line(reached) + json_line(Left("told to stop")))
+    assert recalled(home).document()["warnings"] == []
+
+
+def test_the_warnings_of_a_result_are_counted_and_given_once():
+    forgetting = "the model is forgetting: its loss has risen to {}"
+    loss = ComparedScore(name="loss", after=6.25, rows=1)
+    card = Scorecard(
+        scores=[loss], general_loss=loss, warnings=["the answers have degenerated", forgetting.format(6.25)]
+    )
+    dashboard = Dashboard()
+    dashboard(Warning(forgetting.format(5.19), FORGETTING_TOPIC))
+    dashboard(Complete(["It is complete.", *scorecard_lines(card)], {}, card.model_dump()))
+    seen = dashboard.document()
+    assert (seen["warnings"], seen["remarks"]) == (card.warnings[::-1], "It is complete.")
+
+
+def test_the_page_gives_no_advice_for_python():
+    seen = Dashboard().document(Activity("failed", "nobody is there; add --alone, or alone=True in Python"))
+    assert seen["doing"].endswith("add --alone")
+
+
+@pytest.mark.parametrize("run_id", [None, FIRST.run_id])
+def test_the_command_to_resume_names_this_run_and_its_options(home, tmp_path, monkeypatch, run_id):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "my notes.txt").touch()
+    kept = {"home": str(home.path), "listen": ["/ip4/127.0.0.1/tcp/0"], "page": "8597", "phone": True, "threads": 1}
+    config = PeerConfig(new_swarm=True, model="some/model", data="my notes.txt", epochs=0.4, **kept)
+    words = shlex.split(resume_command(config, home, run_id))
+    repeated = dataclasses.replace(config, data=str(tmp_path / "my notes.txt"))
+    expected = PeerConfig(run_id=run_id, **kept) if run_id else repeated
+    assert parse_peer_config(words[words.index("peer") + 1 :], {}) == expected
 
 
 def test_a_stored_result_is_shown_until_the_run_turns_out_to_go_on(home):

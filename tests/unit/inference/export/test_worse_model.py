@@ -20,6 +20,7 @@ from swarm.train.storage.amendment_file import next_amendment, save_amendment
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.scorecard import ComparedScore, Scorecard, write_scorecard
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
+from swarm.train.storage.verdict import describe_degeneration
 from swarm.ui.ending import ending_of
 from tests.unit.inference.support import adapted, make_home, make_weights
 from tests.unit.store.support import write_into
@@ -86,6 +87,41 @@ def test_without_a_verdict_a_recent_validation_decides(found, store, tmp_path, t
     if verdict is not None:
         write_scorecard(store, scorecard(found, verdict))
     assert bool(from_home(tmp_path / "home", say=print, which="auto").harm) == is_worse
+
+
+@pytest.mark.parametrize(("share", "is_worse"), [(0.01, True), (0.5, False)])
+def test_the_first_validation_of_stages_stands_for_the_original(found, store, tmp_path, share, is_worse):
+    first = Validation(int(share * found.run.train.total_tokens), 2.0, targets=4000)
+    newest = Validation(100_000, 3.0, targets=4000)
+    write_validations(store, ValidationRecord("", first, newest, newest, (first, newest)))
+    assert bool(from_home(tmp_path / "home", say=print, which="auto").harm) == is_worse
+
+
+def degenerate(found, store, *, is_finished, right=0):
+    """The loss has fallen, and nearly all answers repeat themselves."""
+    if is_finished:
+        score = ComparedScore(name="answers right", after=right, rows=40, verdict="better" if right else "")
+        warnings = describe_degeneration({"repeat themselves": 1}, {"repeat themselves": 39}, 40)
+        card = scorecard(found, "better").model_copy(update={"warnings": warnings, "scores": [score]})
+        write_scorecard(store, card)
+        return card
+    first, newest = (
+        Validation(tokens, loss, answers=40, defects={"repeat themselves": count}, rows={"reward": [reward] * 40})
+        for tokens, loss, count, reward in ((0, 3.0, 1, 0), (90_000, 2.0, 39, right))
+    )
+    write_validations(store, ValidationRecord("", first, newest, newest, (first, newest)))
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_degenerated_answers_are_not_recommended_and_replace_no_export(found, store, tmp_path, capsys, is_finished):
+    words = [str(tmp_path / "out"), "--home", str(tmp_path / "home")]
+    card = degenerate(found, store, is_finished=is_finished)
+    assert [export.main(words), export.main(words), export.main([*words, "--newest"])] == [0, 1, 0]
+    assert "39 of 40 repeat themselves" in " ".join(capsys.readouterr().err.split())
+    ending = ending_of(found.run, Home.open(tmp_path / "home", exclusive=False), tokens=100_000, scorecard=card)
+    assert list(ending.next_steps) == ["anyway"]
+    degenerate(found, store, is_finished=is_finished, right=1)
+    assert export.main(words) == 0, "a model with more right answers is of use"
 
 
 def test_the_verdict_on_other_weights_does_not_count(found, store, tmp_path):
