@@ -1,7 +1,7 @@
 """A disk that fills up at a chosen write, for this process.
 
 A write is whatever needs room: a new file, folder or name, or the bytes of a file. Those fail when they are synced,
-which is where a file system that delays its allocations reports it, and the file then loses them.
+which is where a file system that delays its allocations reports it.
 """
 
 import builtins
@@ -27,6 +27,8 @@ class FullDisk(contextlib.ExitStack):
         self._has_empty_files = has_empty_files
         self._lock = threading.Lock()
         self._opened = {}
+        self._vacated = set()
+        """Names that were renamed away, whose place in their folder is still there"""
         self.num_free, self.num_failing = num_free, num_failing
         self.writes, self.failed = [], []
 
@@ -58,17 +60,16 @@ class FullDisk(contextlib.ExitStack):
 
     def _create(self, name):
         path = _path(name)
-        if not (self._has_empty_files or os.path.lexists(path)) and path.parent.is_dir():
+        if not (self._has_empty_files or os.path.lexists(path) or path in self._vacated) and path.parent.is_dir():
             self._write(path)
 
     def _opening(self, function, creates):
         def opening(file, *arguments, **options):
-            is_written = not isinstance(file, int) and creates(*arguments, **options)
-            if is_written:
+            if not isinstance(file, int) and creates(*arguments, **options):
                 self._create(file)
             opened = function(file, *arguments, **options)
             if not isinstance(file, int):
-                self._opened[opened if isinstance(opened, int) else opened.fileno()] = is_written and _path(file)
+                self._opened[opened if isinstance(opened, int) else opened.fileno()] = _path(file)
             return opened
 
         return opening
@@ -76,7 +77,9 @@ class FullDisk(contextlib.ExitStack):
     def _naming(self, function, position):
         def naming(*arguments, **options):
             self._create(arguments[position])
-            return function(*arguments, **options)
+            function(*arguments, **options)
+            if not os.path.lexists(arguments[0]):
+                self._vacated.add(_path(arguments[0]))
 
         return naming
 
@@ -84,11 +87,7 @@ class FullDisk(contextlib.ExitStack):
         def syncing(descriptor):
             found, path = os.fstat(descriptor), self._opened.get(descriptor)
             if path and stat.S_ISREG(found.st_mode) and found.st_size:
-                try:
-                    self._write(path)
-                except OSError:
-                    os.ftruncate(descriptor, 0)
-                    raise
+                self._write(path)
             return function(descriptor)
 
         return syncing

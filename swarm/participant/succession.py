@@ -17,14 +17,21 @@ def others_keep(statuses: Iterable[Status], fragments: Iterable[int]) -> bool:
 
 
 def stranded_fragments(own: Status, statuses: Collection[Status]) -> list[int]:
-    """The fragments that no peer that stays could take over, for want of a recent state or of the frozen base."""
+    """The fragments that no peer that stays could take over, for want of a recent state, the base or the text."""
     staying = _staying(statuses)
     found = set(bases_only_here(own, statuses))
     for index, ours in own.held().items() if staying else ():
         copies = [copy.tokens for status in staying if (copy := status.tip(index) or status.spare(index))]
         if is_outdated(max(copies, default=0), ours.tokens):
             found.add(index)
+    if staying and own.tip(0) and _has_text(own) and not any(one.tip(0) or _has_text(one) for one in staying):
+        found.add(0)
     return sorted(found)
+
+
+def _has_text(status: Status) -> bool:
+    """Whether it has any of the shared text. A part is enough to go on."""
+    return status.text is not None and status.text.chunks > 0
 
 
 def bases_only_here(own: Status, statuses: Collection[Status]) -> list[int]:

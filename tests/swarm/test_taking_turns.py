@@ -19,6 +19,7 @@ from swarm.network.mailbox.store import MailboxStore
 from swarm.participant.contacts.invitation import invite_line
 from swarm.participant.mailbox import base_files, run_mailbox
 from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
+from tests.full_disk import FullDisk
 from tests.swarm.network_support import LOOPBACK, Nets
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run
 from tests.unit.inference.support import adapted
@@ -126,6 +127,20 @@ def train(peer, tokens=3000):
 
 def warnings(peer):
     return " ".join(event.text for event in peer.events if event.kind == "warning")
+
+
+@pytest.mark.nightly
+def test_a_mailbox_that_is_found_on_a_full_disk_is_recorded_once_there_is_room(friends, tmp_path):
+    peer = friends().owner.participant
+    marker = peer.entry.store.mailbox_found
+    marker.delete()
+    with FullDisk(marker.path):
+        mailbox = run_mailbox.RunMailbox(peer.network, peer.entry.store, peer.bus.emit)
+        said = []
+        peer.bus.listen(said.append)
+        peer.network.run(mailbox.look())
+        wait_until(lambda: "mailbox-found: the disk is full" in str(said), timeout_s=WAIT_S, what="a warning")
+    wait_until(marker.exists, timeout_s=WAIT_S, what="the marker")
 
 
 def test_a_killed_peers_work_and_the_owners_changes_reach_a_friend_who_has_met_nobody(friends):

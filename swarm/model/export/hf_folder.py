@@ -18,7 +18,7 @@ import torch
 from transformers import AddedToken, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.errors import ConfigError, HomeError
-from swarm.host.files import remove_folder, replace_path
+from swarm.host.files import remove_folder, replace_path, sync_folder
 from swarm.host.store.run_store import RunStore
 from swarm.model.export import export_settings
 from swarm.model.export.plain_weights import NO_EXTRAS, PlainWeights
@@ -85,6 +85,8 @@ def new_folder(
         for name in names:  # safetensors makes its files private, whatever the umask
             if (fresh / name).is_file():
                 shutil.copymode(fresh / MARKER, fresh / name)
+        for path in [*fresh.rglob("*"), fresh]:  # a network drive reports a full disk only now
+            sync_folder(path)
         before_replacing(folder)
         if folder.exists():
             remove_folder(old)

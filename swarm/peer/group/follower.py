@@ -129,8 +129,10 @@ class Follower:
     def _store(self, **changes: Any) -> None:
         self._following = self._following.model_copy(update=changes)
         if not self._once:
-            with contextlib.suppress(HomeError):  # on a full disk the member still follows until it is restarted
+            try:
                 save_following(self._home, self._following)
+            except HomeError as error:
+                self._emit(Warning(f"the group's newest letter is not stored for the next start: {error.summary}"))
 
     async def _wait_for_run(self) -> Letter | None:
         """The letter for a run to take part in now; None after a stop request."""

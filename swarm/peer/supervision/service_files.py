@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.errors import SwarmError, one_line
+from swarm.host.files import atomic_write
 from swarm.host.hardware.sensors import is_wsl
 from swarm.host.libraries.installation import hf_command
 from swarm.host.own_process import OwnProcess
@@ -33,7 +34,8 @@ class Service:
     stop: list[str]
 
     def install(self, process: OwnProcess, folder: Path) -> None:
-        """Run `process` in `folder` from now on. Raises SwarmError, and then leaves no file."""
+        """Run `process` in `folder` from now on. Raises SwarmError. After a failed write, an earlier service stays;
+        after a failed start, no file is left."""
         for word in (*process["args"], str(folder), *process["env"].values()):
             if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", word):  # a line break would begin another setting
                 raise SwarmError(
@@ -41,11 +43,12 @@ class Service:
                     why=f"{word!r} has a character that a service file cannot hold",
                     do="rename it, or install the service from another folder",
                 )
-        self.remove()
+        replaces = self.file.exists()
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
-            self.file.touch(mode=0o600)  # it can hold an invitation, and the password of a proxy
-            self.file.write_bytes(self.render(process, folder))
+            atomic_write(self.file, self.render(process, folder))  # private: it can hold an invitation and a password
+            if replaces:
+                self._stop()
             for step in self.start:
                 _call(step, timeout_s=SERVICE_START_S)
         except (OSError, subprocess.SubprocessError) as error:
@@ -60,10 +63,13 @@ class Service:
         """Stop and delete the service. Returns whether it existed."""
         if not self.file.exists():
             return False
-        with contextlib.suppress(OSError, subprocess.SubprocessError):  # it may never have run
-            _call(self.stop, timeout_s=None)
+        self._stop()
         self.file.unlink()
         return True
+
+    def _stop(self) -> None:
+        with contextlib.suppress(OSError, subprocess.SubprocessError):  # it may never have run
+            _call(self.stop, timeout_s=None)
 
 
 def service_of(home: Path, platform: str) -> Service:

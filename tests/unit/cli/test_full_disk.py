@@ -11,12 +11,14 @@ import pytest
 import torch
 
 from swarm.averaging.state.global_state import GlobalState
-from swarm.cli import group, identity, invite, remove, run, runs
+from swarm.cli import export, group, identity, invite, remove, run, runs
 from swarm.config import AccessConfig, PeerConfig
 from swarm.errors import DiskFull
 from swarm.host.home import Home
+from swarm.host.program import guarded
 from swarm.host.saved_run import save_run
 from swarm.host.store.run_store import RunStore
+from swarm.model.export import model_card
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import Ticket
 from swarm.network.wire.keys import Keypair
@@ -29,6 +31,7 @@ from tests.unit.cli.test_add_text import ROWS, Owner
 from tests.unit.cli.test_run_command import ADA, RUN, make_home, make_home_with_texts
 from tests.unit.data.shared.support import numbered
 from tests.unit.data.task_sets import write_jsonl
+from tests.unit.inference import support as models
 from tests.unit.store.support import write_into
 
 WITHOUT_EFFECT = ("*lock", "*/objects/text-*", "*/left-histories/*")
@@ -161,6 +164,21 @@ def test_exported_identity(home):
     make_home(home)
     (home / "me.json").write_text("an earlier one")
     assert check_at_each_write(home, typed(identity, home, f"export {home / 'me.json'} --force"))
+
+
+@pytest.mark.nightly
+def test_export_in_place_of_an_earlier_one(home):
+    models.make_home(home / "earlier", models.make_weights(home.with_name("text"), tokens=10))
+    models.make_home(home / "later", models.make_weights(home.with_name("text"), tokens=20))
+    assert typed(export, home / "earlier", str(home / "out"))() == 0
+    command = typed(export, home / "later", str(home / "out"))
+    assert check_at_each_write(home, command, lambda home: stored(home / "out"))
+
+
+def test_evaluation_in_a_model_card(home):
+    home.mkdir()
+    (home / model_card.FILE).write_text(f"# A model\n{model_card.BEGIN}\n{model_card.END}\n")
+    assert check_at_each_write(home, lambda: guarded(lambda: model_card.add_evaluation(home, "a table") or 0))
 
 
 def test_deletion_of_a_run(home):

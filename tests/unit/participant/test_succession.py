@@ -7,13 +7,14 @@ import pytest
 
 from simulators.simulated_swarm import play
 from swarm.events import Warning
-from swarm.network.wire.records import BaseCopies, Spare, Status, Tip
+from swarm.network.wire.records import BaseCopies, Spare, Status, TextStatus, Tip
 from swarm.participant import leave
 from swarm.participant.spare_bases import fragments_to_copy
 from swarm.participant.succession import SAFE, saved_events, stranded_fragments
 
 SIZES = [10**6] * 3
 TOKENS = 8000
+TEXT = TextStatus(chunks=1, readings={})
 
 
 def stage(*held, copies=(), copied_tokens=TOKENS, bases=(), room=10**9, has_folder=False, **fields):
@@ -66,6 +67,8 @@ def test_rarest_base_comes_first_and_one_that_nobody_has_is_not_asked_for():
         (stage(0), [stage(1, copies=[0], has_folder=True), stage(2)], [0]),
         (stage(0, bases=[0, 1]), [stage(2, copies=[0, 1], bases=[0])], [1]),
         (stage(0, bases=None), [stage(1, 2, copies=[0], bases=None)], []),
+        (stage(0, text=TEXT), [stage(1, 2, copies=[0], bases=[0])], [0]),
+        (stage(0, text=TEXT), [stage(1, 2, copies=[0], bases=[0], text=TEXT)], []),
     ],
     ids=[
         "alone",
@@ -80,6 +83,8 @@ def test_rarest_base_comes_first_and_one_that_nobody_has_is_not_asked_for():
         "one lacks the folder",
         "the base of a vacant fragment",
         "a base on the hub",
+        "none of the shared text",
+        "some of the shared text",
     ],
 )
 def test_it_is_safe_to_switch_off_only_if_a_successor_could_go_on(own, others, stranded):

@@ -16,6 +16,7 @@ from swarm.host.program import guarded
 from swarm.host.saved_run import save_run
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.ui import log_file
+from tests.full_disk import FullDisk
 
 
 @pytest.fixture
@@ -71,6 +72,15 @@ def test_failed_installation_leaves_no_unit_file(home, tmp_path, capsys):
     (tmp_path / "systemctl").unlink()
     assert service.main(["install", "--home", home]) == 1 and "nohup" in capsys.readouterr().err
     assert not list(tmp_path.rglob("*.service"))
+
+
+def test_full_disk_leaves_the_earlier_service_running(home, tmp_path):
+    assert service.main(["install", "--home", home]) == 0
+    [file] = tmp_path.rglob("*.service")
+    before = file.read_text(), (tmp_path / "calls").read_text()
+    with FullDisk(tmp_path):
+        assert service.main(["install", "--home", home, "--hours", "22-7"]) == 1
+    assert (file.read_text(), (tmp_path / "calls").read_text()) == before
 
 
 def test_the_log_does_not_grow_for_ever(tmp_path, monkeypatch):
