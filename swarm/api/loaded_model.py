@@ -10,6 +10,7 @@ lazy from transformers import AutoTokenizer
 from swarm.errors import ConfigError, HomeError, one_line
 from swarm.host.files import replace_path
 from swarm.new_run.chosen_text import run_name
+lazy from swarm.data.text.tokenizer_files import keep_processor_templates
 
 MODELS_FOLDER = "models"
 _READ_BYTES = 2**24
@@ -36,6 +37,8 @@ def store_model(model: Any, tokenizer: Any, home: str) -> Path:
                 replace_path(partial, folder)
     except OSError as error:
         raise HomeError(f"cannot save the model to {models}", why=one_line(error), do="choose another home") from error
+    if not tokenizer.chat_template:
+        keep_processor_templates(str(tokenizer.name_or_path), folder)
     return folder
 
 

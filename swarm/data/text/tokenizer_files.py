@@ -11,6 +11,7 @@ from pathlib import Path
 
 import httpx2
 from huggingface_hub import hf_hub_download, try_to_load_from_cache
+from huggingface_hub.errors import HFValidationError
 
 from swarm.config import RunConfig
 from swarm.data.templates.template_files import (
@@ -21,6 +22,7 @@ from swarm.data.templates.template_files import (
     processor_templates,
 )
 from swarm.errors import ConfigError
+from swarm.host.files import atomic_write
 from swarm.host.remote_paths import is_local_folder
 from swarm.store.inputs import settings_folder
 
@@ -71,6 +73,14 @@ def fetch_templates(source: str, revision: str = "") -> dict[str, str]:
     """`further_templates` for a tokenizer that has no template, and may be from the hub."""
     cache_export_files(source, revision, has_template=False)
     return further_templates(source, revision)
+
+
+def keep_processor_templates(source: str, folder: Path) -> None:
+    """Give a tokenizer that was saved to `folder` the templates that only the processor of its `source` has. They get
+    a file of their own, so that a stored run still finds its tokenizer there. Raises SwarmError."""
+    with contextlib.suppress(HFValidationError):  # it was made in memory, or its folder is gone
+        if source and (templates := fetch_templates(source)):
+            atomic_write(folder / TEMPLATES_FILE, pack_templates(templates))
 
 
 def _read(source: str, revision: str, name: str) -> bytes | None:

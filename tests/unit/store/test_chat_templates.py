@@ -8,15 +8,16 @@ import shutil
 import gguf
 import pytest
 import torch
-from transformers import AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from swarm.api.loaded_model import store_model
 from swarm.cli import export
 from swarm.config.run import AccessConfig
 from swarm.data.templates import owner_templates
 from swarm.data.templates.named_templates import templates_of
 from swarm.data.templates.template_files import TEMPLATES_FILE
 from swarm.data.text.chat_template import ChatTemplate
-from swarm.data.text.tokenizer import load_tokenizer, training_tokenizer
+from swarm.data.text.tokenizer import load_tokenizer, open_tokenizer, training_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, has_tokenizer_of, read_tokenizer_files
 from swarm.errors import ConfigError
 from swarm.host.store.run_store import RunStore
@@ -143,6 +144,18 @@ def test_the_template_of_a_processor_is_found_in_a_folder_and_on_the_hub(tmp_pat
     (folder / "chat_template.json").write_text("[")
     with pytest.raises(ConfigError, match="templates cannot be read"), open_model(folder, device="cpu", say=print):
         pass
+
+
+@pytest.mark.slow
+def test_a_loaded_model_has_the_template_of_its_processor_and_keeps_its_folder(tmp_path):
+    model = AutoModelForCausalLM.from_pretrained(base := model_with(tmp_path / "base", None))
+    before = store_model(model, None, str(tmp_path / "home"))
+    (base / "chat_template.json").write_text(json.dumps({"chat_template": CHATML}))
+    assert store_model(model, None, str(tmp_path / "home")) == before
+    assert open_tokenizer(str(before)).chat_template == CHATML
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    shutil.rmtree(base)
+    assert open_tokenizer(str(store_model(model, tokenizer, str(tmp_path / "other")))).chat_template is None
 
 
 @pytest.mark.slow
