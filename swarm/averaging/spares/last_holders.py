@@ -155,7 +155,14 @@ class LastHolders:
         furthest = max(holders, key=holders.__getitem__, default=None)
         if furthest is None or last is None or (last == UNKNOWN_HOLDER and holders[furthest]):
             return furthest
-        return None if is_outdated(holders[furthest], trained) or holders.keys() <= returning else furthest
+        is_too_old = is_outdated(holders[furthest], trained) and not self._is_level(last, index, holders[furthest])
+        return None if is_too_old or holders.keys() <= returning else furthest
+
+    def _is_level(self, last: Holder, index: int, tokens: int) -> bool:
+        """Whether a holder with these tokens has all that the `last` one had, so that a wait would gain nothing."""
+        status = self._context.directory.silent().get(last.peer_id)
+        tip = status and status.tip(index)
+        return tip is not None and 0 < tip.tokens <= tokens
 
     def _check_own(self, own: Mapping[int, GlobalState], statuses: Mapping[str, Status]) -> None:
         """What a peer does while it joins: it must not bring unusable weights into the swarm."""

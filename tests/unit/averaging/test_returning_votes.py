@@ -9,6 +9,13 @@ from swarm.model.specs import FragmentSpec
 from tests.unit.averaging.live_swarm import play_live, state_of
 
 
+def holders_at(peer):
+    specs = [FragmentSpec(index, (index, index + 1), ()) for index in range(2)]
+    holders = LastHolders(peer.averager.context, specs, peer.averager.states, None)
+    peer.process.begin(holders.poll_forever())
+    return holders
+
+
 def test_returning_peer_signs_no_round():
     async def scenario(swarm):
         owner, friend = await swarm.begin(2, seconds=10)
@@ -52,9 +59,7 @@ def test_vacancy_says_whether_its_holder_has_stopped_with_work_that_no_copy_has(
     async def scenario(swarm):
         first, second = swarm.add(holds=(0,)), swarm.add(holds=(1,))
         await asyncio.sleep(60)
-        specs = [FragmentSpec(index, (index, index + 1), ()) for index in range(2)]
-        holders = LastHolders(first.averager.context, specs, first.averager.states, None)
-        first.process.begin(holders.poll_forever())
+        holders = holders_at(first)
         await asyncio.sleep(1)
         if "stop" in end:  # one status, between two polls
             first.hear(second.id, second.status().model_copy(update={"leaving": True}))
@@ -63,5 +68,19 @@ def test_vacancy_says_whether_its_holder_has_stopped_with_work_that_no_copy_has(
         second.kill()
         await asyncio.sleep(10)
         assert [(one.name, one.is_ahead) for one in holders.vacancies] == [(second.name, "stop" in end)]
+
+    play_live(scenario, fragments=2)
+
+
+def test_holder_that_is_level_with_the_last_one_succeeds_it_however_far_other_fragments_are():
+    async def scenario(swarm):
+        first = swarm.add(holds=(0,), tokens=1000)
+        twins = {peer.id: peer for peer in (swarm.add(holds=(1,), every_s=2.0), swarm.add(holds=(1,), every_s=2.0))}
+        await asyncio.sleep(60)
+        holders = holders_at(first)
+        await asyncio.sleep(1)
+        twins.pop(holders.known[1].peer_id).kill()
+        await asyncio.sleep(10)
+        assert holders.known[1].peer_id in twins and not holders.awaited
 
     play_live(scenario, fragments=2)
