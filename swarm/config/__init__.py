@@ -7,9 +7,9 @@ from swarm.config.access import AccessConfig
 from swarm.config.averaging import CHOSEN_IF_ADAPTIVE, AveragingConfig
 from swarm.config.data import DataConfig, PhaseConfig, SourceConfig
 from swarm.config.lora import LoraConfig
+from swarm.config.packing import MAX_RUN_CONFIG_BYTES
 from swarm.config.peer import MAX_FRAGMENTS, PeerConfig
 from swarm.config.run import (
-    MAX_RUN_CONFIG_BYTES,
     ModelConfig,
     PipelineConfig,
     RunConfig,

@@ -32,18 +32,18 @@ from swarm.config.data import (
     one_of,
     source_to_read,
 )
+from swarm.config.home_paths import RUN_FILES, in_home
 from swarm.config.loop import LoopConfig
 from swarm.config.lora import MAX_VOCABULARY, LoraConfig
 from swarm.config.migration import FORMAT, format_of, upgraded
 from swarm.config.objectives import ObjectiveSpec
 from swarm.config.optimizers import OptimizerSpec, optimizer_spec
+from swarm.config.packing import MAX_PACKED_BYTES, MAX_RUN_CONFIG_BYTES, pack_config
 from swarm.config.peer import MAX_FRAGMENTS
 from swarm.config.reader import dataclass_from_dict, default_of, has_text_keys, load_yaml, need, short_repr
 from swarm.errors import ConfigError
 from swarm.units import is_path
 
-MAX_RUN_CONFIG_BYTES = 9_300
-"""a run config travels as a JSON string in one DHT record, and records over 10 kB break the DHT"""
 MAX_EXTRAS_BYTES = 2**34
 FEWEST_LONG_RUN_TOKENS = 1_000_000
 """A pretrained model is only fine-tuned unless the run has more tokens than this, and than the model has parameters"""
@@ -366,7 +366,8 @@ def _document(value: Any, *, is_brief: bool = False) -> Any:
 
 def load_run(path: str | Path) -> RunConfig:
     """Read a run config from YAML. Raises ConfigError naming the file and the key."""
-    return run_from_dict(load_yaml(Path(path)), origin=str(path))
+    document, folder = load_yaml(Path(path)), Path(path).expanduser().absolute().parent
+    return run_from_dict(in_home(document, folder.parent) if folder.name == RUN_FILES else document, origin=str(path))
 
 
 def keys_beside_defaults(run: RunConfig, file: Path) -> list[str] | None:
@@ -520,7 +521,7 @@ def _check_run(run: RunConfig) -> None:
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.extras_digest) is not None, "extras_digest must be SHA-256 in hex")
     need(0 <= run.extras_bytes <= MAX_EXTRAS_BYTES, f"extras_bytes must be 0 to {MAX_EXTRAS_BYTES}")
-    size = len(json.dumps(_to_json(run).decode()))
-    room = MAX_RUN_CONFIG_BYTES - (0 if run.access is None else MAX_TICKET_BYTES)
-    why = f"{size} > {room} bytes"
-    need(size <= room, "the run config is too long for a DHT record", why)
+    text = _to_json(run)
+    room = MAX_PACKED_BYTES - (0 if run.access is None else MAX_TICKET_BYTES)
+    for size, limit in (len(text), MAX_RUN_CONFIG_BYTES), (len(pack_config(text)), room):
+        need(size <= limit, "the run config is too long for a DHT record", f"{size} > {limit} bytes")

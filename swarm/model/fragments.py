@@ -6,7 +6,8 @@ Works on names and shapes: a model on the meta device can be cut as well.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 
 import torch
@@ -22,6 +23,7 @@ AFTER_BLOCKS = ("final", "out")
 """Words in the names of modules that are created before the blocks but run after them (OPT: final_layer_norm)."""
 SMALL_BASE_VALUES = 800_000_000
 """A base up to this size has so few fragments that stages cannot even out their work by holding more or fewer"""
+GROUP_VALUES = 2**24
 ANSWER_SHARE = 0.5
 """Assumed share of targets among the tokens of chats and tasks. The LM head computes only these"""
 
@@ -85,6 +87,23 @@ def cut(
         )
         fragments.append(FragmentSpec(index, (start, end), tensors))
     return tuple(fragments)
+
+
+def small_groups(model: PreTrainedModel, fragments: Iterable[FragmentSpec]) -> list[list[FragmentSpec]]:
+    """The fragments in runs of consecutive ones that are small together, or else alone. Building any part takes a
+    skeleton of the whole model, so building each of many small fragments by itself would take quadratic time."""
+    block_of = block_of_each(model)
+    sizes = Counter[int]()
+    for name, count in ({name: one.numel() for name, one in model.named_parameters()} | frozen_counts(model)).items():
+        sizes[block_of[name]] += count
+    groups: list[list[FragmentSpec]] = []
+    for fragment in fragments:
+        follows = bool(groups) and groups[-1][-1].index + 1 == fragment.index
+        if follows and sum(sizes[i] for i in range(groups[-1][0].blocks[0], fragment.blocks[1])) <= GROUP_VALUES:
+            groups[-1].append(fragment)
+        else:
+            groups.append([fragment])
+    return groups
 
 
 def find_blocks(model: PreTrainedModel) -> tuple[str, int]:

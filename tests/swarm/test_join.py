@@ -9,6 +9,7 @@ import time
 import pytest
 
 from swarm.config import canonical_json
+from swarm.config.packing import pack_config
 from swarm.errors import JoinError, PeerRefused
 from swarm.network.discovery import join
 from swarm.network.nat import reachability
@@ -201,7 +202,7 @@ def test_no_run_is_an_error_and_never_a_start(nets):
 @pytest.mark.slow
 def test_a_run_of_a_later_release_asks_for_an_update_whatever_keys_it_has(nets):
     owner = nets.start("owner")
-    later = canonical_json(RUN).replace(b'"seed":0', b'"a_new_key":1,"format":99').decode()
+    later = pack_config(canonical_json(RUN).replace(b'"seed":0', b'"a_new_key":1,"format":99'))
     owner.run(owner.dht.publish(f"{RUN.run_id}/config", later, ttl_s=60))
     with pytest.raises(JoinError, match="needs a newer version") as caught:
         find(nets.start("joiner", initial_peers=owner.maddrs), RUN.run_id, deadline_s=0.1)
@@ -212,7 +213,7 @@ def test_a_run_of_a_later_release_asks_for_an_update_whatever_keys_it_has(nets):
 def test_a_tampered_run_config_is_refused_and_an_honest_copy_still_found(nets):
     evil, honest = nets.start("evil"), None
     tampered = canonical_json(RUN).replace(b'"seed":0', b'"seed":1').decode()
-    evil.run(evil.dht.publish(f"{RUN.run_id}/config", tampered, ttl_s=60))
+    evil.run(evil.dht.publish(f"{RUN.run_id}/config", pack_config(tampered.encode()), ttl_s=60))
     evil.run(evil.dht.publish(join.RUNS_KEY, RUN.run_id, ttl_s=60))
     joiner = nets.start("joiner", initial_peers=evil.maddrs)
     with pytest.raises(JoinError, match="cannot be used") as caught:
@@ -255,7 +256,7 @@ def test_peer_skips_storing_the_run_if_enough_others_do(nets):
     """In a large swarm everybody knows others, and so there would be ever more of the lowest."""
     names = sorted((f"peer {n}" for n in range(2 * join.CONFIG_COPIES + 2)), key=key_of)
     *lower, last, one = names
-    me, soon, text = nets.start(one), time.time() + 60.5, canonical_json(RUN).decode()
+    me, soon, text = nets.start(one), time.time() + 60.5, pack_config(canonical_json(RUN))
     for at, payload in ((f"{RUN.run_id}/config", text), (join.RUNS_KEY, RUN.run_id)):
         for name in lower:
             value = sealed(payload, name=name, at=at, expires=soon)

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from swarm.config import PeerConfig, canonical_json
+from swarm.config.packing import pack_config
 from swarm.errors import JoinError
 from swarm.events import Bus
 from swarm.host.address_key import key_in, with_key
@@ -250,7 +251,7 @@ def test_a_changed_run_config_under_the_same_name_misleads_nobody(
     changed = canonical_json(run).replace(b'"seed":0', b'"seed":7').decode()
     assert changed != canonical_json(run).decode()
     evil = nets.start("evil", initial_peers=running.maddrs)
-    evil.run(evil.dht.publish(f"{run.run_id}/config", changed, ttl_s=60))
+    evil.run(evil.dht.publish(f"{run.run_id}/config", pack_config(changed.encode()), ttl_s=60))
     evil.run(evil.dht.publish(join.RUNS_KEY, run.run_id, ttl_s=60))
     with peers_in_process() as make:
         line = [with_key(maddr, key_in(running.maddrs)) for maddr in evil.maddrs]

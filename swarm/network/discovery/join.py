@@ -15,6 +15,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from swarm.config import RunConfig, canonical_json, run_from_json
+from swarm.config.packing import pack_config, unpack_config
 from swarm.errors import ConfigError, JoinError, NetworkError, NobodyAnswers, NotAdmitted
 from swarm.network.access.membership import NO_KEY, NOT_ADMITTED, REMOVED
 from swarm.network.nat.forwarded_links import FORWARDING_FAILED
@@ -214,7 +215,7 @@ async def publish_run(dht: Dht, run: RunConfig, peers: list[str], my_peer_id: st
     tree = dht.peer_records(run.run_id)
     if not tree.is_first_below(0):
         return
-    key, text = f"{run.run_id}/config", canonical_json(run).decode()
+    key, text = f"{run.run_id}/config", pack_config(canonical_json(run))
     copies = [(key, text, await dht.entries(key)), (RUNS_KEY, run.run_id, await dht.entries(RUNS_KEY))]
     keepers = [{peer_id for peer_id, kept in stored.items() if kept == payload} for _, payload, stored in copies]
     chosen = tree.depth > 0 or my_peer_id in sorted([my_peer_id, *peers])[:CONFIG_COPIES]
@@ -312,7 +313,7 @@ async def _runs_in_dht(dht: Dht, run_id: str | None, problems: list[ConfigError]
     for name in [run_id] if run_id else [name for name, _ in names.most_common(MAX_RUNS)]:
         for text in (await dht.entries(f"{name}/config")).values():
             try:
-                runs[name] = run_from_json(text.encode(), run_id=name)
+                runs[name] = run_from_json(unpack_config(text), run_id=name)
                 break
             except ConfigError as error:
                 problems.append(error)

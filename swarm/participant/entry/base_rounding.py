@@ -41,7 +41,7 @@ from swarm.model.structure import structure_of
 from swarm.participant.text.training_text import open_text
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.base_loader import SOURCE_VALUES_AT_ONCE
-from swarm.train.holding.held_model import CPU, build_held_model
+from swarm.train.holding.held_model import CPU, build_held_model, parts_to_build
 from swarm.train.holding.plan.planner import machines_needed
 
 CORRECTION_RANK = 64
@@ -148,13 +148,13 @@ class _Comparison:
     cache: BaseCache | None
 
     def loss(self, run: RunConfig) -> float:
-        """Pass the rows through the run's base in fp32. One fragment is in memory at a time, and the cache keeps those
+        """Pass the rows through the run's base in fp32. One part is in memory at a time, and the cache keeps those
         that are slow to make for the start."""
         assert run.model.lora is not None
         base = run.model.lora.base
         values = [row.tokens for row in self.rows]
-        for index in operations.each(f"trying the base in {base}", range(run.fragments), "parts"):
-            held = build_held_model(run, part=(index, index + 1), weights_from=self.folder, cache=self.cache)
+        for part in operations.each(f"trying the base in {base}", parts_to_build(run, range(run.fragments)), "parts"):
+            held = build_held_model(run, part=part, weights_from=self.folder, cache=self.cache)
             stage = held.stage.to(self.device)
             values = [self._forward(stage, row, inputs) for row, inputs in zip(self.rows, values, strict=True)]
             del held, stage

@@ -6,7 +6,7 @@ A peer starts a new run from a run file, resumes the run that its home folder re
 import contextlib
 import dataclasses
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ from swarm.config.describe import is_same_config
 from swarm.config.local_paths import published
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.data.sources.found_format import with_found_formats
+from swarm.data.text.saved_settings import has_same_settings
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, has_tokenizer_of, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
@@ -63,10 +64,17 @@ from swarm.participant.text.long_rows import (
 )
 from swarm.participant.text.text_consent import starter_text_needs
 from swarm.participant.text.text_origin import prepare_shared_text
-from swarm.store.inputs import is_received
+from swarm.store.inputs import is_received, tokenizer_object
 from swarm.store.references import NOT_HELD
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model, open_initial_state
+from swarm.train.holding.held_model import (
+    CPU,
+    HeldModel,
+    build_held_model,
+    check_model,
+    open_initial_state,
+    parts_to_build,
+)
 from swarm.train.holding.kept_model import keep_model, keep_owner_templates, store_extras
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_growth import with_grown_model
@@ -154,8 +162,7 @@ def resumed_draft(
 def _has_same_model(draft: RunDraft, written: RunConfig, home: Path, emit: Callable[[Event], None]) -> bool:
     """Whether the folders that the file names still have the tokenizer, the config and the weights of a stored run."""
     run, folder, source = draft.run, draft.weights_from, written.model.source
-    is_local = is_path(written.tokenizer) or Path(written.tokenizer).is_dir()
-    if is_local and not has_tokenizer_of(run, written.tokenizer):
+    if not _has_same_tokenizer(run, written, RunStore.of(home, run.run_id)):
         return False
     if source is not None and is_folder(source):
         config = read_config(Path(source).expanduser())
@@ -169,13 +176,20 @@ def _has_same_model(draft: RunDraft, written: RunConfig, home: Path, emit: Calla
     def on_state(state: GlobalState) -> None:
         emit(Check("model", f"checked part {state.fragment + 1} of {run.fragments} against {run.run_id}", 0.0))
 
-    expected = zip(run.initial_digests, run.base_digests or [""] * run.fragments, strict=False)
+    expected = list(zip(run.initial_digests, run.base_digests or [""] * run.fragments, strict=False))
     with contextlib.suppress(ConfigError):  # the weights do not even fit this run
-        return all(
-            _read_digests(draft, [index], BaseCache(home), on_state)[index] == digests
-            for index, digests in enumerate(expected)
-        )
+        found = _read_digests(draft, range(len(expected)), BaseCache(home), on_state)
+        return all(digests == expected[index] for index, digests in found)
     return False
+
+
+def _has_same_tokenizer(run: RunConfig, written: RunConfig, store: RunStore) -> bool:
+    """A folder that another version of transformers has saved again has other files. The run then uses its copy."""
+    is_local = is_path(written.tokenizer) or Path(written.tokenizer).is_dir()
+    if not is_local or has_tokenizer_of(run, written.tokenizer):
+        return True
+    copy = tokenizer_object(store.objects, run)
+    return copy.is_dir() and has_same_settings(copy, Path(written.tokenizer).expanduser())
 
 
 def _new_draft(config: PeerConfig, peer_id: str, emit: Callable[[Event], None]) -> RunDraft:
@@ -226,7 +240,7 @@ def _begin(
 
     cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
     if plan is None:
-        run = _with_digests(run, _read_digests(draft, range(run.fragments), cache, on_other))
+        run = _with_digests(run, dict(_read_digests(draft, range(run.fragments), cache, on_other)))
     else:
         mode, part = plan.planner.memory_mode, plan.fragment_span
         run, held = complete_run(draft, part=part, device=device, cache=cache, mode=mode, on_other=on_other)
@@ -346,28 +360,30 @@ def complete_run(
     `cache` is for a frozen base. Raises ConfigError."""
     run, folder = draft.run, draft.weights_from
     others = [index for index in range(run.fragments) if part is not None and index not in range(*part)]
-    digests = _read_digests(draft, others, cache if folder else None, on_other)  # first, while memory is free
+    digests = dict(_read_digests(draft, others, cache if folder else None, on_other))  # first, while memory is free
     held = (mode or MemoryMode()).build_model(run, device, part=part, weights_from=folder, cache=cache)
     return _with_digests(run, digests | _digests_of(held)), held
 
 
 def _read_digests(
-    draft: RunDraft, fragments: Iterable[int], cache: BaseCache | None, on_state: Callable[[GlobalState], None]
-) -> _Digests:
+    draft: RunDraft, fragments: Sequence[int], cache: BaseCache | None, on_state: Callable[[GlobalState], None]
+) -> Iterator[tuple[int, tuple[str, str]]]:
+    """The items of `_Digests`, which are read a part at a time."""
     run = draft.run
 
-    def read(index: int) -> tuple[str, str]:
-        if run.model.lora is None and is_sliceable(skeleton := build_skeleton(run)):
-            state = open_initial_state(run, fragments_of(run, skeleton)[index], draft.weights_from)
-            digests = state.digest, ""
+    def read(first: int, end: int) -> _Digests:
+        if end - first == 1 and run.model.lora is None and is_sliceable(skeleton := build_skeleton(run)):
+            states = [open_initial_state(run, fragments_of(run, skeleton)[first], draft.weights_from)]
+            digests = {first: (states[0].digest, "")}
         else:
-            part = build_held_model(run, part=(index, index + 1), weights_from=draft.weights_from, cache=cache)
-            state = part.states[index]
-            digests = _digests_of(part)[index]
-        on_state(state)
+            part = build_held_model(run, part=(first, end), weights_from=draft.weights_from, cache=cache)
+            states, digests = list(part.states.values()), _digests_of(part)
+        for state in states:
+            on_state(state)
         return digests
 
-    return {index: read(index) for index in fragments}
+    for first, end in parts_to_build(run, fragments):
+        yield from read(first, end).items()
 
 
 def _digests_of(held: HeldModel) -> _Digests:

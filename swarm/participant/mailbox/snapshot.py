@@ -12,7 +12,7 @@ from typing import Annotated
 from pydantic import AfterValidator, Field
 
 from swarm.averaging.state.control import Amendment
-from swarm.config import RunConfig, run_from_json
+from swarm.config import MAX_RUN_CONFIG_BYTES, RunConfig, run_from_json
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.remote_paths import is_file_name
 from swarm.network.access.membership import Membership
@@ -63,7 +63,7 @@ class StateProgress(Strict):
 class RunSnapshot(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
     """of the member who has signed it"""
-    config: Annotated[str, Field(max_length=16_000)]
+    config: Annotated[str, Field(max_length=MAX_RUN_CONFIG_BYTES)]
     amendment: Amendment | None = None
     is_withdrawn: bool = False
     """the owner has deleted the run, so members deposit nothing more"""

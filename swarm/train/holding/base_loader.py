@@ -19,7 +19,7 @@ from swarm.host import operations
 from swarm.host.hardware.device import is_single_threaded
 from swarm.model.base.received_base import wire_dtype
 from swarm.model.base.tables import have_equal_values, table_names
-from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
+from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts, small_groups
 from swarm.model.lora import base_digest, frozen_tensors, use_kernel_layout
 from swarm.model.model_builder import CausalModel
 from swarm.model.stage import Stage
@@ -55,7 +55,7 @@ class BaseLoader:
         streamed_layers: int = 0,
     ) -> None:
         assert run.model.lora is not None
-        self._run, self._device = run, device
+        self._run, self._device, self._skeleton = run, device, skeleton
         self._received = Path(weights_from) if weights_from is not None and is_received(weights_from) else None
         self._folder = weights_from if self._received is None else None
         self._frozen, self._block_of = dict(frozen_tensors(skeleton)), block_of_each(skeleton)
@@ -88,8 +88,8 @@ class BaseLoader:
                 source = None if self._folder else self._run.model.source
                 if source is not None and len(fragments) == self._run.fragments and not values:
                     SafetensorsCheckpoint(source, revision=self._run.model.revision).download()
-                for fragment, _ in group:
-                    values |= self._read_source(fragment)
+                for together in small_groups(self._skeleton, [fragment for fragment, _ in group]):
+                    values |= self._read_source(together)
         whole = join_stages(self._run, _blocks(fragments), values)
         use_kernel_layout(whole.model, self._device)
         if self._streamed_layers:
@@ -131,32 +131,38 @@ class BaseLoader:
             self._embedding = None
         return {}
 
-    def _read_source(self, fragment: FragmentSpec) -> Tensors:
-        """All tensors of the fragment's stage."""
-        layout, values = self._layout(fragment), Tensors()
-        key = source_key(self._run, self._folder, layout) if self._cache is not None and self._stores else None
-        for blocks in self._portions(fragment):
+    def _read_source(self, fragments: Sequence[FragmentSpec]) -> Tensors:
+        """All tensors of the stage of these fragments."""
+        values = Tensors()
+        is_cached = self._cache is not None and self._stores
+        keys = [source_key(self._run, self._folder, self._layout(one)) if is_cached else None for one in fragments]
+        for blocks in self._portions(_blocks(fragments)):
             for name, tensor in named_tensors(build_stage(self._run, blocks, weights_from=self._folder).model):
-                if name in layout:
+                if name in self._frozen and self._block_of[name] in range(*_blocks(fragments)):
                     tensor.data = self._place(name, tensor.data)
                 values[name] = tensor
+        for fragment, key in zip(fragments, keys, strict=True):
+            self._check_and_cache(fragment, values, key)
+        return values
+
+    def _check_and_cache(self, fragment: FragmentSpec, values: Tensors, key: str | None) -> None:
+        layout = self._layout(fragment)
         digest = base_digest((name, values[name]) for name in layout)
         self._accept(fragment, digest)
         if self._cache is not None and key is not None:
             compact = {name: values[name].detach().to(wire_dtype(self._run, values[name])) for name in layout}
             self._cache.store(compact, digest=digest, source=key, keep=self._run.base_digests)
-        return values
 
-    def _portions(self, fragment: FragmentSpec) -> Iterator[tuple[int, int]]:
-        """Ranges of the fragment's blocks that are read together."""
-        start, total = fragment.blocks[0], 0
-        for block in range(*fragment.blocks):
+    def _portions(self, blocks: tuple[int, int]) -> Iterator[tuple[int, int]]:
+        """Ranges of these blocks that are read together."""
+        start, total = blocks[0], 0
+        for block in range(*blocks):
             count = sum(count for name, count in self._counts.items() if self._block_of[name] == block)
             if total and total + count > SOURCE_VALUES_AT_ONCE:
                 yield start, block
                 start, total = block, 0
             total += count
-        yield start, fragment.blocks[1]
+        yield start, blocks[1]
 
     def _place(self, name: str, tensor: torch.Tensor) -> torch.Tensor:
         """A frozen tensor on the device, unless it is streamed. A head with the values of the embedding shares its

@@ -19,7 +19,7 @@ from swarm.host.system import IS_WINDOWS
 from swarm.model.architecture import architecture, is_folder
 from swarm.model.base.frozen_matrix import kernel_problem
 from swarm.model.compute import split_bf16
-from swarm.model.fragments import FragmentSpec, fragments_of
+from swarm.model.fragments import FragmentSpec, fragments_of, small_groups
 from swarm.model.model_builder import CausalModel
 from swarm.model.segment_support import check_objectives
 from swarm.model.skeleton import build_skeleton
@@ -127,6 +127,16 @@ def build_held_model(
         _place(stage.model, device, splits_weights)
     load_states(built, states)
     return built
+
+
+def parts_to_build(run: RunConfig, indices: Sequence[int]) -> list[tuple[int, int]]:
+    """The parts [first, end) in which to build these fragments one after the other, with little memory and time."""
+    if not indices:
+        return []
+    skeleton = build_skeleton(run)
+    fragments = fragments_of(run, skeleton)
+    groups = small_groups(skeleton, [fragments[index] for index in indices])
+    return [(group[0].index, group[-1].index + 1) for group in groups]
 
 
 def open_initial_state(run: RunConfig, fragment: FragmentSpec, weights_from: str | None) -> GlobalState:

@@ -33,7 +33,7 @@ from swarm.network.wire.keys import Keypair
 from swarm.store.garbage import free_bytes
 from swarm.store.inputs import base_file, extras_file, tokenizer_object
 from swarm.train.holding.base_cache import DISK_RESERVE_BYTES, BaseCache
-from swarm.train.holding.held_model import HeldModel, build_held_model
+from swarm.train.holding.held_model import HeldModel, build_held_model, parts_to_build
 from swarm.train.storage.tensor_file import write_tensors
 from swarm.units import format_bytes
 
@@ -52,17 +52,17 @@ def keep_model(run: RunConfig, home: Path, source: str | None, held: HeldModel |
     if free_bytes(folder) < size + min(size, DISK_RESERVE_BYTES):
         raise DiskFull(f"{format_bytes(size)} would leave too little disk space for checkpoints")
 
-    def write(index: int) -> None:
-        part = held
-        if part is None or index not in part.layouts:
-            part = build_held_model(run, part=(index, index + 1), weights_from=source)
+    def write(part: HeldModel) -> None:
         frozen = dict(frozen_tensors(part.model))
-        stored = {name: in_stored_layout(frozen[name].detach().cpu()) for name in missing[index]}
-        compact = {name: tensor.to(wire_dtype(run, tensor)) for name, tensor in stored.items()}
-        write_tensors(base_file(folder, run, index), compact, {})
+        for index in sorted(missing.keys() & part.layouts.keys()):
+            stored = {name: in_stored_layout(frozen[name].detach().cpu()) for name in missing.pop(index)}
+            compact = {name: tensor.to(wire_dtype(run, tensor)) for name, tensor in stored.items()}
+            write_tensors(base_file(folder, run, index), compact, {})
 
-    for index in missing:
-        write(index)
+    if held is not None:
+        write(held)
+    for part in parts_to_build(run, list(missing)):
+        write(build_held_model(run, part=part, weights_from=source))
 
 
 def keep_owner_templates(run: RunConfig, store: RunStore, source: str | None, owner: Keypair) -> None:

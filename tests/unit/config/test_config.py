@@ -268,7 +268,7 @@ def test_numbers_beyond_all_bounds_are_stated_errors():
         ({"averaging__momentum_restart": 1.5}, "momentum_restart must be over 0"),
         ({"initial_digests": ["0" * 64]}, "one digest per fragment"),
         ({"initial_digests": ["x" * 64] * 4}, "SHA-256 in hex"),
-        ({"tokenizer": "x" * 9000}, "too long for a DHT record"),
+        ({"tokenizer": "x" * 16_000}, "too long for a DHT record"),
     ],
 )  # fmt: skip
 def test_invalid_value_is_refused_with_file_and_key(change, said):
