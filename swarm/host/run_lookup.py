@@ -13,7 +13,9 @@ from typing import Any
 
 from swarm.config import RunConfig, load_run
 from swarm.config.describe import flattened, is_same_config
-from swarm.config.run import keys_beside_defaults, non_defaults
+from swarm.config.home_paths import without_home
+from swarm.config.reader import load_yaml
+from swarm.config.run import keys_beside_defaults, non_defaults, run_from_dict
 from swarm.host.presets import is_preset
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
@@ -31,9 +33,10 @@ _SET_IF_LEFT_OUT = re.compile(
 def runs_of_file(file: Path, home: Path) -> list[RunConfig]:
     """The runs in `home` that were started with the settings of `file`, the most recently used one first. They differ
     in the weights or the tokenizer that a folder had at the time. Raises ConfigError."""
-    written, digest = load_run(file), inputs_digest(file)
+    written = load_run(file)
+    digests = inputs_digest(file), _digest_with_home(file)
     stored = [(run, RunStore.of(home, run.run_id).inputs.read_text()) for run in saved_runs(home)]
-    recorded = [run for run, inputs in stored if inputs == digest]
+    recorded = [run for run, inputs in stored if inputs in digests]
     alike = [run for run, inputs in stored if not inputs and _has_settings(run, written, file)]
     return recorded + sorted(alike, key=lambda run: run.fragments != written.fragments)
 
@@ -44,10 +47,19 @@ def record_inputs(file: Path, store: RunStore) -> None:
 
 
 def inputs_digest(file: Path) -> str:
-    """The digest of a run file's settings. It does not depend on the place, the comments or the spelling of the file.
-    Raises ConfigError."""
+    """The digest of a run file's settings. It does not depend on the place, the comments or the spelling of the file,
+    or on the place of the home folder. Raises ConfigError."""
     run = load_run(file)
-    inputs = [non_defaults(run), keys_beside_defaults(run, file)]
+    return _digest([without_home(non_defaults(run)), keys_beside_defaults(run, file)])
+
+
+def _digest_with_home(file: Path) -> str:
+    """What 0.10 has recorded: the digest with the paths as the file has them."""
+    run = run_from_dict(load_yaml(file), origin=str(file))
+    return _digest([non_defaults(run), keys_beside_defaults(run, file)])
+
+
+def _digest(inputs: list[Any]) -> str:
     return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
 
 

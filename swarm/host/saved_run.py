@@ -2,9 +2,11 @@
 
 import contextlib
 import dataclasses
+import json
 from pathlib import Path
 
 from swarm.config import RunConfig, canonical_json, run_from_json
+from swarm.config.home_paths import in_home
 from swarm.config.local_paths import with_paths_of
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.home import Home
@@ -29,8 +31,13 @@ def save_run(run: RunConfig, home: Home) -> Path:
 def with_local_paths(run: RunConfig, store: RunStore) -> RunConfig:
     """The run with the folders that its published config lacks, at the peer that has started it. If their record is
     damaged, the model can still be exported, and a start asks for --data."""
+
+    def read(content: bytes) -> RunConfig:
+        document = in_home(json.loads(content), store.home)
+        return run_from_json(json.dumps(document, separators=(",", ":")).encode())
+
     try:
-        local = store.local_config.read(run_from_json)
+        local = store.local_config.read(read)
     except ConfigError:
         return run
     return run if local is None else with_paths_of(run, local)

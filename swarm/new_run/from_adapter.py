@@ -4,6 +4,7 @@ Merging suits every kind of adapter and of run, and makes the adapted model the 
 """
 
 import hashlib
+import json
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -35,16 +36,32 @@ def adapter_digest(folder: Path) -> str:
     return _files_digest(folder)
 
 
-def _files_digest(folder: Path) -> str:
-    digest = hashlib.sha256()
+def with_todays_digest(model: str) -> str:
+    """The stored `--model` of a run. For an adapter, 0.10 has added a digest that covers the version of PEFT."""
+    name, _, digest = model.rpartition(" ")
+    folder = Path(name).expanduser()
+    is_earlier = bool(name) and digest == _files_digest(folder, settings=bytes)
+    return f"{name} {_files_digest(folder)}" if is_earlier else model
+
+
+def _settings(config: bytes) -> bytes:
+    """What describes the adapter itself. PEFT adds its version and empty keys, and writes its sets in any order."""
+    values = {key: value for key, value in dict(json.loads(config)).items() if value and key != "peft_version"}
+    ordered = {key: sorted(value) if _is_set(key, value) else value for key, value in values.items()}
+    return json.dumps(ordered, sort_keys=True).encode()
+
+
+def _is_set(key: str, value: object) -> bool:
+    return key.endswith("_modules") and isinstance(value, list)
+
+
+def _files_digest(folder: Path, settings: Callable[[bytes], bytes] = _settings) -> str:
     try:
-        for name in ("adapter_config.json", "adapter_model.safetensors"):
-            with (folder / name).open("rb") as file:
-                while chunk := file.read(2**20):
-                    digest.update(chunk)
-    except OSError:
+        digest = hashlib.sha256(settings((folder / "adapter_config.json").read_bytes()))
+        with (folder / "adapter_model.safetensors").open("rb") as file:
+            return hashlib.file_digest(file, lambda: digest).hexdigest()[:12]
+    except OSError, ValueError, TypeError:
         return ""
-    return digest.hexdigest()[:12]
 
 
 def base_of_export(folder: Path, home: Path, say: Callable[[str], object]) -> str | None:

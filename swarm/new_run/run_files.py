@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig, load_run
+from swarm.config.home_paths import RUN_FILES, in_home
 from swarm.config.peer import NEW_RUN, OPTIONS
 from swarm.config.reader import dataclass_from_dict
 from swarm.data.files.listing import file_status
@@ -29,11 +30,9 @@ from swarm.host.files import atomic_write
 from swarm.host.run_lookup import runs_of_file
 from swarm.host.store.run_store import RunStore
 from swarm.new_run.chosen_text import ChosenText, choose_tasks, choose_text, with_tilde
-from swarm.new_run.from_adapter import adapter_digest
+from swarm.new_run.from_adapter import adapter_digest, with_todays_digest
 from swarm.new_run.new_model.request import is_new_model
 
-RUN_FILES = "run-files"
-"""Folder in the home folder."""
 _NEW_RUN_OPTIONS = [key for key, option in OPTIONS.items() if option.group.title == NEW_RUN.title]
 _DECIDING = ["model", "data", *(key for key in _NEW_RUN_OPTIONS if key != "new_data")]
 _RECOGNIZED = "model data lora chat private share_text all_files learning_rate text_field prompt_field expected_upload"
@@ -199,7 +198,10 @@ def read_inputs(run_file: Path) -> StoredInputs | None:
         inputs: StoredInputs = dataclass_from_dict(StoredInputs, document, origin="", at="")
     except OSError, ValueError, ConfigError:
         return None
-    return inputs
+    options = inputs.options
+    paths = {"model": with_todays_digest(options.model), "data": options.data, "eval_data": options.eval_data}
+    moved = {key: path and _normalised(in_home(path, run_file.parent.parent)) for key, path in paths.items()}
+    return dataclasses.replace(inputs, options=dataclasses.replace(options, **moved))
 
 
 def inputs_path(run_file: Path) -> Path:

@@ -4,10 +4,11 @@ import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
+from swarm.config.home_paths import RUN_FILES
 from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.host.store.run_store import RunStore
 from swarm.new_run.from_adapter import MERGED_MODELS
-from swarm.new_run.run_files import RUN_FILES, RunFile, inputs_path, read_inputs
+from swarm.new_run.run_files import RunFile, inputs_path, read_inputs
 
 
 def freed_with_run(home: Path, run_id: str) -> tuple[list[Path], list[Path]]:

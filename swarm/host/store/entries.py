@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
+from swarm.config.home_paths import in_home
 from swarm.errors import BadMessage, HomeError
 from swarm.host.files import atomic_write, read_file, remove_file
 from swarm.host.store import unwritten
@@ -61,7 +62,9 @@ class StoredFile:
         return self.read(bytes.decode)
 
     def read_path(self) -> str | None:
-        return self.read(_parse_path)
+        """The path in a file of a run's folder. One into the home folder has moved with that."""
+        path: str | None = in_home(self.read(_parse_path), self.path.parent.parent.parent)
+        return path
 
     def read_words(self) -> list[str]:
         return (self.read_text() or "").split()

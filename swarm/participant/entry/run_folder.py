@@ -14,6 +14,7 @@ from swarm.data.files.member_files import MemberFiles
 from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.templates.owner_templates import use_owner_templates
+from swarm.data.text.tokenizer_files import has_tokenizer_of
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.home import Home
 from swarm.host.hub.gated_models import use_local_copy
@@ -99,7 +100,7 @@ def resolve_base_folder(run: RunConfig, store: RunStore, base: str | None) -> st
         check_has_base(run, base)
         store.base.write(os.fsencode(Path(base).expanduser().resolve()))
     if copy := store.base.read_path():
-        if (kept := kept_base(run, store)) and not is_unchanged(copy, store):
+        if (kept := kept_base(run, store)) and not (is_unchanged(copy, store) and has_tokenizer_of(run, copy)):
             return kept  # the user's copy has been replaced or deleted
         allow_local_copy(run, copy)
         return copy
