@@ -39,6 +39,7 @@ from swarm.participant.reports import report
 from swarm.participant.reports.contributor_book import read_names
 from swarm.participant.reports.provenance_exchange import CALL_S, MAX_ASKED, ask_provenance
 from swarm.participant.result.own_result import result_of
+from swarm.store.checkpoints import paths_in
 from swarm.store.inputs import is_received
 from swarm.store.models import NO_MODEL, StoredModel, Wanted, best_model, model_at, newest_model
 from swarm.store.references import MANIFEST
@@ -502,7 +503,7 @@ def _ask_for_checkpoint(store: RunStore, run: RunConfig) -> bool:
         return False
     except SwarmError as error:
         do = error.do
-        for older in numbered_folders(store.checkpoints)[-1:]:
+        for older in paths_in(store, store.checkpoints)[-1:]:
             do += f". For the older model in its last checkpoint: --home {shell_word(older)}"
         raise _Unsaved("your peer cannot save its newest weights", why=error.summary, do=do) from None
     return True

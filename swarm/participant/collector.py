@@ -19,8 +19,9 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.participant.entry.run_folder import needs_model_from_peers
 from swarm.store import garbage
+from swarm.store.checkpoints import add_checkpoint
 from swarm.store.models import Wanted, newest_model
-from swarm.store.references import NOT_HELD, add_reference, describe
+from swarm.store.references import NOT_HELD, describe
 from swarm.train.storage.spare_disk import SpareDisk
 
 
@@ -71,5 +72,5 @@ class Collector:
                 stream = model.checkpoint.manifest["stream"] if model.checkpoint else {}
                 files = describe(model.states, self._wanted.num_fragments, stream=stream, notes=NOT_HELD)
                 with garbage.open_objects(store).holding(model.states):
-                    add_reference(store.checkpoints, files)
+                    add_checkpoint(store, files)
                 garbage.thin_out(store)

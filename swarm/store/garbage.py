@@ -2,7 +2,8 @@
 
 Three checkpoints a minute apart are no way back from a mistake that is noticed the next morning. So the first
 checkpoint of each of the last ten-minute periods, hours and days is kept as well, within a share of the disk. Periods
-without a checkpoint do not count, so a long pause deletes nothing. `_expendable` lists what gives way on a full disk.
+without a checkpoint do not count, so a long pause deletes nothing. References to the same states count once, and a
+checkpoint with a name counts like any other, but stays. `_expendable` lists what gives way on a full disk.
 What cannot be deleted now stays for the next collection.
 """
 
@@ -10,7 +11,7 @@ import contextlib
 import itertools
 import shutil
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from filelock import FileLock
@@ -21,10 +22,11 @@ from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.spool import DiskSpool
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import numbered_folders
+from swarm.host.store.transaction import is_numbered, numbered_folders
+from swarm.store.checkpoints import Placed, ordered_checkpoints, paths_in, references
 from swarm.store.migration import migrate
 from swarm.store.objects import DELIVERY, LEASE_PREFIX, STATE_PREFIX, WRITING, Lease, Objects, digest_in, state_name
-from swarm.store.references import MANIFEST, Reference, State, reference_folders, references, written_at
+from swarm.store.references import MANIFEST, Reference, State, reference_folders
 from swarm.store.state_file import DIGEST, is_intact
 from swarm.units import format_bytes
 
@@ -85,11 +87,12 @@ class RunObjects(Objects):
         store = self.store
         if store.pending.exists():
             raise OSError("an adoption has not been finished")
-        if not all(map(self._resolves, numbered_folders(store.checkpoints)[-1:])):
+        checkpoints = paths_in(store, store.checkpoints)  # one of them may be `store.newest`
+        if not all(map(self._resolves, checkpoints[-1:])):
             raise OSError("the newest checkpoint is damaged, so no state is deleted until another one is written")
         folders = filter(Path.is_dir, reference_folders(store))
         paths = [path for folder in folders for path in folder.iterdir() if path.is_dir() and path.name[0] != "."]
-        return {digest for path in paths if path not in without for digest in _digests_in(path)}
+        return {digest for path in {*paths, *checkpoints}.difference(without) for digest in _digests_in(path)}
 
     def locked(self) -> FileLock:
         return FileLock(self.store.objects_lock.path, mode=0o600, timeout=LOCK_TIMEOUT_S)
@@ -142,11 +145,15 @@ def drop(store: RunStore, paths: Iterable[Path]) -> None:
 
 def thin_out(store: RunStore) -> None:
     """Delete the checkpoints that are not to be kept, and the abandoned downloads of all runs. Raises OSError."""
-    paths = numbered_folders(store.checkpoints)
-    sizes = [checkpoint_bytes(store, path) for path in paths]
-    budget_bytes = int(DISK_SHARE * (free_bytes(store.folder) + sum(sizes)))
-    kept = checkpoints_to_keep([written_at(path) for path in paths], sizes, budget_bytes)
-    drop(store, [path for index, path in enumerate(paths) if index not in kept])
+    models = _by_content(ordered_checkpoints(store))
+    sizes = [_file_sizes(store, same[-1].path) for same in models]
+    budget_bytes = int(DISK_SHARE * (free_bytes(store.folder) + _total(sizes)))
+    kept = checkpoints_to_keep([min(one.written_at for one in same) for same in models], sizes, budget_bytes)
+    unwanted: list[Path] = []
+    for index, same in enumerate(models):
+        paths = [one.path for one in same if is_numbered(one.path)]
+        unwanted += paths[1:-1] if index in kept else paths  # the first has its age, the last the position in the text
+    drop(store, unwanted)
     thin_out_downloads(store.home / DOWNLOADS)
     for run in {store, *RunStore.all_in(store.home)}:  # a run that has ended writes no more checkpoints
         if leases := list(filter(_is_abandoned, run.objects.glob(f"{LEASE_PREFIX}*"))):
@@ -160,8 +167,8 @@ def thin_out_downloads(parent: Path) -> None:
             delete(folder)
 
 
-def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_bytes: int) -> set[int]:
-    """Indices of the checkpoints to keep, given when each was written and its bytes, oldest first. Up to
+def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[Mapping[Path, int]], budget_bytes: int) -> set[int]:
+    """Indices of the checkpoints to keep, given when each was written and the bytes of its files, oldest first. Up to
     `KEPT_CHECKPOINTS` are kept even if they exceed the budget."""
     indices = range(len(times))
     kept = set(indices[-NEWEST_KEPT:])
@@ -169,7 +176,7 @@ def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_byt
     for index in itertools.chain(*itertools.zip_longest(*tiers), indices[-KEPT_CHECKPOINTS:]):
         if index is None:
             continue
-        if len(kept) < KEPT_CHECKPOINTS or sum(sizes[i] for i in kept | {index}) <= budget_bytes:
+        if len(kept) < KEPT_CHECKPOINTS or _total(sizes[i] for i in kept | {index}) <= budget_bytes:
             kept.add(index)
     return kept
 
@@ -231,7 +238,7 @@ def require_room(folder: Path, num_bytes: int) -> None:
 
 def checkpoint_bytes(store: RunStore, path: Path) -> int:
     """The size of the reference at `path` with its objects."""
-    return _bytes_with(store, [path], _digests_in(path))
+    return _total([_file_sizes(store, path)])
 
 
 def spare_budget_bytes(asked: int | None, folder: Path) -> int:
@@ -265,7 +272,26 @@ def _expendable(store: RunStore) -> list[Path]:
     if cache.is_dir() and cache.stat().st_dev == store.folder.stat().st_dev:
         with contextlib.suppress(HomeError):
             bases = _unused_bases(store.home, (store.config.read_dict() or {}).get("base_digests", ()))
-    return [*bases, *numbered_folders(store.checkpoints)[:-1], *store.objects.glob(f"{LEASE_PREFIX}{DELIVERY}.*")]
+    older = filter(is_numbered, paths_in(store, store.checkpoints)[:-1])
+    return [*bases, *older, *store.objects.glob(f"{LEASE_PREFIX}{DELIVERY}.*")]
+
+
+def _by_content(checkpoints: Iterable[Placed]) -> list[list[Placed]]:
+    """Groups the references to the same states, each group at the place of its newest one."""
+    groups: dict[tuple[str, ...], list[Placed]] = {}
+    for one in checkpoints:
+        groups[one.content] = [*groups.pop(one.content, []), one]
+    return list(groups.values())
+
+
+def _file_sizes(store: RunStore, path: Path) -> dict[Path, int]:
+    """The bytes of the reference at `path`, and of each of its objects."""
+    return {one: folder_bytes([one]) for one in (path, *map(RunObjects(store).path, _digests_in(path)))}
+
+
+def _total(sizes: Iterable[Mapping[Path, int]]) -> int:
+    """A file that several checkpoints list counts once."""
+    return sum({path: size for files in sizes for path, size in files.items()}.values())
 
 
 def _unused_bases(home: Path, in_use: Collection[str]) -> dict[Path, int]:
@@ -299,11 +325,8 @@ def _freed_bytes(store: RunStore, paths: Collection[Path]) -> int:
     objects = RunObjects(store)
     leased = {lease.digest for lease in objects.leases() if store.objects / lease.name not in paths}
     kept = objects.referenced(without=paths) | leased
-    return _bytes_with(store, paths, {one for path in paths for one in _digests_in(path)} - kept)
-
-
-def _bytes_with(store: RunStore, paths: Iterable[Path], digests: Iterable[str]) -> int:
-    return folder_bytes([*paths, *map(RunObjects(store).path, digests)])
+    freed = {digest for path in paths for digest in _digests_in(path)} - kept
+    return folder_bytes([*paths, *map(objects.path, freed)])
 
 
 def _period_starts(times: Sequence[float], period_s: int) -> list[int]:

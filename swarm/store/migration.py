@@ -9,14 +9,16 @@ import re
 from pathlib import Path
 
 from swarm.config import run_from_json
-from swarm.errors import SwarmError
+from swarm.errors import HomeError, SwarmError
 from swarm.host.files import remove_file, remove_folder, replace_path, sync_folder
 from swarm.host.safetensors_header import read_header
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
+from swarm.host.store.transaction import is_numbered
+from swarm.store.checkpoints import record_places, references
 from swarm.store.inputs import object_names
 from swarm.store.objects import Lease, partial_name, state_name
-from swarm.store.references import fragment_name, reference_folders, references, write_spare
+from swarm.store.references import Reference, fragment_name, reference_folders, write_spare
 from swarm.store.state_file import DIGEST, MAX_HEADER_BYTES, StoredState, is_intact
 
 OLD_STATE = "fragment-???.safetensors"
@@ -30,8 +32,10 @@ OLD_STAGING = ("downloads", "delivery", "mailbox-transfer", "partial-files", ".l
 def migrate(store: RunStore) -> None:
     """Move a run's files into its objects. The caller holds their lock. Raises OSError and HomeError."""
     objects = store.objects
+    with contextlib.suppress(OSError, HomeError):  # a full disk must not keep the collector from making room
+        record_places(store)
     folders = [folder for folder in reference_folders(store) if any(folder.glob(f"[0-9]*/{OLD_STATE}"))]
-    for reference in references(store, *folders):
+    for reference in filter(_may_give_up_files, references(store, *folders)):
         for entry in reference.entries:
             file = reference.path / fragment_name(entry.fragment)
             if (state := _header(file)) and state.digest == entry.digest:  # a damaged file goes with its checkpoint
@@ -68,6 +72,12 @@ def migrate_downloads(folder: Path, objects: Path) -> None:
                 replace_path(folder / f"offer-{found[2]}", objects / f"{partial_name(found[3])}.offer")
         elif found := OLD_SNAPSHOT.fullmatch(file.name):
             _move_leased(objects, file, Lease(f"snapshot-{found[1]}-{found[2][:8]}", found[2]))
+
+
+def _may_give_up_files(reference: Reference) -> bool:
+    """A named folder stays as its user has kept it. Until a checkpoint has its history, its files tell its place."""
+    is_placed = reference.history is not None or reference.path.parent != reference.store.checkpoints
+    return is_numbered(reference.path) and is_placed
 
 
 def _migrate_inputs(store: RunStore) -> None:

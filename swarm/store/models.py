@@ -13,8 +13,8 @@ from swarm.config import RunConfig
 from swarm.errors import StateError, one_line
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore, StoredProgress
-from swarm.host.store.transaction import numbered_folders
-from swarm.store.references import Reference, spare_state, written_at
+from swarm.store.checkpoints import paths_in
+from swarm.store.references import Reference, modified_at, spare_state
 from swarm.store.state_file import StoredState
 
 QUICK_HASH_BYTES = 200 * 10**6
@@ -109,7 +109,7 @@ def stored_progress(store: RunStore, run: RunConfig, *, is_quick: bool = False) 
 
 
 def _first_intact(store: RunStore, folder: Path, wanted: Wanted) -> StoredModel:
-    for path in reversed(numbered_folders(folder)):
+    for path in reversed(paths_in(store, folder)):
         try:
             if (model := _read_model(store, path, wanted)).states:
                 return model
@@ -126,7 +126,7 @@ def _read_model(store: RunStore, path: Path, wanted: Wanted) -> StoredModel:
     states = [checkpoint.state(entry) for entry in checkpoint.entries if wanted.includes(entry.fragment)]
     is_trusted = wanted.trusts(states)
     for state in states:
-        if not is_trusted or state.path.stat().st_mtime > written_at(path):
+        if not is_trusted or state.path.stat().st_mtime > modified_at(path):
             wanted.verify(state)
     return StoredModel(checkpoint, states)
 

@@ -23,6 +23,7 @@ from swarm.host.files import remove_folder
 from swarm.host.store.entries import UNREADABLE, StoredFile
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.transaction import Transaction, next_numbered, numbered_folders
+from swarm.store.checkpoints import as_newest, copy_newest
 from swarm.store.garbage import open_objects
 from swarm.store.models import NO_MODEL, StoredModel, Wanted, best_model, newest_model, stored_progress
 from swarm.store.references import FILE_NAME, MANIFEST, Files, Reference, add_reference, fragment_name
@@ -121,6 +122,7 @@ def adopt(
                 changes.write(store.result.path, result)
             adopted = _take_checkpoint(store, own, theirs, _group(parcel, CHECKPOINT), changes)
             changes.commit()
+            copy_newest(store)
         finally:
             remove_folder(scratch)
     return adopted
@@ -218,9 +220,7 @@ def _take_checkpoint(
         return Adopted()
     manifest = theirs.checkpoint.manifest
     position = continued_position(own.checkpoint.manifest["stream"] if own.checkpoint else None, manifest["stream"])
-    changes.append(
-        store.checkpoints, files | {MANIFEST: json.dumps({**manifest, "stream": position}, indent=1).encode()}
-    )
+    changes.append(store.checkpoints, as_newest(store, files, stream=position))
     if own.checkpoint is None or not (lost_tokens := _lost_tokens(own, theirs)):
         return Adopted()
     changes.append(store.left_histories, own.checkpoint.files())

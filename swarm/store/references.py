@@ -1,6 +1,7 @@
 """References: small folders that list objects, and so make a model of them.
 
-    checkpoints/000042/manifest.json      version, tokens and digest of each fragment, and the position in the text
+    checkpoints/000042/manifest.json      version, tokens and digest of each fragment, the position in the text,
+                                          the time, and the history (checkpoints.py)
     checkpoints/000042/commits-000.json   the newest commits that led to that fragment's state
     best/000007/, left-histories/000001/  the same
     spares/000003/                        the same for the copy of fragment 3 alone
@@ -13,7 +14,8 @@ import hashlib
 import json
 import re
 import secrets
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -21,12 +23,13 @@ from typing import Any, NamedTuple, Protocol
 from swarm.host.files import atomic_write, read_file, remove_folder, replace_path, sync_folder
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import next_numbered, numbered_folders
+from swarm.host.store.transaction import next_numbered
 from swarm.store.objects import state_name
 from swarm.store.state_file import DIGEST, StoredState
 
 MANIFEST = "manifest.json"
 FILE_NAME = re.compile(r"manifest\.json|commits-[0-9]{3}\.json")
+LATEST_TIME = 2.0**33
 NOT_HELD = {"held": False}
 """The notes of a checkpoint of fragments that the peer does not train, and so cannot roll back"""
 
@@ -75,7 +78,9 @@ class Reference:
     def parse(cls, store: RunStore, path: Path, content: bytes) -> Reference:
         manifest = dict(json.loads(content))
         entries = [Entry(*(entry[key] for key in Entry._fields)) for entry in manifest["fragments"]]
-        are_valid = all(type(entry.fragment) is int and DIGEST.fullmatch(entry.digest) for entry in entries)
+        are_valid = all(
+            type(entry.fragment) is type(entry.tokens) is int and DIGEST.fullmatch(entry.digest) for entry in entries
+        )
         if not (entries and are_valid and isinstance(manifest["stream"], dict)):
             raise ValueError("its manifest does not describe a checkpoint")
         return cls(store, path, entries, manifest)
@@ -88,6 +93,23 @@ class Reference:
     def notes(self) -> dict[str, Any]:
         notes = self.manifest.get("notes")
         return notes if isinstance(notes, dict) else {}
+
+    @property
+    def history(self) -> int | None:
+        """None for a reference that is no checkpoint, or is of an earlier release."""
+        history = self.manifest.get("history")
+        return history if type(history) is int else None
+
+    @property
+    def written_at(self) -> float:
+        """In seconds since the epoch. Earlier releases did not record it."""
+        at = self.manifest.get("written_at")
+        return at if isinstance(at, float) and 0 <= at < LATEST_TIME else modified_at(self.path)
+
+    @property
+    def has_own_states(self) -> bool:
+        """Whether the files of its states are in its folder, as up to format 9."""
+        return all((self.path / fragment_name(entry.fragment)).exists() for entry in self.entries)
 
     def check_run(self, num_fragments: int) -> None:
         """Check that it lists fragments of such a run, each once and in order."""
@@ -120,7 +142,8 @@ class Reference:
         """The files that a copy of this reference would have."""
         commits = {entry.fragment: self.commits(entry.fragment) for entry in self.entries}
         num_fragments = self.manifest.get("num_fragments", len(self.entries))
-        return describe(self.entries, num_fragments, stream=self.manifest["stream"], notes=self.notes, commits=commits)
+        stream, at = self.manifest["stream"], self.written_at
+        return describe(self.entries, num_fragments, stream=stream, notes=self.notes, commits=commits, written_at=at)
 
 
 def describe(
@@ -130,6 +153,7 @@ def describe(
     stream: Mapping[str, Any] = {},
     notes: Mapping[str, Any] = {},
     commits: Mapping[int, bytes] = {},
+    written_at: float | None = None,
 ) -> Files:
     """The content of a reference to these states of a run with `num_fragments`."""
     files = {_commits_name(fragment): content for fragment, content in commits.items() if content}
@@ -138,9 +162,14 @@ def describe(
         "fragments": [Entry.of(state)._asdict() for state in states],
         "files": {name: hashlib.sha256(content).hexdigest() for name, content in files.items()},
         "stream": stream,
+        "written_at": time.time() if written_at is None else written_at,
         **({"notes": notes} if notes else {}),
     }
-    return files | {MANIFEST: json.dumps(manifest, indent=1).encode()}
+    return files | {MANIFEST: encode_manifest(manifest)}
+
+
+def encode_manifest(manifest: Mapping[str, Any]) -> bytes:
+    return json.dumps(manifest, indent=1).encode()
 
 
 def add_reference(folder: Path, files: Files) -> Path:
@@ -156,20 +185,6 @@ def write_spare(store: RunStore, state: State) -> None:
         atomic_write(path / MANIFEST, files[MANIFEST])
     else:
         _create(path, files)
-
-
-def references(store: RunStore, *folders: Path) -> Iterator[Reference]:
-    """The references in these folders whose manifests can be read. In each folder, the newest comes first."""
-    for path in (path for folder in folders for path in reversed(numbered_folders(folder))):
-        with contextlib.suppress(*UNREADABLE):
-            yield Reference.read(store, path)
-
-
-def listed_states(store: RunStore, *folders: Path) -> Iterator[tuple[Reference, Sequence[StoredState]]]:
-    """Yield the `references` whose objects have the right headers, with these. The weights are not verified."""
-    for reference in references(store, *folders):
-        with contextlib.suppress(*UNREADABLE):
-            yield reference, [reference.state(entry) for entry in reference.entries]
 
 
 def reference_folders(store: RunStore) -> list[Path]:
@@ -200,8 +215,8 @@ def spare_states(store: RunStore) -> Iterator[StoredState]:
             yield spare_state(store, fragment)
 
 
-def written_at(path: Path) -> float:
-    """When the reference at `path` was written, in seconds since the epoch. Raises OSError."""
+def modified_at(path: Path) -> float:
+    """When the reference at `path` came onto this disk. An object that is younger may have changed. Raises OSError."""
     manifest = path / MANIFEST
     return (manifest if manifest.exists() else path).stat().st_mtime
 

@@ -14,8 +14,8 @@ from swarm.errors import HomeError, SwarmError
 from swarm.events import Complete, MemberScore, Progress, Warning
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore, StoredProgress
+from swarm.store.checkpoints import listed_states
 from swarm.store.models import stored_progress
-from swarm.store.references import listed_states
 from swarm.ui.journal import has_left, last_ending, last_progress
 from swarm.units import format_count
 lazy from swarm.averaging.state.credit import mean_credit

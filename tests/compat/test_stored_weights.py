@@ -19,7 +19,7 @@ from swarm.store import garbage
 from swarm.store.mailbox import RemoteFiles, RunCipher
 from swarm.store.models import Wanted, model_at, stored_progress
 from swarm.store.pull import pull_parcel
-from swarm.store.references import spare_states, written_at
+from swarm.store.references import spare_states
 from swarm.train.storage.state_file import read_state
 from tests.compat.stored_homes import HOMES, NAMES
 
@@ -40,7 +40,7 @@ def content_of(store, run):
     for path in [*numbered_folders(store.checkpoints), *numbered_folders(store.best)]:
         model = model_at(store, path, Wanted(run.fragments))
         commits = [model.checkpoint.commits(state.fragment) for state in model.states]
-        found[path] = list(map(loaded, model.states)), commits, written_at(path)
+        found[path] = list(map(loaded, model.states)), commits, model.checkpoint.written_at
     return found
 
 

@@ -133,7 +133,8 @@ class RunStore:
         SKIP,
     )
     objects_lock = File("objects.lock", "Held while a lease is taken or garbage is collected", NOT_READ)
-    checkpoints = Folder("checkpoints", "Numbered checkpoints of the global state. Each lists its objects", SKIP)
+    checkpoints = Folder("checkpoints", "Checkpoints of the global state. Each lists its objects", SKIP)
+    newest = Folder("newest", "A copy of the newest checkpoint's manifest, which 0.9 would delete", IGNORE)
     best = Folder("best", "The checkpoint that did best on held-out text", SKIP)
     left_histories = Folder("left-histories", "Checkpoints with work that the swarm has discarded", SKIP)
     before_upgrade = Folder("before-upgrade", "Validation results and weights that an upgrade may replace", NOT_READ)
@@ -275,4 +276,4 @@ class RunStore:
         return {self.stopped_at.path: json.dumps({"amendment": amendment_number, "tokens": tokens}).encode()}
 
     def has_checkpoints(self) -> bool:
-        return bool(numbered_folders(self.checkpoints))
+        return bool(numbered_folders(self.checkpoints)) or any(self.checkpoints.glob("[!.]*/manifest.json"))

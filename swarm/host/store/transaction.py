@@ -71,8 +71,12 @@ def numbered_folders(folder: Path) -> list[Path]:
     """The subfolders whose names are numbers, in ascending order."""
     if not folder.is_dir():
         return []
-    numbered = (path for path in folder.iterdir() if path.name.isascii() and path.name.isdigit() and path.is_dir())
+    numbered = (path for path in folder.iterdir() if is_numbered(path) and path.is_dir())
     return sorted(numbered, key=lambda path: int(path.name))
+
+
+def is_numbered(path: Path) -> bool:
+    return path.name.isascii() and path.name.isdigit()
 
 
 def next_numbered(folder: Path) -> Path:

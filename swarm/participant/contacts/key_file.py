@@ -10,7 +10,8 @@ from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.address_keys import AddressKeys, KeyList
 from swarm.network.wire.records import Strict
-from swarm.store.references import listed_states, spare_states
+from swarm.store.checkpoints import listed_states
+from swarm.store.references import spare_states
 
 
 class _StoredKeys(Strict):

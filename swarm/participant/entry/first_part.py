@@ -16,7 +16,7 @@ from swarm.model.support.trial import find_structure
 from swarm.network.wire.records import Status
 from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer, StageSpan
 from swarm.placement.stage_transition import next_fragment
-from swarm.store.references import references
+from swarm.store.checkpoints import references
 from swarm.train.holding.plan import peer_snapshot
 from swarm.train.holding.plan.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.plan.planner import plan_holding

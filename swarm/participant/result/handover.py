@@ -13,13 +13,13 @@ from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Check, Warning
 from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import numbered_folders
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.result_exchange import ResultExchange
 from swarm.participant.result.result_server import ResultServer
 from swarm.participant.result.stored_weights import StoredWeights
+from swarm.store.checkpoints import paths_in
 from swarm.store.parcel import export_command
 from swarm.store.pull import InFile
 from swarm.store.transfer import Patience
@@ -184,7 +184,7 @@ class Handover:
         """Store a result with its weights. False if they cannot be downloaded now. Raises HomeError."""
         agreement = self.agreement()
         wanted = agreement.wanted_fragments(result)
-        previous = [] if agreement.missing_fragments else numbered_folders(self._store.checkpoints)
+        previous = [] if agreement.missing_fragments else paths_in(self._store, self._store.checkpoints)
         self._patience = Patience(is_large=self._weights.is_large)
         try:
             self._weights.store(result, wanted, self._download, is_new=result != self.result)

@@ -6,8 +6,8 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Tip
+from swarm.store.checkpoints import listed_states
 from swarm.store.models import Wanted, best_model
-from swarm.store.references import listed_states
 from swarm.train.storage.member_scores import is_best_for_all, read_member_scores
 from swarm.train.storage.result_file import RunResult, load_result
 from swarm.train.storage.validation_record import ValidationRecord, read_validations

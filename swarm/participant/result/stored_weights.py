@@ -16,11 +16,12 @@ from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.records import Tip
+from swarm.store.checkpoints import references
 from swarm.store.garbage import open_objects, require_room
 from swarm.store.models import Wanted, best_model, newest_model
 from swarm.store.parcel import BEST, CHECKPOINT, adopt, in_group, note_name
 from swarm.store.pull import InFile
-from swarm.store.references import Entry, Files, Reference, describe, references, spare_states
+from swarm.store.references import Entry, Files, Reference, describe, spare_states
 from swarm.store.state_file import file_bytes
 from swarm.store.transfer import LARGE_BYTES
 from swarm.train.storage.checkpoint import Checkpoint, read_commits

@@ -19,7 +19,8 @@ from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
-from swarm.store.references import NOT_HELD, listed_states, written_at
+from swarm.store.checkpoints import RESTARTED, listed_states
+from swarm.store.references import NOT_HELD
 
 
 @dataclass(frozen=True)
@@ -53,11 +54,12 @@ class KeptState:
 
 
 def kept_states(store: RunStore) -> list[KeptState]:
-    """The fragments in all checkpoints of a run's `store`, the best one included."""
+    """The fragments in all checkpoints of a run's `store`, the best one included, that a rollback may return to."""
     found = []
-    for checkpoint, states in reversed([*listed_states(store, store.checkpoints, store.best)]):
+    listed = [one for one in listed_states(store, store.checkpoints, store.best) if one[0].history != RESTARTED]
+    for checkpoint, states in reversed(listed):
         with contextlib.suppress(*UNREADABLE):
-            at = written_at(checkpoint.path)
+            at = checkpoint.written_at
             is_held = checkpoint.notes != NOT_HELD
             found += [
                 KeptState(checkpoint.path, one.fragment, one.tip, one.schedule.rollback_number, at, is_held)

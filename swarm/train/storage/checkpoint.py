@@ -28,6 +28,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.host.store.transaction import numbered_folders
 from swarm.network.wire import records
 from swarm.store import garbage
+from swarm.store.checkpoints import add_checkpoint
 from swarm.store.models import Wanted, newest_model
 from swarm.store.references import Reference, add_reference, describe
 from swarm.train.storage.state_file import StateReader, write_state
@@ -59,6 +60,7 @@ def write_checkpoint(store: RunStore, checkpoint: Checkpoint, *, num_fragments: 
     files = describe(states, num_fragments, stream=checkpoint.stream, notes=checkpoint.notes, commits=commits)
     num_bytes = sum(state.num_bytes for state in states)
     folder = into or store.checkpoints
+    add = partial(add_checkpoint, store) if folder == store.checkpoints else partial(add_reference, folder)
     try:
         objects = garbage.open_objects(store)
         with (
@@ -67,7 +69,7 @@ def write_checkpoint(store: RunStore, checkpoint: Checkpoint, *, num_fragments: 
         ):
             for state in states:
                 _with_room(store, partial(write_state, objects.path(state.digest), state))
-            return _with_room(store, partial(add_reference, folder, files))
+            return _with_room(store, partial(add, files))
     except OSError as error:
         what = f"cannot write a checkpoint to {folder}"
         raise HomeError(what, why=str(error), do="free some disk space; training continues") from None

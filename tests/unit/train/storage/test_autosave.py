@@ -3,12 +3,12 @@
 import bisect
 import contextlib
 import itertools
-import os
 import threading
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -21,6 +21,7 @@ from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.transaction import numbered_folders
 from swarm.store import garbage, references
+from swarm.store.checkpoints import ordered_checkpoints
 from swarm.train.storage import checkpoint
 from swarm.train.storage.autosave import AUTOSAVE_S, Autosave
 from swarm.train.storage.checkpoint import Checkpoint
@@ -139,8 +140,8 @@ def test_older_checkpoints_are_thinned_out_by_their_age(tmp_path: Path) -> None:
     peer = Peer(tmp_path)
     for minute in (0, 1, 2, 61, 62, 63, 64, 65):
         peer.goes_on()
-        peer.write()
-        os.utime(numbered_folders(tmp_path / "checkpoints")[-1] / "manifest.json", (60 * minute, 60 * minute))
+        with mock.patch("time.time", return_value=60.0 * minute):
+            peer.write()
     assert [int(path.name) for path in numbered_folders(tmp_path / "checkpoints")] == [1, 4, 6, 7, 8]
 
 
@@ -149,7 +150,7 @@ def ages_after(minutes: int, *, room: int) -> list[int]:
     times: list[float] = []
     for minute in range(0, minutes + 1, 5):
         times.append(60.0 * minute)
-        times = [times[i] for i in sorted(garbage.checkpoints_to_keep(times, [1] * len(times), room))]
+        times = [times[i] for i in sorted(garbage.checkpoints_to_keep(times, [{time: 1} for time in times], room))]
     return [minutes - int(time) // 60 for time in reversed(times)]
 
 
@@ -165,17 +166,14 @@ def test_checkpoints_are_kept_by_minutes_hours_and_days_within_the_budget() -> N
 
 @pytest.mark.parametrize(("free_gb", "oldest_hours"), [(2000, 150), (400, 24)])
 def test_large_checkpoints_reach_back_as_far_as_the_disk_allows(tmp_path, monkeypatch, free_gb, oldest_hours):
-    monkeypatch.setattr(garbage, "checkpoint_bytes", lambda store, path: 8 * 10**9)
+    monkeypatch.setattr(garbage, "_file_sizes", lambda store, path: {path: 8 * 10**9})
     monkeypatch.setattr(garbage, "free_bytes", lambda folder: free_gb * 10**9)
     peer = Peer(tmp_path)
     for hour in range(0, 169, 7):
         peer.goes_on()
-        peer.write()
-        os.utime(numbered_folders(tmp_path / "checkpoints")[-1] / "manifest.json", (3600 * hour, 3600 * hour))
-    assert (
-        168 - numbered_folders(tmp_path / "checkpoints")[0].joinpath("manifest.json").stat().st_mtime / 3600
-        >= oldest_hours
-    )
+        with mock.patch("time.time", return_value=3600.0 * hour):
+            peer.write()
+    assert 168 - ordered_checkpoints(peer.store)[0].written_at / 3600 >= oldest_hours
 
 
 def test_concurrent_writes_keep_the_newest_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,7 @@
 import json
 import os
 import resource
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -284,7 +285,7 @@ def test_a_newer_one_of_other_fragments_is_passed_over_and_not_called_damaged(em
     warnings: list[str] = []
     assert same(load_stage(empty, 0, 2, warnings), stage(0, 2, version=5)) and warnings == []
     assert same(load_stage(empty, 1, 3), stage(2, 3, version=9)), "the newest that has any"
-    (empty / "000001").rename(empty / "old")
+    shutil.rmtree(empty / "000001")
     assert load_stage(empty, 0, 2, warnings) is None and warnings == []
 
 
