@@ -325,7 +325,18 @@ def waiting_activity(averager: Averager, own: Status, others: Mapping[str, Statu
     stuck = {status.name for status in others.values() if status.is_stuck and status.held().keys() & set(missing)}
     if stuck:
         return Activity("waiting", f"{awaited}, since the training of {format_names(stuck)} hangs")
-    return Activity("waiting", f"{awaited}, such as {format_names(one.name for one in last)}" if last else awaited)
+    if last:
+        awaited += f", such as {format_names(one.name for one in last)}"
+    return Activity("waiting", awaited + _returning_holders(averager, others, missing))
+
+
+def _returning_holders(averager: Averager, others: Mapping[str, Status], missing: Sequence[int]) -> str:
+    """Says whom the peers wait for that are online with the missing fragments; empty if there is nobody."""
+    returning = [status for status in others.values() if status.is_returning]
+    holders = {status.name for status in returning if status.held().keys() & set(missing)}
+    online = {averager.context.keypair.peer_id, *others}
+    absent = {name for status in returning for peer_id, name in status.company.items() if peer_id not in online}
+    return f"; {format_names(holders)} cannot train without {format_names(absent)}" if holders and absent else ""
 
 
 def loading_activity(

@@ -18,7 +18,7 @@ def problem_of(seed):
 @pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "seed",
-    [68, 164, 183, 48, 7044, 7152, 7185, 7222],
+    [68, 164, 183, 48, 7044, 7152, 7185, 7222, 20225],
     ids=[
         "two return long before the last",
         "a stranger has taken over",
@@ -28,6 +28,7 @@ def problem_of(seed):
         "a stage joins through its successor",
         "three return before the last",
         "a killed stage meets a newer copy",
+        "the last holder waits for another",
     ],
 )
 def test_invariants_hold(seed):
