@@ -11,6 +11,8 @@ from typing import Any
 from transformers import AutoConfig, AutoTokenizer, GenerationConfig
 
 from swarm.config.describe import flattened
+from swarm.data.text.tokenizer_files import further_templates
+from swarm.errors import ConfigError
 
 _STAMPS = ("transformers_version", "name_or_path", "_from_model_config", "_commit_hash")
 _CALL_OPTIONS = ("padding", "truncation")
@@ -21,7 +23,7 @@ def has_same_settings(one: Path, other: Path) -> bool:
     """Whether both have the same tokenizer, config and generation settings. False if one cannot be loaded."""
     try:
         return _settings(one) == _settings(other)
-    except OSError, ValueError, KeyError, TypeError, ImportError:
+    except OSError, ValueError, KeyError, TypeError, ImportError, ConfigError:
         return False
 
 
@@ -39,4 +41,6 @@ def _tokenizer(folder: Path) -> list[Any]:
     tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
     rules = json.loads(tokenizer.backend_tokenizer.to_str()) if tokenizer.is_fast else {}
     rules = {key: value for key, value in rules.items() if key not in _CALL_OPTIONS}
-    return [tokenizer.get_vocab(), rules, tokenizer.special_tokens_map, tokenizer.chat_template]
+    own = tokenizer.chat_template
+    templates = (own if isinstance(own, dict) else {"default": own}) | further_templates(str(folder))
+    return [tokenizer.get_vocab(), rules, tokenizer.special_tokens_map, templates]

@@ -120,6 +120,9 @@ def test_adapter_is_the_same_whichever_version_of_peft_has_saved_it(tmp_path):
 @pytest.mark.parametrize("lora", [False, True])
 def test_folder_that_is_saved_again_resumes_its_run(start, original, tmp_path, lora):
     folder = shutil.copytree(original, tmp_path / "model")
+    (folder / "chat_template.jinja").write_text("{{ messages[0].content }}")
+    (folder / "additional_chat_templates").mkdir()
+    (folder / "additional_chat_templates" / "tool_use.jinja").write_text("{{ tools }}{{ messages[0].content }}")
     run = start(folder, tmp_path / "home", lora=lora)
     save_with_older_libraries(folder)
     assert start(folder, tmp_path / "home", lora=lora).run_id == run.run_id
