@@ -120,7 +120,8 @@ def open_objects(store: RunStore, *, reserved_bytes: int = 0) -> RunObjects:
 def clear_unfinished(store: RunStore) -> None:
     """Delete what a killed peer was writing. Only for the start of the next one. Raises OSError and HomeError."""
     objects = open_objects(store)
-    folders = [*reference_folders(store), store.objects, *store.spares.glob("*/"), *store.objects.glob("*/")]
+    inner = (folder for parent in (store.checkpoints, store.spares, store.objects) for folder in parent.glob("*/"))
+    folders = [*reference_folders(store), store.newest, store.objects, *inner]
     delete(*(path for folder in folders for path in folder.glob(".*.tmp")))
     objects.release(WRITING)
     objects.sweep()
