@@ -74,7 +74,9 @@ def _saved_before(new: Path, models: Path, name: str) -> Path | None:
     runs = [store.local_config.read_text() or "" for store in RunStore.all_in(models.parent)]
     folders = sorted(models.glob(f"{name}-{'[0-9a-f]' * _DIGITS}"))
     folders.sort(key=lambda folder: [folder.name not in run for run in runs])
-    return next((one for one in folders if has_same_settings(new, one) and _has_same_weights(new, one)), None)
+    # a processor's templates are added only to the folder that is chosen
+    alike = (one for one in folders if has_same_settings(new, one, with_further_templates=False))
+    return next((one for one in alike if _has_same_weights(new, one)), None)
 
 
 def _has_same_weights(one: Path, other: Path) -> bool:

@@ -13,6 +13,7 @@ import swarm
 from swarm.api import launch
 from swarm.api.loaded_model import store_model
 from swarm.config.home_paths import in_home, without_home
+from swarm.data.templates.template_files import TEMPLATES_FILE, pack_templates
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.host import run_lookup
 from swarm.host.home import Home
@@ -68,6 +69,7 @@ def test_loaded_model_finds_the_folder_that_other_libraries_have_saved(original,
     model = AutoModelForCausalLM.from_pretrained(original)
     folder = store_model(model, None, str(tmp_path))
     save_with_older_libraries(folder)
+    (folder / TEMPLATES_FILE).write_bytes(pack_templates({"default": "of its processor"}))
     (folder / "model.safetensors").rename(folder / "model-00001-of-00001.safetensors")
     folder = folder.rename(folder.with_name("tiny-0123456789ab"))
     tokenizer = AutoTokenizer.from_pretrained(original, local_files_only=True)
