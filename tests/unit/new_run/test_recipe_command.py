@@ -64,6 +64,18 @@ def test_the_length_or_the_option_chooses_the_form(options, objectives):
         assert not run.model.new_rows, "its export must have the original's shape"
 
 
+@pytest.mark.slow
+def test_a_second_experiment_keeps_the_length_of_the_first(asked, monkeypatch):
+    runs = []
+    with Home.open(Path(asked.home)) as home:
+        for tokens, options in (60_000, ""), (40_000, "--lr 0.001"):
+            monkeypatch.setattr(recipe, "_tokens_in", lambda *_, tokens=tokens: tokens)
+            runs.append(load_run(write_run_file(parse(f"--duration 1h {options}"), home, lambda event: None).run))
+    first, second = runs
+    assert second.train.total_tokens == 60_000 and second.train.learning_rate == 0.001
+    assert (second.phases, second.averaging) == (first.phases, first.averaging)
+
+
 def test_a_stored_run_keeps_its_form_if_the_default_has_changed(asked, monkeypatch):
     with Home.open(Path(asked.home)) as home:
         with monkeypatch.context() as earlier:
