@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import re
 import time
 
 import pytest
@@ -146,10 +147,13 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
         tab.get_by_role("button", name="Create invitation").click()
         expect(tab.locator("#join")).to_contain_text("swarm join 1")
         expect(tab.locator("#join")).to_contain_text("scripts/install join 1")
+        expect(tab.locator("#terms")).to_contain_text(re.compile("For one person, until .* swarm remove 12D3KooW"))
         invitation = decode_invitation(tab.locator("#join").text_content().partition("swarm join")[2].split()[0])
         assert invitation.name == "Ada & L" and decode(invitation.ticket)[0].run_id == run.run_id
         expect(tab.get_by_role("heading", level=1)).to_have_text("some/model-135M")
-        expect(tab.locator("#result")).to_contain_text("Yes 0 \u2192 41of 50 answers right5.000 \u2192 0.500")
+        expect(tab.locator("#result")).to_contain_text(
+            "Yes 0 \u2192 41of 50 answers right, at 20.0k tokens5.000 \u2192 0.500"
+        )
         expect(tab.locator("#outlook")).to_have_text("25 % done, about 12 min left")
         expect(tab.locator("#contributors tr").first).to_contain_text("friend 0 (you)online")
         expect(tab.locator("#contributors tr").last).to_contain_text("away")
@@ -198,6 +202,19 @@ def test_a_served_model_shows_its_answers_and_is_compared(browser, tmp_path, wid
         tab.get_by_role("button", name="Ask").click()
         expect(tab.locator("#replies pre")).to_have_text(["old", "new"])
         assert tab.evaluate("document.documentElement.scrollWidth") == width
+
+
+@pytest.mark.nightly
+def test_a_served_page_keeps_the_focus_and_says_when_its_server_has_ended(browser, tmp_path):
+    with browser.new_page() as tab:
+        with served_result(tmp_path) as url:
+            tab.goto(url)
+            tab.get_by_label("question").fill("a:")
+            tab.get_by_role("button", name="Ask").press("Enter")
+            expect(tab.locator("#replies pre")).to_have_text(["old", "new"])
+            expect(tab.get_by_role("button", name="Ask")).to_be_focused()
+        expect(tab.get_by_role("status")).to_have_text("this server has ended")
+        expect(tab.get_by_role("button", name="Ask")).to_be_hidden()
 
 
 def test_public_page_fits_a_phone_and_shows_names_as_text(browser, tmp_path):

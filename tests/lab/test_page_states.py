@@ -158,13 +158,6 @@ def test_a_pending_pause_survives_a_reload_and_can_be_cancelled(context):
 
 
 @pytest.mark.nightly
-def test_an_older_count_of_answers_has_its_position(context):
-    results = Validation(0, 5.0, 0, 50), Validation(3000, 2.0, 41, 50), Validation(6000, 1.0)
-    with contextlib.closing(page_after(*results)) as page:
-        expect(open_tab(context, page.url).locator("#scores")).to_contain_text("answers right, at 3.0k tokens")
-
-
-@pytest.mark.nightly
 def test_a_double_tap_makes_one_invitation(context):
     names, may_answer = [], threading.Event()
 
