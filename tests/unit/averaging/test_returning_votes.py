@@ -61,8 +61,9 @@ def test_vacancy_says_whether_its_holder_has_stopped_with_work_that_no_copy_has(
         await asyncio.sleep(60)
         holders = holders_at(first)
         await asyncio.sleep(1)
-        if "stop" in end:  # one status, between two polls
+        if "stop" in end:
             first.hear(second.id, second.status().model_copy(update={"leaving": True}))
+            assert holders.known[1].left_with >= state_of(second).tokens > 0
         if "return" in end:
             await asyncio.sleep(5)
         second.kill()

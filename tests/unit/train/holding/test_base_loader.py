@@ -112,7 +112,7 @@ def test_digests_are_those_of_the_release(base, dtype, tmp_path):
 
 def test_large_blocks_are_read_one_by_one(start, monkeypatch):
     together = start(writable=False)
-    assert len(start.read) == 2
+    assert start.read == [(0, 3)]
     monkeypatch.setattr(base_loader, "SOURCE_VALUES_AT_ONCE", 1)
     assert_same(start(), together)
     assert start.read == [(0, 1), (1, 2), (2, 3)]
