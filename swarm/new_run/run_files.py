@@ -198,10 +198,17 @@ def read_inputs(run_file: Path) -> StoredInputs | None:
         inputs: StoredInputs = dataclass_from_dict(StoredInputs, document, origin="", at="")
     except OSError, ValueError, ConfigError:
         return None
-    options = inputs.options
-    paths = {"model": with_todays_digest(options.model), "data": options.data, "eval_data": options.eval_data}
-    moved = {key: path and _normalised(in_home(path, run_file.parent.parent)) for key, path in paths.items()}
-    return dataclasses.replace(inputs, options=dataclasses.replace(options, **moved))
+    return dataclasses.replace(inputs, options=_as_of_today(inputs.options, run_file.parent.parent))
+
+
+def _as_of_today(stored: RunOptions, home: Path) -> RunOptions:
+    """The options that the same command would have now, after an update or a move of the home folder."""
+
+    def moved(path: str) -> str:
+        return _normalised(in_home(path, home))
+
+    model, eval_data = moved(with_todays_digest(stored.model)), stored.eval_data and moved(stored.eval_data)
+    return dataclasses.replace(stored, model=model, data=moved(stored.data), eval_data=eval_data)
 
 
 def inputs_path(run_file: Path) -> Path:

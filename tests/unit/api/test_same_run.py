@@ -135,10 +135,12 @@ def test_folder_that_is_saved_again_resumes_its_run(start, original, tmp_path, l
 def test_moved_home_resumes_the_run_of_a_loaded_model_and_rows(start, original, tmp_path, is_of_0_10):
     model, old, new = AutoModelForCausalLM.from_pretrained(original), tmp_path / "old", tmp_path / "new"
     run = start(model, old, lora=True, eval_data=[TEXT * 3] * 20)
+    [file] = old.glob("run-files/*.yaml")
+    digest = run_lookup.inputs_digest(file)
     if is_of_0_10:
-        [file] = old.glob("run-files/*.yaml")
         RunStore.of(old, run.run_id).inputs.write(run_lookup._digest_with_home(file))
     old.rename(new)
+    assert run_lookup.inputs_digest(new / "run-files" / file.name) == digest
     with Home.open(new) as home:
         stored = saved_run(home)
         assert str(old) not in f"{stored} {home.run_store(run.run_id).base.read_path()}"
