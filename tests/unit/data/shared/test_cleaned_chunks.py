@@ -74,10 +74,14 @@ def test_a_copy_that_the_owner_has_not_signed_is_refused(stored, tmp_path):
     assert not copy.is_complete and "not signed by the owner" in fetcher.problem
 
 
-def test_training_passes_over_a_chunk_that_has_lost_its_only_row(request, tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_packed", [True, False])
+def test_training_passes_over_a_chunk_that_has_lost_its_only_row(request, tmp_path, monkeypatch, is_packed):
     monkeypatch.setattr(chunk_writer, "TEXT_CHUNK_BYTES", 1)
     run, store = request.getfixturevalue("stored")
     copy, _ = fetched(run, store, ChunkCleaner(run, OWNER), tmp_path / "copy")
     assert [] in map(copy.samples, copy.manifest.sources["rows"].train)
-    stream = SharedStream(rows_of(run, copy), reader="ada", others=dict)
+    rows = rows_of(run, copy)
+    for source in rows.by_key.values():
+        source._is_packed = is_packed
+    stream = SharedStream(rows, reader="ada", others=dict)
     assert len(stream.next_batch(100).tokens) == 100
