@@ -49,7 +49,14 @@ from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.storage.company_file import missed_end_note
 from swarm.train.storage.scorecard import MAX_SCORECARD_BYTES, Scorecard, read_scorecard
 from swarm.train.storage.state_file import StateReader
-from swarm.train.storage.validation_record import MILESTONES, change_of, is_baseline, read_validations
+from swarm.train.storage.validation_record import (
+    MILESTONES,
+    ValidationRecord,
+    change_of,
+    is_baseline,
+    read_stage_validations,
+    read_validations,
+)
 from swarm.ui.scorecard_text import verdict_line
 from swarm.ui.status import validation_line
 
@@ -459,7 +466,11 @@ def _stored_harm(store: RunStore, run: RunConfig, states: Sequence[GlobalState])
     card = read_scorecard(store)
     if card is not None and card.verdict and card.digests == [state.digest for state in states]:
         return _harm_in(card)
-    record = read_validations(store)
+    records = read_validations(store), read_stage_validations(store)
+    return next(filter(None, (_validated_harm(record, run, states) for record in records)), "")
+
+
+def _validated_harm(record: ValidationRecord | None, run: RunConfig, states: Sequence[GlobalState]) -> str:
     tokens, control = min(state.tokens for state in states), states[0].control
     if record is None or not is_baseline(record.first, total_tokens(run, control.changes)):
         return ""

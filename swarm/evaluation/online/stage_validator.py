@@ -27,7 +27,15 @@ from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Check, Validation
 from swarm.participant.text.own_text import own_validation_files
 from swarm.train.loop.trainer import Trainer
-from swarm.train.storage.validation_record import MILESTONES, ValidationRecord, change_of, extend_curve, is_better
+from swarm.train.storage.validation_record import (
+    MILESTONES,
+    ValidationRecord,
+    change_of,
+    extend_curve,
+    is_better,
+    note_stage_validation,
+    read_stage_validations,
+)
 
 POLL_S, RETRY_S, CLOSE_S = 0.25, 2.0, 30.0
 FEWEST_SEQUENCES = 2
@@ -124,7 +132,11 @@ class StageValidator:
 
     def _measure(self) -> None:
         """The first result has as many rows as the time allows, and the later ones have the same."""
-        held_out, budget, first = self._held_out, self._budget, self._record.first if self._record else None
+        held_out, budget, first = (
+            self._held_out,
+            self._budget,
+            self._record.first if self._record else self._stored_first(),
+        )
         subset, measured, began_s = held_out.subset_of(first), Measurement(held_out.dataset), budget.spent_s
         rollback = self._newest_rollback()
         if first is None:
@@ -154,6 +166,11 @@ class StageValidator:
         self._publish(result)
         self._watch_for_overfitting(result)
 
+    def _stored_first(self) -> Validation | None:
+        """The baseline from before a restart, unless the text has changed."""
+        record = read_stage_validations(self._peer.entry.store)
+        return record.first if record is not None and record.held_out.startswith(self._held_out.digest) else None
+
     def _loss(self, row: Batch, between: Callable[[], None]) -> float | None:
         """None after `close`, and for a loss that is not finite. Raises NetworkError."""
         future = self._peer.network.submit(self._trainer.measure_loss(row))
@@ -173,6 +190,7 @@ class StageValidator:
         totals = result.totals()  # the other peers need not have this text
         self._shared.first = self._shared.first or totals
         self._shared.newest = SharedResult(result=totals, digests=[])
+        note_stage_validation(self._peer.entry.store, result)
         self._peer.bus.emit(result)
         self._forgetting.check(self._shared.first, result)
         if self._rate_watch is not None:

@@ -168,6 +168,7 @@ class RunStore:
 
     # Scores and logs
     validation = File("validation.json", "Validation results, up to 50 of them with each row's scores", IGNORE)
+    stage_validation = File("stage-validation.json", "The first and the newest validation through stages", IGNORE)
     best_loss = File("best-loss.json", "The best training loss, against which a collapse is judged", IGNORE)
     member_scores = File("member-scores.json", "Members' validation totals, by peer id", IGNORE)
     scorecard = File("scorecard.json", "The scorecard of the result", IGNORE)

@@ -212,6 +212,20 @@ def write_validations(store: RunStore, record: ValidationRecord) -> None:
     store.validation.write(record.to_json())
 
 
+def read_stage_validations(store: RunStore) -> ValidationRecord | None:
+    """The first and the newest result that were measured through stages. They have no best checkpoint, so their record
+    is kept apart from that of a whole model."""
+    return store.stage_validation.read(lambda content: _parse_record(content, has_added_text=False))
+
+
+def note_stage_validation(store: RunStore, result: Validation) -> None:
+    """Store a result beside the first one on the same rows. A stage may have time for very few rows, so only the totals
+    are kept and compared."""
+    record, totals = read_stage_validations(store), result.totals()
+    first = record.first if record is not None and record.held_out == result.held_out else totals
+    store.stage_validation.write_soon(ValidationRecord(result.held_out, first, totals, totals).to_json())
+
+
 def _parse_record(content: bytes, has_added_text: bool) -> ValidationRecord:
     found = upgraded_validations(json.loads(content))
     first, best, newest, *curve = (

@@ -15,7 +15,7 @@ from swarm.evaluation.online.stored_model import StoredModel
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.events import FORGETTING_TOPIC, Warning
 from swarm.host.store.run_store import RunStore
-from swarm.train.storage.validation_record import read_validations
+from swarm.train.storage.validation_record import read_stage_validations, read_validations
 from swarm.ui.scorecard_text import scorecard_markdown
 from tests.unit.inference.support import adapted, make_weights
 from tests.unit.inference.test_shared_scorecard import make_peer
@@ -105,3 +105,14 @@ def test_a_measurement_in_stages_that_a_rollback_interrupts_is_not_reported(tmp_
     assert not events
     validator._measure()
     assert [one.loss for one in events] == [3.0]
+
+
+def test_stages_keep_their_baseline_through_a_restart(tmp_path, weights):
+    peer = make_peer(tmp_path / "ada", weights, {}, "Ada")
+    for tokens, loss in (100, 2.0), (10_000, 3.0):
+        peer.swarm_tokens = lambda tokens=tokens: tokens
+        validator = StageValidator(peer, SimpleNamespace(tokens=0), TimeBudget(peer))
+        validator._loss = lambda row, _, loss=loss: loss
+        validator._measure()
+    record = read_stage_validations(peer.entry.store)
+    assert (record.first.loss, record.newest.loss) == (2.0, 3.0)

@@ -19,7 +19,7 @@ from swarm.network.wire.records import Tip
 from swarm.train.storage.amendment_file import next_amendment, save_amendment
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.scorecard import ComparedScore, Scorecard, write_scorecard
-from swarm.train.storage.validation_record import ValidationRecord, write_validations
+from swarm.train.storage.validation_record import ValidationRecord, note_stage_validation, write_validations
 from swarm.train.storage.verdict import describe_degeneration
 from swarm.ui.ending import ending_of
 from tests.unit.inference.support import adapted, make_home, make_weights
@@ -92,8 +92,8 @@ def test_without_a_verdict_a_recent_validation_decides(found, store, tmp_path, t
 @pytest.mark.parametrize(("share", "is_worse"), [(0.01, True), (0.5, False)])
 def test_the_first_validation_of_stages_stands_for_the_original(found, store, tmp_path, share, is_worse):
     first = Validation(int(share * found.run.train.total_tokens), 2.0, targets=4000)
-    newest = Validation(100_000, 3.0, targets=4000)
-    write_validations(store, ValidationRecord("", first, newest, newest, (first, newest)))
+    for result in first, Validation(50_000, 2.5, targets=4000), Validation(100_000, 3.0, targets=4000):
+        note_stage_validation(store, result)
     assert bool(from_home(tmp_path / "home", say=print, which="auto").harm) == is_worse
 
 
