@@ -21,7 +21,7 @@ Lines = Iterator[tuple[int, list[str]]]
 def read_workbook(
     path: Path, pick: Pick, *, is_numbered: bool = False, ignored_marks: Sequence[str] = (), note: Note = ignore_note
 ) -> Iterator[Row]:
-    """The rows of every sheet. A sheet without the wanted columns is one bad row. `note` receives what is hidden."""
+    """The rows of every sheet. `note` receives what is hidden, and each sheet that lacks the wanted columns."""
     require("openpyxl", path.name)
     import openpyxl
 
@@ -51,7 +51,8 @@ def read_workbook(
                 problems.append(error)
     if not number and (problems or hidden):
         raise _no_rows(path, problems, list(hidden))
-    yield from ((str(path), number, error) for error in problems)
+    for error in problems:
+        note(f"a sheet is left out: {error.summary}")
 
 
 def _no_rows(path: Path, problems: list[ConfigError], hidden: list[str]) -> ConfigError:

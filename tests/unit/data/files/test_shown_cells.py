@@ -107,3 +107,10 @@ def test_a_workbook_whose_rows_are_all_hidden_says_so(tmp_path):
     book.active = book.create_sheet()
     with pytest.raises(ConfigError, match=r"(?s)no visible rows.*hidden sheet 'Sheet'"):
         read(saved(book, tmp_path))
+
+
+def test_a_sheet_of_notes_does_not_spoil_a_small_table(tmp_path):
+    book = workbook("one", "two")
+    book.create_sheet("Notes", 0).append(["Exported by Ada", "in May"])
+    texts, said = read(saved(book, tmp_path))
+    assert texts == ["one", "two"] and "sheet is left out" in said and "'Notes'" in said
