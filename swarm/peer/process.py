@@ -19,9 +19,10 @@ from typing import Any, NoReturn
 from swarm.config import PeerConfig
 from swarm.config.consent import NeedsConsent, TextWithheld
 from swarm.data.files.listing import end_listing, listing_once
-from swarm.errors import NetworkError, SwarmError, one_line
+from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host import operations, system
+from swarm.host.files import explain_os_error, is_disk_full
 from swarm.host.first_command import record_first_command
 from swarm.host.home import Home
 from swarm.host.hub.download_progress import redirect_download_progress
@@ -140,6 +141,8 @@ def run_and_report(config: PeerConfig, on_ready: Callable[[], object] = lambda: 
     except SwarmError as error:
         return _report(error, config)
     except Exception as error:
+        if isinstance(error, OSError) and is_disk_full(error):
+            return _report(explain_os_error(error, f"cannot write {error.filename or 'a file'}"), config)
         do = "run again with -v, and report what it shows; the same command resumes"
         return _report(SwarmError(f"unexpected error: {type(error).__name__}: {error}", do=do), config)
 
@@ -573,4 +576,7 @@ class Peer:
             return "the owner has changed the run", PAUSED
         if last is Action.UNLOAD:
             return f"{reason}; unloading the model", PAUSED
+        if participant.handover is not None and (why := participant.handover.problem):
+            do = "free some disk space, and repeat the command"
+            raise HomeError("the run is complete, but its result was not stored", why=why, do=do)
         return reason, 0

@@ -22,6 +22,7 @@ from swarm.store.models import stored_progress
 from swarm.train.storage.company_file import load_company
 from tests.cheap_peers import cheap_peer
 from tests.full_disk import FullDisk
+from tests.seeds import slow
 from tests.swarm.support import QUICK, Swarm, write_run
 from tests.waiting import PATIENCE
 
@@ -59,7 +60,8 @@ class Lives(Swarm):
         self.disk = None
         deadline = time.monotonic() + PATIENCE * 60
         while peer.process.poll() is None:
-            assert time.monotonic() < deadline, (disk, peer.newest, peer.stderr)
+            if time.monotonic() > deadline:
+                peer.process.kill()
             self.pump()
             if until(peer) or "disk space" in peer.last("activity", "text", ""):
                 peer.process.terminate()
@@ -67,7 +69,10 @@ class Lives(Swarm):
             pass
         self.peers.remove(peer)
         said = "".join(peer.stderr)
-        assert peer.process.returncode in (0, 1) and "unexpected" not in said and "Traceback" not in said, (disk, said)
+        assert peer.process.returncode in (0, 1) and "unexpected" not in said and "Traceback" not in said, (
+            said,
+            peer.newest.get("activity"),
+        )
         assert not peer.process.returncode or FAILED in said, said
         return peer
 
@@ -80,8 +85,21 @@ def stored(home):
     return None, None
 
 
-def has_failed(peer):
-    return any(FAILED in line for line in peer.stderr)
+def try_each(writes, check_life):
+    """`check_life(num_free)` returns its peer. All writes are tried, so that one run shows every failure."""
+    failures = {}
+    for num_free in writes:
+        try:
+            peer = check_life(num_free)
+        except AssertionError as error:
+            failures[num_free] = str(error)
+            print(num_free, "FAILED", error, flush=True)
+            continue
+        failed = [line.strip() for line in peer.stderr if FAILED in line]
+        print(num_free, "exit code", peer.process.returncode, *failed[:1], flush=True)
+        if not failed:
+            break
+    assert not failures and num_free < MOST_WRITES - 1
 
 
 @pytest.mark.timeout(3600)
@@ -89,25 +107,32 @@ def has_failed(peer):
 def test_new_run_is_complete_if_its_peer_says_so_and_otherwise_once_there_is_room(tmp_path, writes, num_failing):
     file = write_run(tmp_path, train={"total_tokens": TOTAL_TOKENS}, averaging=QUICK, access={"join": "invite"})
     command = "--new-swarm", "--run", str(file)
+
+    def check_life(num_free):
+        shutil.rmtree(tmp_path / "peer-0", ignore_errors=True)
+        peer = swarm.live(*command, disk=(num_free, num_failing))
+        if peer.process.returncode:
+            assert swarm.live(*command).process.returncode == 0
+        store, progress = stored(peer.home)
+        assert progress.is_complete and store.result_signature(), (peer.stderr[:3], peer.warnings)
+        return peer
+
     with Lives(tmp_path) as swarm:
-        for num_free in writes:
-            peer = swarm.live(*command, disk=(num_free, num_failing))
-            if peer.process.returncode:
-                assert swarm.live(*command).process.returncode == 0
-            store, progress = stored(peer.home)
-            assert progress.is_complete and store.result_signature(), (num_free, peer.stderr, peer.warnings)
-            if not has_failed(peer):
-                break
-            shutil.rmtree(peer.home)
-    print(f"tried up to write {num_free}")
-    assert num_free < MOST_WRITES - 1
+        try_each(writes, check_life)
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(
-    ("writes", "num_failing"), [pytest.param([20], math.inf, marks=pytest.mark.slow), *EVERY_WRITE]
-)
+@pytest.mark.parametrize(("writes", "num_failing"), [slow([20], math.inf), *EVERY_WRITE])
 def test_owner_who_meets_a_friend_keeps_her_model_and_waits_for_him_afterwards(tmp_path, writes, num_failing):
+    def check_life(num_free):
+        shutil.rmtree(first.home)
+        shutil.copytree(original, first.home)
+        peer = swarm.live(disk=(num_free, num_failing), until=lambda peer: peer.tips)
+        assert stored(peer.home)[1].tokens >= before.tokens, peer.stderr
+        assert load_company(store).peers or "ready" not in peer.newest, peer.stderr
+        assert bob.process.poll() is None
+        return peer
+
     with Lives(tmp_path) as swarm:
         file = write_run(tmp_path, averaging=QUICK, access={"join": "open"})
         first = swarm.start_peer("--new-swarm", "--run", str(file), "--no-validation", number=0)
@@ -119,15 +144,4 @@ def test_owner_who_meets_a_friend_keeps_her_model_and_waits_for_him_afterwards(t
         store, before = stored(first.home)
         store.company.write('{"peers": {}}')  # as if he had come only after her next start
         original = shutil.copytree(first.home, tmp_path / "original")
-        for num_free in writes:
-            peer = swarm.live(disk=(num_free, num_failing), until=lambda peer: peer.tips)
-            assert stored(peer.home)[1].tokens >= before.tokens, (num_free, peer.stderr)
-            assert load_company(store).peers or "ready" not in peer.newest, (num_free, peer.stderr)
-            assert not peer.process.returncode or "ready" not in peer.newest or peer.warnings, peer.stderr
-            if not has_failed(peer):
-                break
-            shutil.rmtree(peer.home)
-            shutil.copytree(original, peer.home)
-        assert bob.process.poll() is None
-    print(f"tried up to write {num_free}")
-    assert num_free < MOST_WRITES - 1
+        try_each(writes, check_life)

@@ -74,7 +74,8 @@ class Handover:
         self._receivers: dict[str, Status] = {}
         """The peers that were awaited when this one last served a large model"""
         self._patience = Patience()
-        self._problem = ""
+        self.problem = ""
+        """Why the newest result is not stored; empty if it is"""
         self._owner_has_weights = False
         self.answerer: Answerer | None = None
 
@@ -85,7 +86,8 @@ class Handover:
         self._progress_at = self._began
         self._exchange.own = self.result
         with self._warning_of_full_disk():  # exports then fall back on the checkpoints
-            save_result(self._store, self.result)
+            if load_result(self._store, self._run) != self.result:
+                save_result(self._store, self.result)
 
     def agreement(self) -> Agreement:
         """What this peer knows now."""
@@ -176,8 +178,8 @@ class Handover:
         try:
             yield
         except HomeError as error:
-            if error.summary != self._problem:
-                self._problem = error.summary
+            if error.summary != self.problem:
+                self.problem = error.summary
                 self._emit(Warning(f"the result of the run was not stored: {error.summary}. Free some disk space"))
 
     def _take(self, result: RunResult) -> bool:
@@ -190,6 +192,7 @@ class Handover:
             self._weights.store(result, wanted, self._download, is_new=result != self.result)
         except StateError:
             return False
+        self.problem = ""
         before = self.result
         if result != before:
             self.result = result

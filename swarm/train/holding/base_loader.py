@@ -184,7 +184,7 @@ class BaseLoader:
         if wanted and wanted[index] != digest:
             if self._received is not None and self._run.model.source is None:  # the values were drawn at random
                 raise ConfigError(
-                    f"this peer lacks part {index + 1} of {len(wanted)} of the frozen model",
+                    f"this peer lacks part {index + 1} of {len(wanted)} of the frozen base",
                     why="it is not on the hub, and no peer has sent it",
                     do="run your peer while one that has held these layers is online, or give the model: --base DIR",
                 )

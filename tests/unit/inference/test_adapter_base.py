@@ -87,5 +87,5 @@ def test_starters_copy_stays_only_if_the_folder_of_the_model_is_gone(weights, fr
 
 def test_missing_part_of_the_base_is_named(friend):
     base_file(friend.store.objects, friend.run, 0).unlink()
-    with pytest.raises(ConfigError, match="lacks part 1 of 2 of the frozen model"):
+    with pytest.raises(ConfigError, match="lacks part 1 of 2 of the frozen base"):
         build_held_model(friend.run, weights_from=friend.base)
