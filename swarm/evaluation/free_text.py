@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
-lazy from sacrebleu.metrics import CHRF
+lazy from sacrebleu.metrics.chrf import CHRF
 
 from swarm.data.rewards.answers import final_answer, marked_answer, normalize
 from swarm.data.text.cell_values import parse_cell

@@ -51,8 +51,8 @@ def read_workbook(
                 problems.append(error)
     if not number and (problems or hidden):
         raise _no_rows(path, problems, list(hidden))
-    for error in problems:
-        note(f"a sheet is left out: {error.summary}")
+    for problem in problems:
+        note(f"a sheet is left out: {problem.summary}")
 
 
 def _no_rows(path: Path, problems: list[ConfigError], hidden: list[str]) -> ConfigError:
