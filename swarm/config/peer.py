@@ -171,7 +171,7 @@ class PeerConfig:
     stay: bool = option(False, RUN)
     """when the run is complete, stay until Ctrl+C, so that others can fetch your part of the model"""
     compile: bool = option(False, MACHINE)
-    """use torch.compile for the layers of any run or stage, without timing it; needs a C++ compiler"""
+    """use torch.compile in any run or stage without timing it, and try CUDA graphs; needs a C++ compiler"""
     expected_upload: int | None = option(None, MODEL, _UPLOAD)
     """upload speed of the slowest peer (default: 10mbit)"""
     private: bool = option(False, SHARING)

@@ -5,6 +5,7 @@ twice. This requires logits that are a linear function of the last hidden states
 models compute the loss themselves.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -41,16 +42,20 @@ def set_chunk_targets(model: Any, targets: int) -> None:
     vars(model)["chunk_targets"] = targets
 
 
+def chunk_targets_of(model: Any) -> int:
+    return vars(model).get("chunk_targets") or CHUNK_TARGETS
+
+
 def chunked_loss(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tensor:
     """Mean loss of predicting each next token, in nats; 0 without targets. `targets`: token ids or IGNORED [batch,
     length], on the model's device. `inputs` are for its forward."""
-    rows, ids = _predicting_rows(targets)
+    rows, ids = predicting_rows(targets)
     return lm_head_loss(model, _hidden_states(model, rows, inputs), ids)
 
 
 def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Tensor]:
     """(final hidden states [targets, width], ids of the targets) of a whole model, for a batch on the CPU."""
-    rows, ids = _predicting_rows(targets_of(batch.tokens, batch.segments))
+    rows, ids = predicting_rows(targets_of(batch.tokens, batch.segments))
     hidden = compact_hidden_states(model, batch.tokens, batch.segments, rows)
     if hidden is None:
         tokens, rows = (
@@ -61,28 +66,31 @@ def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Ten
     return hidden, ids.to(model.device, non_blocking=copies_async(model.device))
 
 
-def lm_head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
-    """The mean loss of the targets `ids`, from the final hidden states [targets, width]."""
+def lm_head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor, *, padded_chunk: int = 0) -> torch.Tensor:
+    """The mean loss of the targets `ids`, from the final hidden states [targets, width].
+
+    With `padded_chunk`, the targets fill chunks of that size, and those that are IGNORED have a loss of 0."""
     with precision_of(model.get_output_embeddings(), hidden) as inputs:
-        return _mean_loss(model, inputs, ids)
+        return _mean_loss(model, inputs, ids, padded_chunk)
 
 
-def _mean_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+def _mean_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor, padded_chunk: int) -> torch.Tensor:
     lm_head = model.get_output_embeddings()
     hidden, cap = _scaled_with_cap(model, hidden)
     if cap is None and has_sliced_lm_head(lm_head, hidden):
         return sliced_log_probs(lm_head, hidden, ids).sum() / -max(1, len(ids))
     columns, shift = logit_shift(lm_head, hidden)
-    chunk = vars(model).get("chunk_targets") or CHUNK_TARGETS
+    chunk = padded_chunk or chunk_targets_of(model)
+    of_chunk = _padded_loss_and_gradient if padded_chunk else _loss_and_gradient
     loss: torch.Tensor = _LmHeadLoss.apply(  # type: ignore[no-untyped-call]
-        hidden, lm_head.weight, lm_head.bias, shift, columns, ids, torch.is_grad_enabled(), chunk, cap
+        hidden, lm_head.weight, lm_head.bias, shift, columns, ids, torch.is_grad_enabled(), chunk, cap, of_chunk
     )
     return loss / max(1, len(ids))
 
 
 def target_log_probs(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tensor:
     """The log-probability of each target, fp32 [targets], for any model. Arguments: see `chunked_loss`."""
-    rows, ids = _predicting_rows(targets)
+    rows, ids = predicting_rows(targets)
     if not has_chunked_loss(model):
         return _log_probs(model(**inputs).logits.flatten(0, 1).index_select(0, rows), ids)
     return lm_head_log_probs(model, _hidden_states(model, rows, inputs), ids)
@@ -114,7 +122,7 @@ def _scaled_with_cap(model: Any, hidden: torch.Tensor) -> tuple[torch.Tensor, fl
     return hidden if scale == 1 else hidden * scale, cap
 
 
-def _predicting_rows(targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def predicting_rows(targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """(flat positions that predict a target, the ids of these targets). It waits for a GPU, so it comes before the
     forward."""
     following = functional.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
@@ -148,6 +156,7 @@ class _LmHeadLoss(torch.autograd.Function):
         learns: bool,
         chunk: int,
         cap: float | None,
+        of_chunk: Callable[..., tuple[torch.Tensor, torch.Tensor]],
     ) -> torch.Tensor:
         dtype, needed = product_dtype(hidden), [learns and is_needed for is_needed in ctx.needs_input_grad[:4]]
         # The head's gradient from a single chunk is computed in the backward pass, from scaled inputs. That saves
@@ -169,7 +178,7 @@ class _LmHeadLoss(torch.autograd.Function):
             logits = product(_padded(hidden[span], rows), lm_head, bias)
             if shift is not None and columns is not None:
                 logits[:count].index_add_(1, columns, shift[span].to(logits.dtype))
-            differentiate = compiled.if_enabled(_loss_and_gradient) if is_static else _loss_and_gradient
+            differentiate = compiled.if_enabled(of_chunk) if is_static else of_chunk
             log_probs, of_logits = differentiate(logits, _padded(ids[span, None], rows), cap)
             del logits
             of_logits = of_logits[:count]
@@ -194,7 +203,7 @@ class _LmHeadLoss(torch.autograd.Function):
             of_logits, hidden = ctx.deferred
             found[1] = of_logits.T @ (hidden * gradients[0])
         ctx.gradients = ctx.deferred = None
-        return *found, None, None, None, None, None
+        return *found, None, None, None, None, None, None
 
 
 def _loss_and_gradient(logits: torch.Tensor, ids: torch.Tensor, cap: float | None) -> tuple[torch.Tensor, torch.Tensor]:
@@ -211,6 +220,14 @@ def _loss_and_gradient(logits: torch.Tensor, ids: torch.Tensor, cap: float | Non
     if cap is not None:
         gradient.mul_(logits.div_(cap).square_().neg_().add_(1))
     return right, gradient if gradient.dtype == logits.dtype else logits.copy_(gradient)
+
+
+def _padded_loss_and_gradient(
+    logits: torch.Tensor, ids: torch.Tensor, cap: float | None
+) -> tuple[torch.Tensor, torch.Tensor]:
+    is_target = ids != IGNORED
+    log_probs, gradient = _loss_and_gradient(logits, ids.clamp(min=0), cap)
+    return log_probs * is_target, gradient.mul_(is_target)
 
 
 def _padded(matrix: torch.Tensor, rows: int) -> torch.Tensor:

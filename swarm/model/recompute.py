@@ -19,7 +19,7 @@ from torch.func import functional_call
 from torch.utils.checkpoint import checkpoint
 from transformers import PreTrainedModel
 
-from swarm.model.compute import compiled
+from swarm.model.compute import compiled, cuda_graphs
 from swarm.model.fragments import find_blocks
 
 BlockForward = Callable[..., Any]
@@ -32,6 +32,9 @@ def plain_forward(block: nn.Module, *args: Any, **kwargs: Any) -> Any:
 
 
 def _switched_forward(block: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    if compiled.is_enabled() and args and not args[0].requires_grad:
+        # The block after a frozen embedding would be compiled a second time.
+        args = args[0].detach().requires_grad_(), *args[1:]
     return compiled.if_enabled(plain_forward)(block, *args, **kwargs)
 
 
@@ -87,7 +90,8 @@ def checkpointed(forward: BlockForward, block: nn.Module, *args: Any, **kwargs: 
     def again(*inputs: Any, **more: Any) -> Any:
         return call_with_weights(forward, block, seen, inputs, more)
 
-    return checkpoint(again, *args, use_reentrant=False, **kwargs)
+    may_draw = not cuda_graphs.is_enabled()  # a capture cannot read the state of the random generator
+    return checkpoint(again, *args, use_reentrant=False, preserve_rng_state=may_draw, **kwargs)
 
 
 def call_with_weights(

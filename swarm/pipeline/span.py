@@ -16,15 +16,23 @@ from swarm.data.base.batch import Batch
 from swarm.host import operations
 from swarm.host.hardware.device import copies_async, is_out_of_memory
 from swarm.host.hardware.memory import LARGE_TABLE_VALUES
-from swarm.model.compute import compiled
+from swarm.model.compute import compiled, cuda_graphs
 from swarm.model.compute.compact_rows import as_trees
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.model.compute.cpu_attention import slice_compiled_attention
 from swarm.model.compute.loss_scale import MixedPrecision, unscale
 from swarm.model.compute.packed_mask import has_dense_mask
 from swarm.model.compute.segment_attention import are_causal, attention_inputs, targets_of
-from swarm.model.objectives.training_loss import Predictions, TrainingLoss, as_reference, predictions_of, row_shares
+from swarm.model.objectives.training_loss import (
+    CrossEntropyLoss,
+    Predictions,
+    TrainingLoss,
+    as_reference,
+    predictions_of,
+    row_shares,
+)
 from swarm.model.recompute import make_blocks_compilable
+from swarm.model.replayed_pass import ReplayedPass, can_replay
 from swarm.model.stage import Stage
 from swarm.model.support.balancing import with_balancing
 from swarm.pipeline.oom_splitter import OomSplitter
@@ -77,7 +85,7 @@ class Microbatch:
 
 @dataclass(frozen=True, eq=False)
 class Graph:
-    """A forward pass that awaits its backward pass."""
+    """A forward pass that awaits its backward pass. A replayed one has included it, so its outputs need no gradient."""
 
     inputs: torch.Tensor
     outputs: torch.Tensor
@@ -104,29 +112,35 @@ class SpanCompute:
         self.oom_splitter = oom_splitter or OomSplitter()
         self.precision = MixedPrecision(device, autocast, self.oom_splitter.warn)
         self.trials = trials or CompileTrials(device)
+        self._replayed_pass = ReplayedPass(self.trials.graphs, self.precision.autocast)
 
     def retrying[T](self, attempt: Callable[[int], T], is_finite: Callable[[T], bool], *, rows: int, tokens: int) -> T:
-        """Call `attempt(rows at once)`, and repeat it if memory runs out, float16 overflows or compiled code fails.
+        """Call `attempt(rows at once)`, and repeat it if memory runs out, float16 overflows or a fast path fails.
 
         `rows` is the size of the largest microbatch, and `tokens` is what the attempt trains."""
 
         def with_fallback(at_once: int) -> T:
             with self.trials.timing(tokens=tokens) as kinds:
-                try:
-                    return attempt(at_once)
-                except Exception as error:
-                    can_split = at_once > 1 and is_out_of_memory(error)
-                    if can_split or not any(map(self.trials.is_compiled, kinds)):
-                        raise
-                    self.trials.give_up(error)
-                return attempt(at_once)
+                while True:
+                    try:
+                        return attempt(at_once)
+                    except Exception as error:
+                        can_split = at_once > 1 and is_out_of_memory(error)
+                        if self.trials.is_replaying:
+                            self.trials.stop_replaying(error)
+                        elif any(map(self.trials.is_compiled, kinds)) and not can_split:
+                            self.trials.give_up(error)
+                        else:
+                            raise
 
         return self.precision.run(lambda: self.oom_splitter.run(rows, with_fallback), is_finite)
 
     def forward(self, span: Span, microbatch: Microbatch, *, total_count: int, loss_scale: float) -> Graph:
         """Compute the forward pass of a microbatch through a span. A loss is weighted by the microbatch's share of a
         mean over `total_count` terms."""
-        with self.trials.running(_kind_of(span, microbatch.batch, self.device)) if span.learns else nullcontext():
+        kind = _kind_of(span, microbatch.batch, self.device)
+        is_replayable = self._can_replay(span, microbatch)
+        with self.trials.running(kind, can_replay=is_replayable) if span.learns else nullcontext():
             return self._forward(span, microbatch, total_count, loss_scale)
 
     def backward(self, graph: Graph, gradient: torch.Tensor | None) -> torch.Tensor | None:
@@ -173,11 +187,27 @@ class SpanCompute:
                 span.zero_grad()
 
         if self.trials.is_open and span.learns and microbatch.count:
-            self.trials.try_if_due(_kind_of(span, microbatch.batch, self.device), gradients)
+            kind = _kind_of(span, microbatch.batch, self.device)
+            self.trials.try_if_due(kind, gradients, can_replay=self._can_replay(span, microbatch))
+
+    def _can_replay(self, span: Span, microbatch: Microbatch) -> bool:
+        return (
+            self.trials.may_replay
+            and span.is_whole_model
+            and isinstance(microbatch.loss, CrossEntropyLoss)
+            and self.precision.is_enabled
+            and not self.precision.is_scaled
+            and can_replay(span.stage.model, microbatch.batch)
+        )
 
     def _forward(self, span: Span, microbatch: Microbatch, total_count: int, loss_scale: float) -> Graph:
         if compiled.is_enabled():
             make_blocks_compilable(span.stage.model)
+        if cuda_graphs.is_enabled():
+            operations.advance()
+            loss = self._replayed_pass(span.stage.model, list(span.weights.values()), microbatch.batch, total_count)
+            return Graph(microbatch.inputs, loss, loss_scale, compiled.is_enabled())
+        self.trials.graphs.make_room()
         inputs = microbatch.inputs if span.is_whole_model else self.on_device(microbatch.inputs)
         inputs = inputs.detach().requires_grad_(inputs.is_floating_point())
         outputs = with_balancing(

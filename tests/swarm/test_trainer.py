@@ -52,10 +52,10 @@ def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_
     compiling = set()
     monkeypatch.setattr(step_size, "fewest_step_rows", lambda run, width: 1)
     monkeypatch.setattr(step_size, "SLOW_STEP_S", 0.0)
-    monkeypatch.setattr("swarm.train.loop.trainer.FEWEST_COMPILED_PARAMETERS", 0)
+    monkeypatch.setattr("swarm.train.loop.fast_paths.FEWEST_PARAMETERS", 0)
     monkeypatch.setattr(Averager, "learning_rate", lambda self: 0.01)
     monkeypatch.setattr(FragmentOptimizer, "step", lambda self, rate: rates[self].append(rate))
-    monkeypatch.setattr(CompileTrials, "try_if_due", lambda self, *_: compiling.add(self))
+    monkeypatch.setattr(CompileTrials, "try_if_due", lambda self, *_, **__: compiling.add(self))
     with peers_in_process() as make:
         peers = start(make, tmp_path, spans, averaging={"long_run": True, "adaptive": True})
         assert all(peer.participant.trainer.may_compile for peer in peers)

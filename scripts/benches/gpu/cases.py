@@ -18,15 +18,19 @@ class Case:
     is_packed: bool = False
     gpu_bytes: int = 8_000_000_000
     capability: int = 8
+    fragments: int = 2
+    optimizer: str = "adamw"
+    recomputes_baseline: bool = False
+    """whether transformers needs gradient checkpointing to fit the largest card"""
 
     def run(self) -> RunConfig:
         return RunConfig(
             "bench",
             ModelConfig(config=self.config, lora=self.base and LoraConfig(base=self.base)),
             DataConfig(stdlib=True),
-            fragments=2,
+            fragments=self.fragments,
             phases=[PhaseConfig(objective="prefix")] * self.is_packed,
-            train=TrainConfig(sequence_length=self.length, batch_sequences=self.sequences),
+            train=TrainConfig(sequence_length=self.length, batch_sequences=self.sequences, optimizer=self.optimizer),
         )
 
     def chats(self) -> tuple[tuple[tuple[int, int], ...], ...]:
@@ -96,8 +100,14 @@ _QWEN3 = _shape("qwen3", 28, 1024, 3072, 16, 151936, num_key_value_heads=8, head
 _GEMMA3 = _shape("gemma3_text", 26, 1152, 6912, 4, 262144, num_key_value_heads=1, head_dim=256, sliding_window=512)
 _QWEN3_5 = _shape("qwen3_5_text", 24, 1024, 3584, 8, 248320, num_key_value_heads=2, linear_num_value_heads=16)
 _SMOL_LARGE = Case("", _shape("llama", 24, 2048, 8192, 32, 49152, tie_word_embeddings=True), sequences=4)
-_GPT_J = Case("", {"model_type": "gptj", "vocab_size": 50400}, sequences=4)
+_GPT_J = Case("", {"model_type": "gptj", "vocab_size": 50400}, sequences=4, fragments=28, recomputes_baseline=True)
+_NEW = Case("", _shape("llama", 12, 768, 2048, 12, 32768), sequences=16, gpu_bytes=24_000_000_000, fragments=4)
 CARD_CASES = {
+    "readme": Case(
+        "SmolLM2-135M, LoRA, README's chats", SMOL | {"tie_word_embeddings": True}, "bf16", 1, 256, is_packed=True
+    ),
+    "new": replace(_NEW, title="A new model of 135M, AdamW"),
+    "new-muon": replace(_NEW, title="A new model of 135M, Muon", optimizer="muon"),
     "qwen3": Case("Qwen3-0.6B, LoRA, chats", _QWEN3, "bf16", is_packed=True),
     "gemma3": Case("Gemma 3 1B, LoRA, chats", _GEMMA3, "bf16", is_packed=True),
     "qwen3.5": Case("Qwen3.5-0.8B, LoRA, chats", _QWEN3_5 | {"tie_word_embeddings": True}, "bf16", is_packed=True),
@@ -108,10 +118,12 @@ CARD_CASES = {
     "gptj": replace(_GPT_J, title="GPT-J-6B, LoRA", base="bf16", gpu_bytes=80_000_000_000),
     "gptj-8gb": replace(_GPT_J, title="GPT-J-6B, LoRA on NF4", base="nf4"),
     "gptj-all-24gb": replace(_GPT_J, title="GPT-J-6B, all weights", gpu_bytes=24_000_000_000),
+    "gptj-all": replace(_GPT_J, title="GPT-J-6B, all weights", length=2048, gpu_bytes=140_000_000_000),
+    "gpt-jt": replace(_GPT_J, title="GPT-J-6B, GPT-JT's steps", sequences=16, length=2048, gpu_bytes=24_000_000_000),
 }
 """For a real card, of whose memory they use `gpu_bytes`"""
 STEP_CASES |= {
     name: replace(case, title=f"4 layers of {case.title}", config=case.config | {"num_hidden_layers": 4})
     for name, case in CARD_CASES.items()
-    if case.is_packed
+    if case.is_packed and name != "readme"
 }

@@ -162,6 +162,8 @@ class Evaluator:
         end_s = self.budget.spent_s + seconds
 
         def run(*, blocks_training: bool) -> None:
+            if peer.trainer is not None:
+                peer.trainer.make_room()
             model = self._held_model(states)
             self._fill(model, into, subset, end_s - self.budget.spent_s, blocks_training=blocks_training)
 

@@ -13,18 +13,21 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from swarm.model.adapters.linear import LoraLinear
+from swarm.model.compute import compiled
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.fragments import find_blocks
 
 
-def cast_adapters_by_block(model: PreTrainedModel) -> None:
+def cast_adapters_by_block(model: PreTrainedModel, *, is_recomputed: bool = False) -> None:
     for block in model.get_submodule(find_blocks(model)[0]).children():
         if layers := [one for one in block.modules() if isinstance(one, LoraLinear) and one.lora_a is not None]:
-            block.register_forward_pre_hook(partial(_cast_adapters, layers))
+            block.register_forward_pre_hook(partial(_cast_adapters, layers, is_recomputed))
             block.register_forward_hook(partial(_drop_casts, layers), always_call=True)
 
 
-def _cast_adapters(adapted: Sequence[nn.Module], *_: Any) -> None:
+def _cast_adapters(adapted: Sequence[nn.Module], is_recomputed: bool, *_: Any) -> None:
+    if is_recomputed and compiled.is_enabled():  # both passes through the block must run the same compiled code
+        return
     # in a copy of the model with merged adapters, they have been replaced
     layers = [layer for layer in adapted if isinstance(layer, LoraLinear) and layer.is_enabled]
     factors: list[Any] = [factor for layer in layers for factor in (layer.lora_a, layer.lora_b)]

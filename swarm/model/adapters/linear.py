@@ -1,10 +1,12 @@
 """Linear layers with a frozen matrix in a compact format (`frozen_matrix.py`) and an optional adapter."""
 
 import math
+from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from transformers.pytorch_utils import Conv1D
 
 from swarm.config import LoraConfig
@@ -12,6 +14,7 @@ from swarm.model.base import frozen_matrix
 from swarm.model.base.correction import corrected_matrix
 from swarm.model.base.frozen_matrix import Matrix
 from swarm.model.base.streaming import StreamableModule, fetcher_of
+from swarm.model.compute import cuda_graphs
 from swarm.model.compute.autocast import product_dtype
 
 EQUIVALENT_CLASSES = ("FalconLinear",)
@@ -45,20 +48,90 @@ class _Product(torch.autograd.Function):
         bias: torch.Tensor | None,
         scale: float,
     ) -> torch.Tensor:
-        low = inputs.mm(a.t())
+        outputs: torch.Tensor
+        if torch.compiler.is_compiling():
+            outputs, low = _opaque_forward(inputs, a, b, bias, scale, *_tensors_of(matrix))
+        else:
+            outputs, low = _forward(inputs, a, b, bias, scale, matrix)
         ctx.save_for_backward(inputs, low, a, b)
         ctx.matrix, ctx.scale = matrix, scale
-        return frozen_matrix.product(inputs, matrix, bias).addmm_(low, b.t(), alpha=scale)
+        return outputs
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        (inputs, low, a, b), gradient = ctx.saved_tensors, gradients[0]
-        # with beta 0 the first operand gives only the shape, and scaling needs no kernel of its own
-        of_low, of_inputs = torch.empty_like(low).addmm_(gradient, b, beta=0, alpha=ctx.scale), None
-        of_b = torch.empty_like(b).addmm_(gradient.t(), low, beta=0, alpha=ctx.scale)
-        if ctx.needs_input_grad[0]:
-            of_inputs = frozen_matrix.input_gradient(gradient, ctx.matrix).addmm_(of_low, a)
-        return of_inputs, of_low.t().mm(inputs), of_b, None, None, None
+        saved = ctx.saved_tensors
+        if torch.compiler.is_compiling():
+            found = _opaque_backward(gradients[0], list(saved), ctx.scale, *_tensors_of(ctx.matrix))
+        else:
+            found = _backward(gradients[0], saved, ctx.scale, ctx.matrix if ctx.needs_input_grad[0] else None)
+        return *found, None, None, None
+
+
+def _forward(
+    inputs: Tensor, a: Tensor, b: Tensor, bias: Tensor | None, scale: float, matrix: Matrix
+) -> tuple[Tensor, Tensor]:
+    """The outputs, and A x for the backward pass."""
+    low = inputs.new_empty(len(inputs), len(a))
+    with cuda_graphs.beside(partial(torch.mm, inputs, a.t(), out=low)):
+        outputs = frozen_matrix.product(inputs, matrix, bias)
+    return outputs.addmm_(low, b.t(), alpha=scale), low
+
+
+def _backward(
+    gradient: Tensor, saved: Sequence[Tensor], scale: float, matrix: Matrix | None
+) -> tuple[Any, Tensor, Tensor]:
+    """The gradients of the inputs, of A and of B. Without `matrix`, the first is None."""
+    inputs, low, a, b = saved
+    of_low, of_a, of_b = (one.new_empty(one.shape) for one in (low, a, b))
+    # With beta 0 the first operand gives only the shape, and scaling needs no kernel of its own.
+    find_of_low = partial(of_low.addmm_, gradient, b, beta=0, alpha=scale)
+    find_of_b = partial(of_b.addmm_, gradient.t(), low, beta=0, alpha=scale)
+    with cuda_graphs.beside(find_of_low, find_of_b):
+        of_inputs = None if matrix is None else frozen_matrix.input_gradient(gradient, matrix)
+    with cuda_graphs.beside(partial(torch.mm, of_low.t(), inputs, out=of_a)):
+        if of_inputs is not None:
+            of_inputs.addmm_(of_low, a)
+    return of_inputs, of_a, of_b
+
+
+# The compiler would turn the additions in place into copies, and could keep a decoded matrix for the backward pass.
+# So it gets both passes as operators that it cannot look into. Their arguments must be tensors and numbers.
+
+
+@torch.library.custom_op("swarm::adapted_forward", mutates_args=())
+def _opaque_forward(
+    inputs: Tensor, a: Tensor, b: Tensor, bias: Tensor | None, scale: float, stored: list[Tensor], factors: list[Tensor]
+) -> tuple[Tensor, Tensor]:
+    return _forward(inputs, a, b, bias, scale, _matrix_of(stored, factors, a, b))
+
+
+@torch.library.custom_op("swarm::adapted_backward", mutates_args=())
+def _opaque_backward(
+    gradient: Tensor, saved: list[Tensor], scale: float, stored: list[Tensor], factors: list[Tensor]
+) -> tuple[Tensor, Tensor, Tensor]:
+    return _backward(gradient, saved, scale, _matrix_of(stored, factors, *saved[2:]))
+
+
+@_opaque_forward.register_fake
+def _forward_shapes(inputs: Tensor, a: Tensor, b: Tensor, *_: Any) -> tuple[Tensor, Tensor]:
+    return inputs.new_empty(len(inputs), len(b)), inputs.new_empty(len(inputs), len(a))
+
+
+@_opaque_backward.register_fake
+def _backward_shapes(gradient: Tensor, saved: list[Tensor], *_: Any) -> tuple[Tensor, ...]:
+    inputs, _low, a, b = saved
+    return tuple(one.new_empty(one.shape) for one in (inputs, a, b))
+
+
+def _tensors_of(matrix: Matrix) -> tuple[list[Tensor], list[Tensor]]:
+    stored = [matrix.values] if matrix.scales is None else [matrix.values, matrix.scales]
+    return stored, list(matrix.correction or ())
+
+
+def _matrix_of(stored: list[Tensor], factors: list[Tensor], a: Tensor, b: Tensor) -> Matrix:
+    scales = stored[1] if len(stored) > 1 else None
+    correction = (factors[0], factors[1]) if factors else None
+    return Matrix(stored[0], scales, (len(b), a.shape[1]), correction=correction)
 
 
 def adapted_linear(

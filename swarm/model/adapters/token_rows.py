@@ -5,6 +5,7 @@ make it prefer one of them, so it could never end an answer. The trained rows re
 `trainable_token_indices`. The layers keep their class and their `weight`.
 """
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -32,7 +33,14 @@ def trained_rows(layer: Any) -> tuple[torch.Tensor, torch.Tensor] | None:
     """(token ids [n], their rows [n, width]); None if the layer has none, or if adapters are off."""
     if not has_token_rows(layer) or not layer.is_enabled:
         return None
-    return torch.tensor(layer.token_ids, device=layer.token_rows.device), layer.token_rows
+    return _on_device(layer.token_ids, layer.token_rows.device), layer.token_rows
+
+
+@functools.cache
+def _on_device(ids: tuple[int, ...], device: torch.device) -> torch.Tensor:
+    """A copy in each pass would wait for the GPU, which a CUDA graph does not allow."""
+    with torch.inference_mode(False):
+        return torch.tensor(ids, device=device)
 
 
 def logit_shift(lm_head: Any, hidden: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor | None]:

@@ -184,11 +184,11 @@ def _takes_trees(model: Any, segments: Segments, length: int) -> bool:
         and mask_suffices(model, segments)
         and not is_balanced(model)  # its loss counts all tokens of each row
         and not is_compiled(model)  # each new length would be compiled again
-        and not (model.training and _has_dropout(model))  # texts would share its random numbers
+        and not (model.training and has_dropout(model))  # texts would share its random numbers
     )
 
 
-def _has_dropout(model: nn.Module) -> bool:
+def has_dropout(model: nn.Module) -> bool:
     """Dropout may be turned off later, but never on. Searching each time would be a tenth of a GPU's small step."""
     if getattr(model, "_may_have_dropout", True):
         vars(model)["_may_have_dropout"] = any(

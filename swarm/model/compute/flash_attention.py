@@ -44,11 +44,19 @@ class VarlenAttention:
 
     def __call__(self, tensors: Sequence[torch.Tensor], options: dict[str, Any]) -> torch.Tensor:
         """Takes the queries, keys and values and the options of `scaled_dot_product_attention`."""
-        from torch.nn.attention.varlen import varlen_attn  # it imports torch._dynamo, which takes a second
+        return attend_within_texts(tensors, self._starts, self._longest, options.get("scale")).transpose(1, 2)
 
-        dtype = product_dtype(tensors[0])  # autocast does not know this operator
-        query, key, value = (one.to(dtype).transpose(1, 2).flatten(0, 1).contiguous() for one in tensors)
-        bounds = self._starts, self._starts, self._longest, self._longest
-        result = varlen_attn(query, key, value, *bounds, scale=options.get("scale"), window_size=CAUSAL_WINDOW)
-        assert isinstance(result, torch.Tensor)
-        return torch.unflatten(result, 0, (len(tensors[0]), -1)).transpose(1, 2)
+
+def attend_within_texts(
+    tensors: Sequence[torch.Tensor], starts: torch.Tensor, longest: int, scale: float | None
+) -> torch.Tensor:
+    """Queries, keys and values [rows, heads, length, size] -> [rows, length, heads, size]. Keys and values may have
+    fewer heads. `starts` has the flat index of each text's first token, and then the number of all tokens."""
+    from torch.nn.attention.varlen import varlen_attn  # it imports torch._dynamo, which takes a second
+
+    dtype = product_dtype(tensors[0])  # autocast does not know this operator
+    query, key, value = (one.to(dtype).transpose(1, 2).flatten(0, 1).contiguous() for one in tensors)
+    bounds = starts, starts, longest, longest
+    result = varlen_attn(query, key, value, *bounds, scale=scale, window_size=CAUSAL_WINDOW, enable_gqa=True)
+    assert isinstance(result, torch.Tensor)
+    return torch.unflatten(result, 0, (len(tensors[0]), -1))

@@ -45,7 +45,7 @@ def packed_mask(
     """Return `mask_of(segments)`, which has this dtype and device, as a `PackedMask` if that is faster."""
     if not takes_one_call(segments, device):
         return _mask_in_pieces(segments, mask_of, dtype, device)
-    varlen = VarlenAttention([_tokens(text) for row in segments for text in _split_texts(row)], device)
+    varlen = VarlenAttention(text_lengths(segments), device)
     fallback = functools.cache(lambda: _mask_in_pieces(segments, mask_of, dtype, device))
 
     def attend(tensors: Sequence[torch.Tensor], options: dict[str, Any]) -> torch.Tensor:
@@ -58,6 +58,11 @@ def packed_mask(
 
     shape = len(segments), _tokens(segments[0])
     return lazy_mask(shape, dtype, device, functools.partial(mask_of, segments), attend)
+
+
+def text_lengths(segments: Sequence[Row]) -> list[int]:
+    """The number of tokens of each text, row after row. Padding counts as a text."""
+    return [_tokens(text) for row in segments for text in _split_texts(row)]
 
 
 def takes_one_call(segments: Sequence[Row], device: torch.device) -> bool:

@@ -137,6 +137,11 @@ def targets_of(tokens: torch.Tensor, segments: Segments | None) -> torch.Tensor:
     return tokens.masked_fill(_TokenPositions(segments, tokens.device).given, IGNORED)
 
 
+def positions_of(segments: Segments) -> torch.Tensor:
+    """The position of each token in its text, [rows, length] on the CPU."""
+    return _TokenPositions(segments, "cpu").offsets
+
+
 def count_targets(targets: torch.Tensor) -> int:
     """Number of predicted tokens: all but the first of each row and those that are IGNORED."""
     return int((targets[:, 1:] != IGNORED).sum())

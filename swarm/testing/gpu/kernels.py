@@ -1,6 +1,7 @@
 """The operators of the stand-in device: each one runs the CPU's kernel on the same memory, and is counted."""
 
 import ctypes
+import functools
 import itertools
 import weakref
 from collections.abc import Callable, Sequence
@@ -8,7 +9,7 @@ from typing import Any
 
 import torch
 
-from swarm.testing.gpu import varlen
+from swarm.testing.gpu import graphs, varlen
 from swarm.testing.gpu.meter import meter
 
 CPU = torch.device("cpu")
@@ -96,15 +97,27 @@ def _kernel(operator: Any, name: str, on_cpu: Callable[..., Any] | None = None) 
                     f"Expected all tensors to be on the same device, but found {meter.kind}:0 and cpu ({operator})"
                 )
             if name.startswith("empty"):
-                return call.lift(operator(*lowered, **options))
-            if _waits(name, args, kwargs):
+                return call.lift(_allocated(operator(*lowered, **options)))
+            waits = _waits(name, args, kwargs)
+            if waits:
                 meter.count_wait()
+            compute = functools.partial(_compute, on_cpu or operator, name)
+            if graphs.capturing:
+                if waits or call.has_host_operand:
+                    raise RuntimeError(f"CUDA error: operation not permitted when stream is capturing ({operator})")
+                compute = functools.partial(graphs.capturing[-1].record, compute, in_place=name.endswith("_"))
             with meter.launching():
-                result = _map(call.lift, _compute(on_cpu or operator, name, lowered, options))
+                result = _map(call.lift, compute(lowered, options))
             meter.count_launch(name, _traffic(name, call.num_bytes, args))
             return result
 
     return run
+
+
+def _allocated(values: torch.Tensor) -> torch.Tensor:
+    if graphs.capturing:
+        graphs.capturing[-1].allocated(values)
+    return values
 
 
 def _compute(operator: Any, name: str, args: list[Any], options: dict[str, Any]) -> Any:

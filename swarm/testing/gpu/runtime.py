@@ -11,7 +11,7 @@ import torch
 
 from swarm.host.hardware import device_timing
 from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes
-from swarm.testing.gpu import kernels
+from swarm.testing.gpu import graphs, kernels
 from swarm.testing.gpu.launch import StandIn
 from swarm.testing.gpu.meter import meter
 
@@ -25,6 +25,8 @@ _CpuGenerator = torch.Generator
 
 class _Stream:
     """Also stands in for an event."""
+
+    device = None
 
     def __init__(self, *_: Any, **__: Any) -> None:
         pass
@@ -101,6 +103,7 @@ def _install_card() -> None:
     if meter.kind == "cuda":
         _patch(torch.backends.cuda, is_flash_attention_available=lambda: True)
         _patch(torch._C, _cuda_getCurrentRawStream=lambda index: 0)
+        _patch(module, CUDAGraph=graphs.Graph, graph=graphs.capture, graph_pool_handle=graphs.Pool)
     _patch(
         module,
         _lazy_init=lambda: None,
@@ -118,7 +121,7 @@ def _install_card() -> None:
         current_stream=_Stream,
         stream=contextlib.nullcontext,
         device=contextlib.nullcontext,
-        is_current_stream_capturing=lambda: False,
+        is_current_stream_capturing=lambda: bool(graphs.capturing),
     )
     _patch(torch.accelerator, get_memory_info=memory_info)
     for target in (module, torch.accelerator):

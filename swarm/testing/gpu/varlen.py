@@ -44,7 +44,8 @@ def backward(*args: Any, **options: Any) -> tuple[Tensor, ...]:
 
 def _texts(starts: Tensor, *tensors: Tensor) -> Iterator[list[Tensor]]:
     for start, end in itertools.pairwise(starts.tolist()):
-        yield [one[start:end].float().transpose(0, 1)[None] for one in tensors]
+        if end > start:
+            yield [one[start:end].float().transpose(0, 1)[None] for one in tensors]
 
 
 def _joined(parts: tuple[Tensor, ...]) -> Tensor:

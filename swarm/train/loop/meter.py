@@ -33,6 +33,9 @@ class TrainingMeter:
         self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])
         """(time, tokens trained by then) over the last `SPEED_WINDOW_S`"""
 
+    def make_room(self) -> None:
+        """Free the memory that steps keep between them, for other work on the training thread."""
+
     @property
     def tokens(self) -> int:
         """Tokens trained since this peer started."""

@@ -28,7 +28,6 @@ from swarm.events import Warning
 from swarm.host import operations
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.stay_awake import stay_awake
-from swarm.model.compute.compile_trials import CompileTrials
 from swarm.network.network import Network
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import PieceLimits, TimeShares
@@ -36,6 +35,7 @@ from swarm.pipeline.span import Microbatch
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.plan.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.loop.boundary import Boundary
+from swarm.train.loop.fast_paths import trials_of
 from swarm.train.loop.meter import SPEED_WINDOW_S, TrainingMeter
 from swarm.train.loop.serving import PipelineService, start_pipeline_service
 from swarm.train.loop.stage_steps import STANDBY_POLL_S, TURN_POLL_S, OnStep
@@ -55,9 +55,6 @@ still need this one for their microbatches in flight"""
 SYNC_POLL_S = 0.05
 NICENESS = 10
 SWITCH_S = 0.001
-FEWEST_COMPILED_PARAMETERS = 500_000
-"""A smaller model is a first try, which should not pause for a compiler"""
-COMPILER_BYTES = 600 * 2**20
 USUAL_THREAD_FLOPS, USUAL_STEP_OVERHEAD_S = 40e9, 0.02
 """A lone peer estimates the time of a step from these, since a measurement would differ from run to run"""
 
@@ -137,7 +134,7 @@ class Trainer(TrainingMeter):
             remaining_tokens=self._remaining_tokens,
             between=lambda: self.serving.run_pending_work(),
         )
-        self.may_compile = self.step.compute.trials.is_open
+        self.may_compile = self.step.compute.trials.may_compile
         self.serving: PipelineService = network.run(
             start_pipeline_service(self._run, self.step, averager, network, boundary, plan=plan)
         )
@@ -201,6 +198,9 @@ class Trainer(TrainingMeter):
 
     def fragment_optimizers(self) -> dict[int, FragmentOptimizer]:
         return self.step.fragments.optimizers()
+
+    def make_room(self) -> None:
+        self.step.compute.trials.graphs.make_room()
 
     def more_progress(self) -> dict[str, Any]:
         stats = self.step.stats if isinstance(self.step, GrpoStep) else None
@@ -393,32 +393,16 @@ def build_step(
     remaining_tokens: Callable[[], int],
     between: Callable[[], None],
 ) -> TrainingStep:
-    """Build the training step of a plan. A run with rewards has a `sampler`. Without a `cache_home`, nothing is
-    compiled."""
+    """Build the training step of a plan. A run with rewards has a `sampler`. Without a `cache_home`, no fast
+    path is tried."""
     run = averager.context.run
     emit = averager.context.emit
     mode = plan.planner.memory_mode
-    if not mode.always_compiles and (sampler is not None or not may_gain_from_compiling(plan, held)):
+    if sampler is not None and not mode.always_compiles:
         cache_home = None
-    trials = CompileTrials(
-        device, cache_home, remaining_tokens=remaining_tokens, emit=emit, is_forced=mode.always_compiles
-    )
+    trials = trials_of(plan, held, device, cache_home, remaining_tokens=remaining_tokens, emit=emit)
     options = mode.step_options(device)
     options.update(trials=trials, warn=lambda text: emit(Warning(text)))
     if sampler is not None:
         return GrpoStep(held.stage, held.fragments, run, sampler, prompts_at_once=plan.prompts_at_once, **options)
     return TrainingStep(held.stage, held.fragments, run, between=between, **options)
-
-
-def may_gain_from_compiling(plan: HoldingPlan, held: HeldModel) -> bool:
-    """Whether compilation is worth a trial. Experts and convolutional layers get shapes that depend on the data. The
-    compiler for Metal is a prototype."""
-    run = plan.planner.run
-    return (
-        run.averaging.method.is_long
-        and run.model.lora is None
-        and plan.planner.device_type != "mps"
-        and all(weight.ndim <= 2 for weight in held.model.parameters())
-        and sum(size.num_parameters for size in plan.planner.sizes) >= FEWEST_COMPILED_PARAMETERS
-        and plan.needed.free_bytes(on_gpu=False) >= COMPILER_BYTES
-    )

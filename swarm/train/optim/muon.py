@@ -18,7 +18,7 @@ from functools import partial
 import torch
 
 from swarm.config import TrainConfig
-from swarm.model.compute import compiled, split_bf16
+from swarm.model.compute import compiled, cuda_graphs, split_bf16
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.train.optim.adamw import EPS
 from swarm.train.optim.matrix_optimizer import MatrixOptimizer
@@ -63,7 +63,7 @@ class Muon(MatrixOptimizer):
 
         @torch.no_grad()
         def run(shape: tuple[int, ...]) -> torch.Tensor:
-            return compiled.if_enabled(_direction)(torch.randn(shape, device=device))
+            return _fastest_direction(torch.randn(shape, device=device)).clone()
 
         stacks = [list(stack.values()) for stack in _stacks(dict(enumerate(self._momenta)))]
         shapes = [(len(stack), *stack[0].shape) for stack in stacks]
@@ -76,17 +76,21 @@ class Muon(MatrixOptimizer):
     def _step_stack(self, gradients: dict[int, torch.Tensor], learning_rate: float, scale: float) -> None:
         """`gradients`: of one shape, by the number of their parameter."""
         stack = torch.stack(list(gradients.values())).to(torch.float32).mul_(scale)
-        for index, now in zip(gradients, stack, strict=True):
-            momentum = self._momenta[index]
-            momentum.lerp_(now.to(momentum.dtype), 1 - self._beta)
-            now.lerp_(momentum.to(torch.float32), self._beta)
-        changes = compiled.if_enabled(_direction)(stack)
+        momenta = [self._momenta[index] for index in gradients]
+        torch._foreach_lerp_(momenta, stack.to(momenta[0].dtype).unbind(), 1 - self._beta)
+        torch._foreach_lerp_(stack.unbind(), [momentum.to(torch.float32) for momentum in momenta], self._beta)
+        changes = _fastest_direction(stack)
         length = learning_rate * RMS * math.sqrt(max(stack.shape[1:]))
-        for index, change in zip(gradients, changes, strict=True):
-            parameter = self._parameters[index]
+        kept = 1 - learning_rate * self._decay
+        parameters: list[torch.Tensor] = [self._parameters[index] for index in gradients]
+        if all(parameter.dtype == torch.float32 for parameter in parameters):
+            torch._foreach_mul_(parameters, kept)
+            torch._foreach_add_(parameters, changes.view(stack.shape).unbind(), alpha=-length)
+            return
+        for parameter, change in zip(parameters, changes, strict=True):
             for start, end in split_bf16.value_ranges(parameter):
                 weights = split_bf16.read_fp32(parameter, start, end)
-                weights.mul_(1 - learning_rate * self._decay).add_(change[start:end], alpha=-length)
+                weights.mul_(kept).add_(change[start:end], alpha=-length)
                 split_bf16.write_fp32(parameter, start, weights, random_from=self._generators[parameter.device])
 
     @staticmethod
@@ -109,6 +113,13 @@ def _stacks(matrices: dict[int, torch.Tensor]) -> Iterator[dict[int, torch.Tenso
         count = _stack_height(shape)
         for first in range(0, len(alike), count):
             yield dict(alike[first : first + count])
+
+
+def _fastest_direction(momenta: torch.Tensor) -> torch.Tensor:
+    direction = compiled.if_enabled(_direction)
+    if momenta.numel() > STACK_VALUES:  # its kernels take longer than their launches
+        return direction(momenta)
+    return cuda_graphs.if_enabled(direction, momenta)
 
 
 def _direction(momenta: torch.Tensor) -> torch.Tensor:

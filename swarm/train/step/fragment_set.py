@@ -148,8 +148,8 @@ class FragmentSet(Mapping[int, HeldFragment]):
         if self._trials.is_open:
             runs = {shape: run for index in indices for shape, run in self[index].optimizer.dry_runs().items()}
             if runs:
-                self._trials.try_if_due(OPTIMIZER_STEPS, lambda: (run() for run in runs.values()))
-        with self._trials.timing(), self._trials.running(OPTIMIZER_STEPS):
+                self._trials.try_if_due(OPTIMIZER_STEPS, lambda: (run() for run in runs.values()), can_replay=True)
+        with self._trials.timing(), self._trials.running(OPTIMIZER_STEPS, can_replay=True):
             for index in indices:
                 self[index].step(learning_rate, within(index))
         self._steps += len(indices) / len(self)

@@ -193,6 +193,8 @@ class PrecisionCheck:
         is_repeated = (self._due_at.keys() - self._unchecked).issuperset(layers)
         if self._graphs is not None:
             self._graphs.evict_all()
+        if self._compute is not None:
+            self._compute.trials.graphs.forget()
         try:
             with operations.track("checking the precision", unit="passes"):
                 verdict = None if is_repeated else self._trusted_verdict(layers)

@@ -139,8 +139,8 @@ class MemoryMode:
         """Prepare a model that was assembled from prepared parameters, and so needs no conversion."""
         if self.recompute and not self.takes_turns:
             recompute_blocks(model)
-        if self.autocast and not self.always_compiles:
-            cast_adapters_by_block(model)
+        if self.autocast:
+            cast_adapters_by_block(model, is_recomputed=self.recompute)
         set_chunk_targets(model, self.chunk_targets)
         if device.type != "cpu":
             fuse_grouped_attention()
