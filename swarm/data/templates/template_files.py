@@ -8,8 +8,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-lazy from transformers.utils import CHAT_TEMPLATE_DIR, CHAT_TEMPLATE_FILE
-lazy from transformers.utils.hub import list_repo_templates
+lazy from transformers.utils.hub import CHAT_TEMPLATE_DIR, CHAT_TEMPLATE_FILE, list_repo_templates
 
 from swarm.data.templates.named_templates import DEFAULT
 from swarm.errors import ConfigError, one_line
