@@ -101,7 +101,8 @@ def test_a_file_that_is_being_replaced_does_not_count_as_damaged(tmp_path, monke
     assert RunStore(tmp_path).names.read_dict() == {} and refused
 
 
-def test_a_model_is_adopted_while_its_folders_are_in_use(tmp_path, scanner):
+def test_a_model_is_adopted_while_its_folders_are_in_use(tmp_path, scanner, monkeypatch):
+    monkeypatch.setattr("time.time", lambda: 1e9)  # a manifest records when it was written
     friend = make_store(tmp_path / "friend", 1000, "B")
     stores = [make_store(tmp_path / name, 400, "A") for name in ("undisturbed", "scanned")]
     parcels = [hand_over(friend, store) for store in stores]

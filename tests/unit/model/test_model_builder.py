@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import random
 from pathlib import Path
 from typing import Any
 
@@ -170,8 +171,11 @@ def test_resolve_refuses_what_json_cannot_say(tmp_path: Path) -> None:
         embed_local_config(run_with(source=tmp_path))
 
 
-def test_resolve_refuses_a_config_too_long_for_a_record(tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", "labels": "x" * 9000}))
+@pytest.mark.parametrize(
+    "labels", ["x" * 16_000, random.Random(0).randbytes(7500).hex()], ids=["as it is", "when compressed"]
+)
+def test_resolve_refuses_a_config_too_long_for_a_record(tmp_path: Path, labels: str) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", "labels": labels}))
     with pytest.raises(ConfigError, match="too long"):
         embed_local_config(run_with(source=tmp_path))
 
