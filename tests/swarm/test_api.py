@@ -48,7 +48,9 @@ def test_a_run_is_trained_to_its_end_and_used(tmp_path, capsys):
     assert torch.equal(logits, exported(**tokens).logits) and not torch.allclose(logits, base(**tokens).logits)
     assert torch.allclose(logits, peer.model(adapter=True)(**tokens).logits, atol=1e-4)
     assert handlers() == before
-    assert peer.status()["activity"]["state"] == "complete" and "export it" in peer.status()["complete"]["next_steps"]
+    assert peer.status()["activity"]["state"] == "complete"
+    steps = peer.status()["complete"]["next_steps"]  # the answers of so small a model may count as degenerated
+    assert steps.get("export it", steps.get("anyway")).startswith("swarm export ")
     with pytest.raises(NotRunning, match="has ended"):
         peer.pause()
 
