@@ -11,7 +11,7 @@ import string
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from swarm.data.base.sample import Sample
+lazy from swarm.data.base.sample import Sample
 
 MORE_TOKENS = "more_tokens"
 """The mark of a source that is read with `FIRST_FORMS`"""

@@ -88,7 +88,7 @@ def test_export_asks_for_a_missing_base(
     out = str(tmp_path / "model")
     assert export.main([out, "--home", str(bare)]) == 2
     said = capsys.readouterr().err
-    assert "frozen base of fragment 0 does not match" in said and "--base DIR" in said
+    assert "lacks part 1 of" in said and "--base DIR" in said
     assert not Path(out).exists()
     assert export.main([out, "--home", str(bare), "--base", str(base)]) == 0
     assert evaluate.main([str(bare), "--base", str(base), "--device", "cpu", "--sequences", "2"]) == 0
