@@ -204,9 +204,9 @@ def _encode(source: str, row: Row, encoder: AnswerEncoder, tokenizer: Any) -> Ex
         ends = range(min(OPENING_TOKENS, len(answer) - 1), 0, -1)
         end = next((end for end in ends if _EMPTY_THOUGHT.fullmatch(tokenizer.decode(list(answer[:end])))), 0)
         prompt, answer = prompt + answer[:end], answer[end:]
-    limit = max(FEWEST_ANSWER_TOKENS, 2 * max(longest, len(answer)) + SPARE_TOKENS) + THOUGHT_TOKENS * parser.may_think(
-        prompt
-    )
+    limit = max(FEWEST_ANSWER_TOKENS, 2 * max(longest, len(answer)) + SPARE_TOKENS)
+    if parser.may_think(prompt):
+        limit += THOUGHT_TOKENS
     if "asked" in row:
         return Example(source, row, prompt, row["answer"], limit)
     reference = parser.answer(prompt, answer, tools=row.get("tools"))

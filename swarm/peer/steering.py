@@ -155,9 +155,8 @@ class Steering:
             raise ConfigError(f"{min(unknown)} is not a limit that can change while a peer runs")
         parsed = parse_peer_config([f"--{key}={text}" for key, text in limits.items() if text != NO_LIMIT], {})
         changes = {key: {"from": getattr(self._started_with, key), "to": text} for key, text in limits.items()}
-        return dataclasses.replace(
-            self.config, **{key: getattr(parsed, key) for key in limits}
-        ), self._changes | changes
+        config = dataclasses.replace(self.config, **{key: getattr(parsed, key) for key in limits})
+        return config, self._changes | changes
 
 
 def _json(pause: PauseRequest | None, changes: LimitChanges) -> bytes:

@@ -91,9 +91,8 @@ class ChatTokens:
         """Tokens that mark texts and turns. Other added tokens are left alone: users add them to be learnt."""
         tokenizer, plain = self._tokenizer, self._plain_chat()
         source = all_sources(tokenizer)
-        system_prompt = "".join(
-            DEFAULT_SYSTEM.findall("\n".join(templates_of(tokenizer).values()))
-        )  # it may name the user's labels
+        # An exported system prompt may name the user's labels.
+        system_prompt = "".join(DEFAULT_SYSTEM.findall("\n".join(templates_of(tokenizer).values())))
         names = {tokenizer.bos_token, tokenizer.eos_token, tokenizer.pad_token, tokenizer.unk_token} | {
             token.content
             for token in tokenizer.added_tokens_decoder.values()

@@ -132,11 +132,8 @@ class StageValidator:
 
     def _measure(self) -> None:
         """The first result has as many rows as the time allows, and the later ones have the same."""
-        held_out, budget, first = (
-            self._held_out,
-            self._budget,
-            self._record.first if self._record else self._stored_first(),
-        )
+        held_out, budget = self._held_out, self._budget
+        first = self._record.first if self._record else self._stored_first()
         subset, measured, began_s = held_out.subset_of(first), Measurement(held_out.dataset), budget.spent_s
         rollback = self._newest_rollback()
         if first is None:

@@ -28,9 +28,8 @@ def with_last_limits(config: PeerConfig, arguments: Sequence[str]) -> PeerConfig
     """The config of a command with these `arguments`. It is unchanged if they name more than the home folder, the run,
     and the options that a waiting peer advises."""
     others = [word for word in arguments if word not in ("--alone", "--rebuild")]
-    if not re.fullmatch(r"(\0--(home|run-id)[=\0][^\0]*)*", "\0".join(["", *others])) or not (
-        kept := _dropped_limits(config)
-    ):
+    names_only_the_run = re.fullmatch(r"(\0--(home|run-id)[=\0][^\0]*)*", "\0".join(["", *others]))
+    if not names_only_the_run or not (kept := _dropped_limits(config)):
         return config
     lifting = f"{start_words('peer')} {shlex.join(arguments)}".strip()
     print_stderr(

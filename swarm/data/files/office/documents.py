@@ -89,9 +89,8 @@ def _docx_text(path: Path, ignored_marks: Sequence[str]) -> Extracted:
 
     with zipfile.ZipFile(read_zip(path, MAX_DOCX_XML_BYTES)) as archive:
         runs = ShownRuns(archive, ignored_marks)
-        text = mammoth.extract_raw_text(with_plain_runs(archive, runs.rewrite)).value + note_texts(
-            archive, runs.rewrite
-        )
+        body = mammoth.extract_raw_text(with_plain_runs(archive, runs.rewrite)).value
+        text = body + note_texts(archive, runs.rewrite)
         remarks = [f"the {kind} of Word documents are left out" for kind in parts_left_out(archive)]
     if runs.has_hidden_text:
         remarks.append(f"the hidden text of {path.name} is left out")
