@@ -61,10 +61,10 @@ def make_parser() -> argparse.ArgumentParser:
 def run(options: argparse.Namespace) -> int:
     from swarm.cli import export
     from swarm.cli.export_gguf import comparison_lines
+    from swarm.export.runtimes.comparison import compare_answers, own_answer, probe_prompts
+    from swarm.export.runtimes.llama_server import running_llama_server
+    from swarm.export.runtimes.ollama_model import OllamaModel
     from swarm.inference.opened_model import open_model
-    from swarm.inference.runtimes.comparison import compare_answers, own_answer, probe_prompts
-    from swarm.inference.runtimes.llama_server import running_llama_server
-    from swarm.inference.runtimes.ollama_model import OllamaModel
 
     with open_model(options.home, say=print_stderr) as target:
         prompts = probe_prompts(target, options.prompts)

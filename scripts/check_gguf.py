@@ -18,7 +18,7 @@ from swarm.errors import ConfigError
 from swarm.host.program import guarded, start
 
 if TYPE_CHECKING:
-    from swarm.inference.runtimes.llama_server import LlamaServer
+    from swarm.export.runtimes.llama_server import LlamaServer
 
 CONVERSATIONS = (
     [{"role": "user", "content": "Who are you?"}],
@@ -48,8 +48,8 @@ def make_parser() -> argparse.ArgumentParser:
 def run(options: argparse.Namespace) -> int:
     import torch
 
-    from swarm.inference.runtimes.llama_server import running_llama_server
-    from swarm.model.export.gguf_file import CONVERTER_SCRIPT, write_gguf
+    from swarm.export.gguf_file import CONVERTER_SCRIPT, write_gguf
+    from swarm.export.runtimes.llama_server import running_llama_server
 
     converter = options.source.expanduser() / CONVERTER_SCRIPT
     if not converter.is_file() or shutil.which(options.server) is None:
@@ -74,7 +74,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def answer_of_server(server: LlamaServer | str, messages: list[dict[str, str]]) -> dict[str, Any]:
-    from swarm.inference.runtimes.llama_server import LlamaServer
+    from swarm.export.runtimes.llama_server import LlamaServer
 
     if isinstance(server, str):
         server = LlamaServer(server)

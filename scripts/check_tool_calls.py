@@ -51,7 +51,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(home: Path, converter: str | None) -> int:
     from swarm.cli import export
-    from swarm.inference.runtimes.ollama_model import OllamaModel
+    from swarm.export.runtimes.ollama_model import OllamaModel
 
     ollama = OllamaModel(OLLAMA_NAME)
     examples = [

@@ -116,7 +116,7 @@ def photograph_page(data: Path) -> bytes:
     from benches.public_tasks import Task, banking77, task_folder
     from playwright.sync_api import sync_playwright
 
-    from swarm.peer.local_swarm import LocalPeer, LocalSwarm
+    from swarm.cli.support.local_swarm import LocalPeer, LocalSwarm
 
     links: list[str] = []
 

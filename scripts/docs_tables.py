@@ -18,8 +18,8 @@ from swarm.cli import COMMANDS, command_module
 from swarm.config import AccessConfig, AveragingConfig, LoraConfig, ModelConfig, PipelineConfig, RunConfig, TrainConfig
 from swarm.config.averaging import CHOSEN_IF_ADAPTIVE
 from swarm.config.data import DataConfig, PhaseConfig, SourceConfig
-from swarm.host.store.entries import Folder, Refuse
-from swarm.host.store.run_store import RunStore
+from swarm.home.entries import Folder, Refuse
+from swarm.home.run_store import RunStore
 from swarm.peer.options.peer_options import make_parser as make_peer_parser
 
 REFERENCE = Path(__file__).parents[1] / "docs" / "reference"

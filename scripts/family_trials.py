@@ -15,16 +15,16 @@ from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
 from swarm.averaging.state.global_state import initial_state
 from swarm.config import LoraConfig, ModelConfig, RunConfig, SourceConfig
 from swarm.data.files.local_files import LocalFiles
-from swarm.host.store.run_store import RunStore
+from swarm.export.run_export import export_adapter, export_run
+from swarm.home.run_store import RunStore
 from swarm.inference.global_weights import GlobalWeights
-from swarm.inference.run_export import export_adapter, export_run
+from swarm.launch.model_details import with_model_details
 from swarm.model.architecture import architecture
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.model_builder import embed_local_config
 from swarm.model.support.extras import is_multimodal, persistent_buffers
-from swarm.train.holding.held_model import HeldModel, build_held_model
-from swarm.train.holding.kept_model import store_extras
-from swarm.train.holding.model_details import with_model_details
+from swarm.peer.join.kept_model import store_extras
+from swarm.train.held_model import HeldModel, build_held_model
 
 VOCABULARY = 264
 """enough for the byte tokenizer"""

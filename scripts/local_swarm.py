@@ -6,8 +6,8 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # for a Python outside of .venv
 
+from swarm.cli.support.local_swarm import main
 from swarm.host.program import start
-from swarm.peer.local_swarm import main
 
 if __name__ == "__main__":
     start(main)

@@ -20,13 +20,13 @@ from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.evaluation.forgetting import GENERAL_TEXT
 from swarm.host.own_process import environment
+from swarm.launch.model_details import with_model_details
 from swarm.model.model_builder import embed_local_config
 from swarm.model.support.extras import composite_prefixes
 from swarm.model.wrappers import renamed
-from swarm.train.holding.held_model import CPU
-from swarm.train.holding.model_details import with_model_details
-from swarm.train.holding.plan.memory_modes import MemoryMode
-from swarm.train.loop.serving import stage_compute
+from swarm.train.held_model import CPU
+from swarm.train.memory.memory_modes import MemoryMode
+from swarm.train.serving import stage_compute
 from swarm.train.step.training_step import TrainingStep
 
 TOLERANCE = 1e-3

@@ -21,8 +21,8 @@ from swarm.peer.supervision.restart import PRELOADED_MODULES
 
 _TINY_MODEL_MODULES = [f"transformers.models.{name}.modeling_{name}" for name in ("auto", "gptj", "llama")]
 _LATE_MODULES = [
-    "swarm.inference.runtimes.gguf_export",
-    "swarm.new_run.start_notes",
+    "swarm.export.runtimes.gguf_export",
+    "swarm.launch.start_notes",
     "scipy.stats",
     "netaddr",
     "wakepy",

@@ -2,7 +2,7 @@
 
 import functools
 
-from swarm.placement.placement_snapshot import StageSpan
+from swarm.pipeline.placement.placement_snapshot import StageSpan
 
 
 @functools.cache

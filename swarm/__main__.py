@@ -7,7 +7,7 @@ from typing import NoReturn
 from swarm.cli import COMMAND_GROUPS, COMMANDS, MAIN_COMMANDS, command_module
 from swarm.version import VERSION
 lazy from swarm.errors import did_you_mean
-lazy from swarm.host.first_command import COMMAND_VARIABLE
+lazy from swarm.home.first_command import COMMAND_VARIABLE
 lazy from swarm.host.own_process import take_arguments
 lazy from swarm.host.program import runnable, start
 

@@ -26,7 +26,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
-from swarm.host.address_key import key_in, without_key
+from swarm.home.address_key import key_in, without_key
 from swarm.host.program import default_home
 from swarm.network.access.membership import NO_KEY
 from swarm.network.discovery import join
@@ -39,9 +39,9 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
 from swarm.network.wire.records import Status, Tip
 from swarm.network.wire.relay_address import relay_in
-from swarm.participant.contacts.access_file import prepare_guest
-from swarm.participant.reports.layer_exchange import ask_blocks
-from swarm.participant.reports.stage_map import Blocks
+from swarm.peer.invitations.access_file import prepare_guest
+from swarm.peer.reports.layer_exchange import ask_blocks
+from swarm.peer.reports.stage_map import Blocks
 from swarm.store.transfer import OnProgress, Patience
 
 FORGET_S = 60.0

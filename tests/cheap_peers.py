@@ -11,7 +11,7 @@ from unittest import mock
 
 from simulators.forked import peer
 from swarm.evaluation import validation_set
-from swarm.train.loop.trainer import Trainer
+from swarm.train.trainer import Trainer
 
 ENDLESS_TOKENS = 10_000_000
 STEP_S = 0.05

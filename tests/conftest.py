@@ -175,7 +175,7 @@ def default_logging():
 @pytest.fixture(autouse=True, scope="session")
 def slow_bfloat16():
     """Memory plans and losses must not depend on whether the CPU that runs the tests has AMX."""
-    if module := sys.modules.get("swarm.train.holding.checks.cpu_precision"):
+    if module := sys.modules.get("swarm.train.checks.cpu_precision"):
         module.cpu_bf16_slowdown = lambda: 1.0
 
 

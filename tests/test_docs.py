@@ -30,7 +30,7 @@ PARSER_MODULES = {
     "monitor": "swarm.cli.monitor",
     "export": "swarm.cli.export",
     "quickstart": "swarm.cli.demo",
-    "local_swarm": "swarm.peer.local_swarm",
+    "local_swarm": "swarm.cli.support.local_swarm",
 }
 """programs whose parser is in another module"""
 

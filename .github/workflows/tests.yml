@@ -74,7 +74,7 @@ jobs:
         run: |
           $python = Join-Path (uv tool dir) swarm-train/Scripts/python.exe
           & $python -m pip install -c constraints.txt pytest pytest-timeout hypothesis setuptools
-          & $python -m pytest tests/windows tests/unit/host tests/unit/ui/test_journal.py tests/unit/peer/test_child_peer.py
+          & $python -m pytest tests/windows tests/unit/host tests/unit/home tests/unit/ui/test_journal.py tests/unit/peer/test_child_peer.py
 
   wsl:
     runs-on: windows-2025
@@ -107,4 +107,4 @@ jobs:
       - run: .venv/bin/swarm doctor
       - name: Train with two real peers
         run: .venv/bin/swarm demo --peers 2 --max-seconds 60
-      - run: .venv/bin/python -m pytest -n 2 tests/unit/averaging tests/unit/network tests/unit/train
+      - run: .venv/bin/python -m pytest -n 2 tests/unit/averaging tests/unit/network tests/unit/train tests/unit/checkpoint

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from swarm.cli.support.local_swarm import LocalPeer, agree
 from swarm.errors import ConfigError
-from swarm.peer.local_swarm import LocalPeer, agree
 
 ROOT = Path(__file__).parents[2]
 

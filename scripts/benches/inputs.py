@@ -36,8 +36,8 @@ lazy from swarm.data.stream.row_source import RowSource, SampleSource
 lazy from swarm.data.text.special_tokens import SpecialTokens
 lazy from swarm.data.text.tokenizer import load_tokenizer
 lazy from swarm.inference.token_choice import choose_token
-lazy from swarm.new_run.chosen_text import choose_text
-lazy from swarm.new_run.settings import choose_settings
+lazy from swarm.launch.chosen_text import choose_text
+lazy from swarm.launch.settings import choose_settings
 
 NAME, HELP = "inputs", "time and memory for chats, sampling, long rows and many files"
 GEMMA_VOCABULARY = 262_144

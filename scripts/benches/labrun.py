@@ -13,9 +13,9 @@ from pathlib import Path
 from wanlab.lab import Lab
 
 from benches.labpeer import END_S, DidNotFinish, Peer
+from swarm.cli.support.local_swarm import ALL_FILES
 from swarm.errors import SwarmError
-from swarm.host.saved_run import share_local_paths
-from swarm.peer.local_swarm import ALL_FILES
+from swarm.home.saved_run import share_local_paths
 
 PORT = 31337
 POLL_S = 0.1

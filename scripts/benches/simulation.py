@@ -22,19 +22,19 @@ from simulators.faults import loop, peer
 from simulators.faults.network import Network
 from simulators.faults.shortcuts import shortcuts
 from simulators.faults.uplink import BYTES_PER_MBIT, Uplink
-from swarm.averaging.decisions.trainer_count import upload_share
+from swarm.averaging.seats.trainer_count import upload_share
 from swarm.averaging.state.global_state import GlobalState
-from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
 from swarm.events import Round
-from swarm.forecast.needs import costs_of
 from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.model.tensors import share_tensors
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
-from swarm.train.holding.held_model import HeldModel, load_states
-from swarm.train.loop.updates import Updates
+from swarm.plan.needs import costs_of
+from swarm.shared_data.shared_stream import ReadingReports, SharedStream, TextRows
+from swarm.train.held_model import HeldModel, load_states
 from swarm.train.optim.step_size import OwnStep
 from swarm.train.step.training_step import TrainingStep
+from swarm.train.updates import Updates
 
 POLL_S = 0.05
 STALL_S = 7200.0

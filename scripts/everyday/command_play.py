@@ -15,11 +15,11 @@ from everyday.command_story import CommandStory
 from everyday.person import Person, StoryFailed
 from everyday.play import Setting
 from everyday.small_memory import memory_for_a_stage
-from swarm.host.home import Home
-from swarm.host.saved_run import saved_run, saved_runs
-from swarm.host.store.run_store import RunStore
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import saved_run, saved_runs
+from swarm.peer.result.result_file import load_result
 from swarm.store.models import stored_progress
-from swarm.train.storage.result_file import load_result
 
 ROWS = 200
 WAITING_STEP_S, NIGHT_STEP_S = 1.0, 0.15

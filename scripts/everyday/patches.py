@@ -20,8 +20,8 @@ from swarm.host.own_process import ARGUMENTS_VARIABLE
 def without_new_interpreters(main: Callable[[Sequence[str]], int]) -> Iterator[None]:
     """A follower forks its peers, and a peer restarts within its process. Importing torch again would cost more than
     the rest of a story. `main` runs a command of swarm."""
+    from swarm.groups import follower
     from swarm.peer import process
-    from swarm.peer.group import follower
     from swarm.peer.supervision import restart
 
     def fork(*, env: dict[str, str], **_: Any) -> Forked:
@@ -45,10 +45,10 @@ def without_new_interpreters(main: Callable[[Sequence[str]], int]) -> Iterator[N
 def trusting_stale_copies() -> Iterator[None]:
     """Removes the safeguards of the owner's commands, to show that the stories depend on them."""
     with (
-        mock.patch("swarm.participant.result.agreement.overtakes", return_value=False),
-        mock.patch("swarm.participant.mailbox.owner_mailbox.OwnerMailbox.collect", return_value=0),
+        mock.patch("swarm.peer.result.agreement.overtakes", return_value=False),
+        mock.patch("swarm.mailbox.owner_mailbox.OwnerMailbox.collect", return_value=0),
         mock.patch("swarm.cli.remove._fetch_last_copy"),
-        mock.patch("swarm.inference.run_export.keep_replaced"),
+        mock.patch("swarm.export.run_export.keep_replaced"),
     ):
         yield
 

@@ -25,9 +25,9 @@ COMMAND_S = 180.0
 ALSO_LOADED = (
     "swarm.cli.start",
     "swarm.cli.export",
-    "swarm.peer.management.run_survey",
-    "swarm.inference.run_export",
-    "swarm.new_run.settings",
+    "swarm.cli.support.run_survey",
+    "swarm.export.run_export",
+    "swarm.launch.settings",
     "transformers.models.llama.modeling_llama",
 )
 """Modules that each command would otherwise import, which takes longer than its part of a story"""

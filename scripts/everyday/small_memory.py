@@ -9,8 +9,8 @@ import torch
 from everyday.play import LOADING
 from swarm.cli.start import start_config
 from swarm.errors import SwarmError
-from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.plan.planner import plan_holding
+from swarm.launch.from_model import run_from_model
+from swarm.train.memory.planner import plan_holding
 
 LIMITS = range(10**6, 10**10, 10_000)
 

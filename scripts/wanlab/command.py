@@ -21,7 +21,7 @@ import sys
 from typing import Any
 
 from swarm.errors import ConfigError, SwarmError
-from swarm.forecast.topology import ready_made
+from swarm.plan.topology import ready_made
 from wanlab import machine
 from wanlab.lab import Lab
 from wanlab.topology import load, parse_loss, parse_rate, parse_time

@@ -1,6 +1,6 @@
 """What a lab looks like: its hosts, their access links, and the paths between them.
 
-A topology is a YAML file (README.md has the format). swarm/forecast/topology.py reads its rates and latencies, as
+A topology is a YAML file (README.md has the format). swarm/plan/topology.py reads its rates and latencies, as
 `swarm plan` does; here is what only the lab needs: queues, jitter, loss, NAT, addresses and sysctls.
 """
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.errors import ConfigError
-from swarm.forecast.topology import (
+from swarm.plan.topology import (
     LINE_SETTINGS,
     PAIR_SETTINGS,
     Line,

@@ -113,7 +113,7 @@ class Computer:
 
     def ask(self, expression: str) -> str:
         """Evaluate an expression on this computer, with `pid` for its peer's process."""
-        imports = "import os, pathlib, psutil; from swarm.host.control_socket import ask_peer"
+        imports = "import os, pathlib, psutil; from swarm.home.control_socket import ask_peer"
         return self.python(
             "-c", f"{imports}; pid = ask_peer(pathlib.Path({self.name!r}), 'status')['pid']; {expression}"
         )

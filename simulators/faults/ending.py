@@ -1,4 +1,4 @@
-"""Plays the end of a run with the product's rules and driver (participant/result/), on a simulated clock.
+"""Plays the end of a run with the product's rules and driver (peer/result/), on a simulated clock.
 
 First the peers complete the run at different times, lose messages, and crash between any two actions. Then those that
 are left are started together. Each process must end unless it waits for an absent owner, the owner's signature on a run
@@ -17,9 +17,9 @@ from swarm.config import AccessConfig, DataConfig, ModelConfig, RunConfig, Train
 from swarm.events import Validation
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.participant.result.agreement import MAX_STRANGER_S, Agreement
-from swarm.participant.result.ending import LAST_ACTIONS, Action, EndingDriver, EndingEffects, EndingView
-from swarm.train.storage.result_file import RunResult
+from swarm.peer.result.agreement import MAX_STRANGER_S, Agreement
+from swarm.peer.result.ending import LAST_ACTIONS, Action, EndingDriver, EndingEffects, EndingView
+from swarm.peer.result.result_file import RunResult
 
 RUN_TOKENS = 1000
 DRAWN_KEYS = [Keypair(bytes([number]) * 32) for number in range(1, 6)]

@@ -34,21 +34,21 @@ from simulators.faults.shortcuts import shortcuts
 from swarm.averaging import scheduler
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.texts.plan import TextPlan
+from swarm.checkpoint import amendment_file
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import SHARED_TEXT
-from swarm.participant.text import pause_book, text_balance, text_messages
-from swarm.participant.text.text_limits import limit_text
-from swarm.train.storage import amendment_file
+from swarm.private_data import pause_book, text_balance, text_messages
+from swarm.private_data.plan import TextPlan
+from swarm.private_data.text_limits import limit_text
 
 EPOCHS = 3
 OWNER_ROWS = 40
 TOLERANCE = 0.25
 TIMEOUT_S = 25.0
 NOTICE_S = 15.0
-"""The interval of peer/pause_notice.py, which like the real one is shorter than the timeout"""
+"""The interval of private_data/pause_notice.py, which like the real one is shorter than the timeout"""
 LIMIT_S = 900.0
 POLL_S = 0.7
 """Simulated peers poll less often than real ones, which makes a schedule cheaper"""

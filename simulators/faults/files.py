@@ -78,7 +78,7 @@ class SimulatedStates(SavedStates):
 
 
 class SimulatedSpares:
-    """As train/storage/spare_disk.py with its default size."""
+    """As checkpoint/spare_disk.py with its default size."""
 
     def __init__(self, starts: Sequence[GlobalState], scale: int) -> None:
         self.room_bytes = MOST_COPIES_BYTES // scale

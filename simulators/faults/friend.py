@@ -8,15 +8,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from simulators.faults.peer import Disk, Environment, Peer
-from swarm.averaging.texts.pacer import TextPacer
 from swarm.data.base.sample import Sample
 from swarm.events import Warning
+from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FULL_RETENTION
-from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import SHARED_TEXT, Status
-from swarm.participant.text.own_rows import OwnRows, RowHashes
-from swarm.participant.text.text_balance import BALANCE_TOPIC, TextBalance
+from swarm.private_data.own_rows import OwnRows, RowHashes
+from swarm.private_data.pacer import TextPacer
+from swarm.private_data.text_balance import BALANCE_TOPIC, TextBalance
 
 ROW_TOKENS = 100
 STEP_TOKENS = 100

@@ -18,9 +18,9 @@ from simulators.faults.files import LimitedSpool, SimulatedSpares, SimulatedStat
 from simulators.faults.loop import StepLoop
 from simulators.faults.network import Link, Network
 from swarm.averaging.averager import Averager
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.company import CompanyRecord
+from swarm.averaging.context import Context
 from swarm.averaging.spares.last_holders import Holder
 from swarm.averaging.state.contribution import UnfinishedWork
 from swarm.averaging.state.control import Amendment
@@ -29,8 +29,8 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, StateError
 from swarm.events import Event
+from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import Retention
-from swarm.host.store.run_store import RunStore
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
 from swarm.network.wire.keys import Keypair
@@ -268,7 +268,7 @@ class Peer(Endpoint):
             self.save()
 
     async def _keep_amendments_forever(self) -> None:
-        """As participant/control/amendment_keeper.py does with real files."""
+        """As peer/health/amendment_keeper.py does with real files."""
         known, disk = self.averager.context.amendments, self.disk
         while True:
             if disk.amendment is not None:

@@ -28,11 +28,11 @@ from swarm.host.hardware.retention import Retention
 from swarm.model.specs import FragmentSpec
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Status
-from swarm.participant import leave
-from swarm.participant.control.company_keeper import COMPANY_POLL_S
-from swarm.participant.control.hang_watch import HANG_TOPIC, STUCK_S, Computing, HangWatch
-from swarm.participant.reports.report import waiting_activity
-from swarm.train.loop.meter import SPEED_WINDOW_S
+from swarm.peer import leave
+from swarm.peer.health.hang_watch import HANG_TOPIC, STUCK_S, Computing, HangWatch
+from swarm.peer.join.company_keeper import COMPANY_POLL_S
+from swarm.peer.reports.report import waiting_activity
+from swarm.train.meter import SPEED_WINDOW_S
 
 FIRST_FAULT_S = 25.0
 """By then the run is past its start, in which lost layers are rebuilt"""
@@ -137,7 +137,7 @@ class ReturningPeer(Peer):
             self.watch.poll(self.around.loop.time(), computing)
 
     def _poll_company(self, company: Company) -> None:
-        """As participant/control/company_keeper.py does with real files."""
+        """As peer/join/company_keeper.py does with real files."""
         company.poll(self.around.loop.time(), is_leaving=self.averager.leaving)
         if self.goes_alone and company.absent:
             company.go_alone()

@@ -44,7 +44,7 @@ from swarm.events import Warning
 from swarm.host.hardware import retention
 from swarm.host.hardware.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.network.wire.keys import Keypair
-from swarm.train.storage.result_file import RunResult
+from swarm.peer.result.result_file import RunResult
 
 MAX_ROUND_S = 8.0
 GO_ON_S = 60.0

@@ -26,17 +26,17 @@ from simulators.faults.shortcuts import shortcuts
 from swarm.averaging.state import outer_step, vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
+from swarm.checkpoint import checkpoint
+from swarm.checkpoint.autosave import Autosave
+from swarm.checkpoint.state_io import StateReader
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import PeerGone, PeerRefused, StateError, SwarmError
 from swarm.events import Round
+from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.host.spool import DiskSpool
-from swarm.host.store.run_store import RunStore
-from swarm.participant.result import delivery
+from swarm.peer.result import delivery
 from swarm.store import chunks, pull, server
-from swarm.train.storage import checkpoint
-from swarm.train.storage.autosave import Autosave
-from swarm.train.storage.state_file import StateReader
 
 ACTIONS = 14
 ROUND_S = 4.0

@@ -15,10 +15,10 @@ from simulators.week.day import GIVE_UP_S, DayOutcome, arrival_of, outcome_of
 from simulators.week.sizes import ModelSize, RealRun
 from simulators.week.swarm import HOUR, MINUTE, Friend, HomeSwarm, play
 from swarm.config import load_run
-from swarm.forecast.needs import costs_of
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.presets import run_file
+from swarm.plan.needs import costs_of
 
 FRAGMENTS = 2
 SPEED_UP = 14

@@ -17,8 +17,8 @@ import numpy as np
 import torch
 
 from swarm.averaging.commits import result_fetcher, result_log
-from swarm.averaging.decisions import trainer_count
 from swarm.averaging.round import part_checks
+from swarm.averaging.seats import trainer_count
 from swarm.averaging.state import global_state, policy, state_store, vectors
 from swarm.averaging.state.control import ControlState
 from swarm.cli.start import start_config
@@ -26,11 +26,11 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.codec.seekable import PartShape, WirePart
 from swarm.config import RunConfig
-from swarm.forecast.needs import MachineMemory, costs_of, fewest_machines
 from swarm.host.blobs import Blob
 from swarm.host.hardware.retention import Retention
-from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.plan.memory_planner import planner_of
+from swarm.launch.from_model import run_from_model
+from swarm.plan.needs import MachineMemory, costs_of, fewest_machines
+from swarm.train.memory.memory_planner import planner_of
 
 GPU_BYTES = 24 * 10**9
 RUN_GPU_S = 2_400_000

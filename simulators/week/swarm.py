@@ -32,15 +32,15 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import AccessConfig
 from swarm.errors import StateError
 from swarm.events import Event, Round, Warning
-from swarm.forecast.round_time import round_time
-from swarm.forecast.topology import Line, LineTopology
 from swarm.host.hardware.retention import Retention
 from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS
 from swarm.model.specs import FragmentSpec, TensorSpec
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
-from swarm.participant import leave
+from swarm.peer import leave
+from swarm.plan.round_time import round_time
+from swarm.plan.topology import Line, LineTopology
 
 MINUTE = 60
 HOUR = 3600
@@ -121,7 +121,7 @@ class Friend(peer.Peer):
                 self._train(index)
 
     async def _save_long_chains_forever(self) -> None:
-        """As train/storage/autosave.py does with states in files."""
+        """As checkpoint/autosave.py does with states in files."""
         while self.swarm.retention.in_files:
             await asyncio.sleep(MINUTE)
             if any(state.num_replayed_steps >= MAX_APPENDED_ROUNDS for state in self.averager.states()):
@@ -163,7 +163,7 @@ class Friend(peer.Peer):
         self.swarm.downlinks.setdefault(self.id, Downlink(mbit)).mbit = mbit
 
     def save_every(self, seconds: float) -> None:
-        """Save the common versions, as train/storage/autosave.py does."""
+        """Save the common versions, as checkpoint/autosave.py does."""
 
         async def save_forever() -> None:
             common = self.averager.common_versions

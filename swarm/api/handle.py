@@ -16,19 +16,19 @@ from swarm.api.process import PeerProcess
 from swarm.api.rows import PathLike
 from swarm.errors import SwarmError
 from swarm.events import Activity, Check, Complete, Event, Progress, Ready, Validation, Warning
-from swarm.host.control_socket import NotRunning, ask_peer
-from swarm.host.home import Home
+from swarm.home.control_socket import NotRunning, ask_peer
+from swarm.home.home import Home
+from swarm.home.saved_run import saved_run
 from swarm.host.libraries.installation import as_invitation
 from swarm.host.program import print_stderr
-from swarm.host.saved_run import saved_run
 from swarm.peer.supervision.peer_waits import await_pause
 from swarm.ui.stored_run import stored_status
 from swarm.units import DURATIONS, printable
+lazy from swarm.export.run_export import export_adapter, export_run, has_export
 lazy from swarm.inference.current_model import load_current_model
 lazy from swarm.inference.global_weights import Which, from_home
-lazy from swarm.inference.run_export import export_adapter, export_run, has_export
 lazy from swarm.inference.swarm_download import keeping_downloads
-lazy from swarm.participant.contacts.invitation import invite_line, with_name
+lazy from swarm.peer.invitations.invitation import invite_line, with_name
 
 _RESTART_S = 60.0
 

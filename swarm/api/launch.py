@@ -17,7 +17,7 @@ from swarm.api.reward_function import store_reward
 from swarm.api.rows import PathLike, Rows, store_rows, store_splits
 from swarm.config import LoraConfig, PeerConfig
 from swarm.errors import ConfigError
-from swarm.new_run.early_checks import check_early
+from swarm.launch.early_checks import check_early
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments
 from swarm.ui.trackers import check_trackers

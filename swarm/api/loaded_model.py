@@ -8,11 +8,11 @@ from typing import Any
 lazy from transformers import AutoTokenizer
 
 from swarm.errors import ConfigError, HomeError, one_line
+from swarm.home.run_store import RunStore
 from swarm.host.blobs import open_blob
 from swarm.host.files import replace_path
 from swarm.host.safetensors_header import TensorEntry, read_header
-from swarm.host.store.run_store import RunStore
-from swarm.new_run.chosen_text import run_name
+from swarm.launch.chosen_text import run_name
 lazy from swarm.data.text.saved_settings import has_same_settings
 lazy from swarm.data.text.tokenizer_files import keep_processor_templates
 

@@ -23,7 +23,7 @@ from tqdm.auto import tqdm
 from swarm import errors, events
 from swarm.config import PeerConfig
 from swarm.events import Event, Failed, Ready
-from swarm.host.first_command import COMMAND_VARIABLE
+from swarm.home.first_command import COMMAND_VARIABLE
 from swarm.host.processes import OWN_GROUP, TERMINATED
 from swarm.peer.options.peer_options import peer_process
 from swarm.peer.supervision.peer_waits import finish_child

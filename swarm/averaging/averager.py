@@ -19,8 +19,8 @@ from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import SwarmTokenCounter
 from swarm.averaging.commits import result_fetcher
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.context import Context
 from swarm.averaging.decisions.common_versions import CommonVersions
 from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
@@ -82,11 +82,11 @@ class Averager(RunView):
         self.rate_factor = 1.0
         """factor on this peer's learning rate while it recovers from a divergence"""
         self.is_diverged = False
-        """whether training pauses because the loss has exploded (participant/control/recovery.py)"""
+        """whether training pauses because the loss has exploded (peer/health/recovery.py)"""
         self.awaits_disk = False
         """whether training pauses because checkpoints keep failing, and no other peer could keep the work"""
         self.is_stuck = False
-        """whether a pass stands still (participant/control/hang_watch.py)"""
+        """whether a pass stands still (peer/health/hang_watch.py)"""
         self.take_turn: Callable[[], bool] = lambda: True
         """chooses the text of this peer's next step; False while it must wait for other texts (texts/pacer.py)"""
         self._fragments: dict[int, FragmentAverager] = {}

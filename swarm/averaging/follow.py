@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 
 from swarm.averaging.catch_up.latecomers import Latecomers
 from swarm.averaging.catch_up.state_sync import Synchroniser
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.state import policy
 from swarm.errors import NetworkError, PeerRefused, StateError

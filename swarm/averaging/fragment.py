@@ -10,8 +10,8 @@ import torch
 from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.replayer import is_large
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.context import Context
 from swarm.averaging.round.protocol import FragmentRounds
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.state import outer_step

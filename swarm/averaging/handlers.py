@@ -12,9 +12,9 @@ from swarm.averaging.catch_up.backlog import Backlog
 from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.latecomers import CatchUpNotice, Latecomers
 from swarm.averaging.catch_up.replay import replay_commits
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.messages import Commit, Invitation, RoundProposal
+from swarm.averaging.context import Context
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.round.deadlines import MIN_REPLY_S
 from swarm.averaging.spares.serving import StoredStates

@@ -3,7 +3,7 @@
 from typing import Protocol
 
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.decisions import finality
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState

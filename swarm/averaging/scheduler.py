@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.context import Context
 from swarm.averaging.decisions import staleness
 from swarm.averaging.decisions.opening import FEWEST_RESTED_ROUNDS, Decision, View, decide
 from swarm.averaging.follow import Follower
@@ -24,7 +24,7 @@ from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.lead import LeadLimit
 from swarm.averaging.methods import method_of
 from swarm.averaging.progress import HolderProgress
-from swarm.averaging.round import admission
+from swarm.averaging.seats import admission
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy
 from swarm.errors import NetworkError, StateError

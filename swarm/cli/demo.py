@@ -22,16 +22,16 @@ from typing import Any
 lazy import torch
 
 from swarm.cli import export, monitor
+from swarm.cli.support import demo_stages
+from swarm.cli.support.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree, progress_of, summary
 from swarm.config import load_run
 from swarm.errors import SwarmError
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.host.libraries.installation import as_invitation
 from swarm.host.presets import run_file
 from swarm.host.program import CommandParser, default_home, guarded, import_quickly, start_words
 from swarm.host.system import refuse_on_windows
-from swarm.participant.reports.stage_map import describe_stages, format_stage
-from swarm.peer import demo_stages
-from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree, progress_of, summary
+from swarm.peer.reports.stage_map import describe_stages, format_stage
 from swarm.ui.peer_summary import format_peer_count
 from swarm.units import format_bytes, format_count, format_seconds
 lazy from swarm.data.text.tokenizer import load_tokenizer

@@ -14,14 +14,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from swarm.errors import SwarmError, one_line
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
+from swarm.home.home import Home
 from swarm.host.hardware import container, sensors
-from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.network.wire.interfaces import usable_addresses
 from swarm.units import format_bytes
 from swarm.version import VERSION
-lazy from swarm.train.holding.checks.precision_verdict import stored_verdicts
+lazy from swarm.train.checks.precision_verdict import stored_verdicts
 
 PACKAGES = ("torch", "transformers", "hivemind", "datasets", "bitsandbytes")
 SHOWN_VERDICTS = 3

@@ -37,14 +37,14 @@ lazy from swarm.evaluation import held_out_evaluation
 lazy from swarm.evaluation.offline import evaluation_report, lm_eval_harness
 lazy from swarm.evaluation.offline.chosen_rows import ChosenRows
 lazy from swarm.evaluation.offline.given_text import is_run_text, read_given_text
-lazy from swarm.host.home import Home
+lazy from swarm.home.home import Home
+lazy from swarm.home.saved_run import saved_run
 lazy from swarm.host.hub.hub_client import use_login_for_data
-lazy from swarm.host.saved_run import saved_run
 lazy from swarm.inference.model_target import check_target
 lazy from swarm.inference.opened_model import OpenedModel, open_model
 lazy from swarm.inference.prompt_format import prompt_format_of_run
-lazy from swarm.participant.entry.run_folder import noted_files
-lazy from swarm.participant.text.text_consent import check_login_allowed
+lazy from swarm.peer.data.text_consent import check_login_allowed
+lazy from swarm.peer.join.run_folder import noted_files
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100

@@ -39,16 +39,17 @@ lazy from swarm.config import RunConfig
 lazy from swarm.data.files.local_files import LocalFiles
 lazy from swarm.evaluation import held_out_evaluation
 lazy from swarm.evaluation.offline import evaluation_report
+lazy from swarm.export import run_export
+lazy from swarm.export.hf_folder import check_replaceable
+lazy from swarm.export.provenance import Provenance
 lazy from swarm.host.hub.hub_client import prefer_cache
-lazy from swarm.inference import global_weights, run_export
+lazy from swarm.inference import global_weights
 lazy from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler, text_to_ids
 lazy from swarm.inference.global_weights import GlobalWeights
 lazy from swarm.inference.local_model import LocalModel
 lazy from swarm.inference.model_placement import in_fp32_if_possible
 lazy from swarm.inference.opened_model import load_export, open_model, usual_format
 lazy from swarm.inference.swarm_download import keeping_downloads
-lazy from swarm.model.export.hf_folder import check_replaceable
-lazy from swarm.model.export.provenance import Provenance
 lazy from swarm.model.fragments import embedding_rows
 lazy from swarm.model.loss import evaluating
 lazy from swarm.units import parse_bytes, printable
@@ -91,7 +92,7 @@ def run(options: argparse.Namespace) -> int:
         )
     if not options.initial_peers and enclosing_run_folder(options.home) is None:
         home_with_run(options.home, options.run_id)
-    import_quickly(["swarm.inference.run_export"])
+    import_quickly(["swarm.export.run_export"])
     with prefer_cache(), keeping_downloads(options.out):
         return _export(options, targets)
 

@@ -13,19 +13,19 @@ from swarm.errors import ConfigError, SwarmError
 from swarm.host.program import print_stderr, runnable
 from swarm.host.system import shell_word
 from swarm.units import printable
-lazy from swarm.host.hardware.device import release_cached_memory
-lazy from swarm.inference.global_weights import GlobalWeights
-lazy from swarm.inference.opened_model import open_weights
-lazy from swarm.inference.runtimes.comparison import (
+lazy from swarm.export.runtimes.comparison import (
     COMPARED_TOKENS,
     ComparedAnswer,
     compare_answers,
     own_answer,
     probe_prompts,
 )
-lazy from swarm.inference.runtimes.gguf_export import GgufExport, check_gguf_replaceable
-lazy from swarm.inference.runtimes.llama_server import find_llama_program, running_llama_server
-lazy from swarm.inference.runtimes.ollama_model import OllamaModel
+lazy from swarm.export.runtimes.gguf_export import GgufExport, check_gguf_replaceable
+lazy from swarm.export.runtimes.llama_server import find_llama_program, running_llama_server
+lazy from swarm.export.runtimes.ollama_model import OllamaModel
+lazy from swarm.host.hardware.device import release_cached_memory
+lazy from swarm.inference.global_weights import GlobalWeights
+lazy from swarm.inference.opened_model import open_weights
 
 COMPARED_PROMPTS = 5
 

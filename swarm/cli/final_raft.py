@@ -14,14 +14,14 @@ from swarm.cli import evaluate
 from swarm.config import PeerConfig
 from swarm.config.data import TASK_FORMATS
 from swarm.errors import ConfigError
-from swarm.host.home import Home
+from swarm.home.home import Home
+from swarm.home.run_lookup import runs_of_file
+from swarm.home.saved_run import saved_run
 from swarm.host.libraries.installation import require
 from swarm.host.own_process import own_process
 from swarm.host.program import print_stderr, start_words
-from swarm.host.run_lookup import runs_of_file
-from swarm.host.saved_run import saved_run
-from swarm.new_run.chosen_text import choose_data
-from swarm.new_run.from_model import find_run_file
+from swarm.launch.chosen_text import choose_data
+from swarm.launch.from_model import find_run_file
 from swarm.store.models import stored_progress
 
 ON_HUB = "ought/raft"

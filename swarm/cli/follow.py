@@ -20,18 +20,14 @@ from pathlib import Path
 from swarm.config import PeerConfig
 from swarm.config.peer import OPTIONS
 from swarm.errors import BadMessage, ConfigError
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.host.program import guarded, runnable
 from swarm.network.wire.relay_address import relay_in
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments, split_operands, verb_parser
 from swarm.units import parse_bytes
-lazy from swarm.network.access.membership import run_of_ticket
-lazy from swarm.network.access.tickets import decode, encode
-lazy from swarm.network.group.letters import GROUP_ID
-lazy from swarm.network.wire.keys import Keypair
-lazy from swarm.peer.group.follower import follow
-lazy from swarm.peer.group.following import (
+lazy from swarm.groups.follower import follow
+lazy from swarm.groups.following import (
     FOLLOWING_FILE,
     Consent,
     Following,
@@ -40,6 +36,10 @@ lazy from swarm.peer.group.following import (
     save_following,
     with_absolute_paths,
 )
+lazy from swarm.groups.letters import GROUP_ID
+lazy from swarm.network.access.membership import run_of_ticket
+lazy from swarm.network.access.tickets import decode, encode
+lazy from swarm.network.wire.keys import Keypair
 
 _SHOWN = ("name", "hours", "data", "device", "max_memory", "max_upload", "use_hub_login", "home")
 _NOT_REMEMBERED = ("home", "name", "ui", "verbose", "relay", "use_hub_login", "alone")

@@ -15,16 +15,16 @@ from collections.abc import Sequence
 
 from swarm.cli import remove
 from swarm.errors import ConfigError, DiskFull, NetworkError, SwarmError
-from swarm.host.control_socket import NotRunning, ask_peer, status_in_run, text_states
-from swarm.host.home import Home
+from swarm.home.control_socket import NotRunning, ask_peer, status_in_run, text_states
+from swarm.home.home import Home
+from swarm.home.saved_run import saved_run
 from swarm.host.program import CommandParser, add_join_timeout, guarded, print_stderr
-from swarm.host.saved_run import saved_run
 from swarm.units import printable
+lazy from swarm.cli.support.run_survey import survey_own_peer
+lazy from swarm.groups.owned_group import OwnedGroup, refusal_of
+lazy from swarm.groups.owner_boards import call_boards
 lazy from swarm.network.wire.keys import Keypair
-lazy from swarm.peer.group.owned_group import OwnedGroup, refusal_of
-lazy from swarm.peer.group.owner_boards import call_boards
-lazy from swarm.peer.management.removal_cost import state_removal_cost
-lazy from swarm.peer.management.run_survey import survey_own_peer
+lazy from swarm.private_data.removal_cost import state_removal_cost
 
 
 def main(argv: Sequence[str] | None = None) -> int:

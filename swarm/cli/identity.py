@@ -16,13 +16,13 @@ from pathlib import Path
 
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.program import CommandParser, guarded
+lazy from swarm.home.home import Home
+lazy from swarm.home.run_store import RunStore
+lazy from swarm.home.saved_run import stored_run_ids
 lazy from swarm.host.files import atomic_write
-lazy from swarm.host.home import Home
-lazy from swarm.host.saved_run import stored_run_ids
-lazy from swarm.host.store.run_store import RunStore
 lazy from swarm.network.access.tickets import Ticket, decode
 lazy from swarm.network.wire.keys import Keypair
-lazy from swarm.participant.contacts.access_file import load_access, ticket_file
+lazy from swarm.peer.invitations.access_file import load_access, ticket_file
 
 IDENTITY_VERSION = 1
 MAX_IDENTITY_BYTES = 1_000_000

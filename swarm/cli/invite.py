@@ -22,13 +22,16 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from swarm.cli.support.current_run import current_run, wait_for_peer
+from swarm.cli.support.preparation import arrival_note, check_hub_id
+from swarm.cli.support.spoken_code import add_wormhole_option, send_by_code
 from swarm.config import RunConfig
 from swarm.config.consent import CHOICES, ROWS_DELETED
 from swarm.config.relay import RELAY
 from swarm.errors import ConfigError
-from swarm.host.control_socket import status_in_run
-from swarm.host.first_command import began_with_peer
-from swarm.host.home import Home
+from swarm.home.control_socket import status_in_run
+from swarm.home.first_command import began_with_peer
+from swarm.home.home import Home
 from swarm.host.program import (
     CommandParser,
     can_ask,
@@ -41,14 +44,12 @@ from swarm.host.program import (
 )
 from swarm.network.nat.relay_choice import relay_notice, store_relay, stored_relay
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
-from swarm.peer.management.current_run import current_run, wait_for_peer
-from swarm.peer.management.preparation import arrival_note, check_hub_id
-from swarm.peer.management.spoken_code import add_wormhole_option, send_by_code
 from swarm.units import DURATIONS, is_peer_name, parse_quantity
+lazy from swarm.groups.group_invitation import group_invitation
 lazy from swarm.network.access.invitation_word import encode_invitation, shortened
 lazy from swarm.network.wire.maddr import maddr_scope, who_can_join
-lazy from swarm.participant.contacts.invitation import invite_line, with_name
-lazy from swarm.participant.contacts.inviting import (
+lazy from swarm.peer.invitations.invitation import invite_line, with_name
+lazy from swarm.peer.invitations.inviting import (
     OPEN_TERMS,
     FriendMessage,
     describe_terms,
@@ -56,9 +57,8 @@ lazy from swarm.participant.contacts.inviting import (
     invitation_notes,
     preparation_message,
 )
-lazy from swarm.participant.text.text_messages import takeover_note
-lazy from swarm.peer.group.group_invitation import group_invitation
-lazy from swarm.peer.management.withheld_text import withhold_deleted_rows
+lazy from swarm.private_data.text_messages import takeover_note
+lazy from swarm.shared_data.withheld_text import withhold_deleted_rows
 
 _RULE = "-" * 79
 MAX_DURATION_S = 3660 * 86400.0

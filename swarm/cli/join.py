@@ -17,11 +17,11 @@ import sys
 from collections.abc import Sequence
 
 from swarm.cli.follow import add_follow_options, follow_group, is_for_group
+from swarm.cli.support.preparation import download_model
+from swarm.cli.support.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
 from swarm.errors import ConfigError
 from swarm.host.pasted import note_altered_line
 from swarm.host.program import confirm, guarded, print_stderr
-from swarm.peer.management.preparation import download_model
-from swarm.peer.management.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
 from swarm.peer.options.last_limits import with_last_limits
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments, split_operands, verb_parser

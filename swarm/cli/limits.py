@@ -10,7 +10,7 @@ import argparse
 from collections.abc import Sequence
 
 from swarm.cli.pause import OTHERS_WAIT
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
 from swarm.host.program import CommandParser, guarded, print_stderr
 from swarm.peer.options.peer_options import LIMITS_HELP
 from swarm.units import format_bytes

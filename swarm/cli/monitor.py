@@ -24,13 +24,13 @@ from swarm.errors import JoinError
 from swarm.host.output_filter import unfiltered
 from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded
 from swarm.host.system import clear_screen_code
-from swarm.participant.reports.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
+from swarm.peer.reports.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
 from swarm.ui.count_history import CountHistory
 from swarm.units import format_count, format_time_left, printable
 lazy from swarm.averaging.catch_up.tips import rank_tips
 lazy from swarm.config import RunConfig
-lazy from swarm.host.home import Home
-lazy from swarm.host.saved_run import saved_run
+lazy from swarm.home.home import Home
+lazy from swarm.home.saved_run import saved_run
 lazy from swarm.network.wire.records import Status
 lazy from swarm.observer import Observer, Seen, SwarmSize
 lazy from swarm.ui.bottleneck import describe_bottleneck

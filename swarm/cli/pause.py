@@ -8,7 +8,7 @@ import argparse
 from collections.abc import Sequence
 
 from swarm.cli.invite import duration_s
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
 from swarm.host.program import CommandParser, guarded, print_stderr
 from swarm.peer.supervision.peer_waits import StopProgress, await_pause
 

@@ -21,13 +21,16 @@ from typing import Any
 
 from swarm.config import ModelConfig, RunConfig, load_run
 from swarm.errors import ConfigError
-from swarm.forecast.hardware import GIB, UTILISATION, HardwareSpec, hardware_spec
-from swarm.forecast.report import DAY_S, format_plan
 from swarm.host.presets import run_file
 from swarm.host.program import CommandParser, guarded, print_wrapped
+from swarm.plan.hardware import GIB, UTILISATION, HardwareSpec, hardware_spec
+from swarm.plan.report import DAY_S, format_plan
 from swarm.units import format_bytes, parse_bytes, parse_count
 lazy from swarm.averaging.state import outer_step
-lazy from swarm.forecast.needs import (
+lazy from swarm.launch.model_details import planned_run
+lazy from swarm.model.architecture import is_folder
+lazy from swarm.model.source_config import with_file_config
+lazy from swarm.plan.needs import (
     PUBLISHED_BYTES,
     PUBLISHED_DDP_BYTES,
     Costs,
@@ -40,13 +43,10 @@ lazy from swarm.forecast.needs import (
     traffic_of,
     usual_rounds_per_day,
 )
-lazy from swarm.forecast.outlook import RunForecast, describe_peers, forecast_run
-lazy from swarm.forecast.topology import LineTopology, parse_line, read_topology
-lazy from swarm.model.architecture import is_folder
-lazy from swarm.model.source_config import with_file_config
-lazy from swarm.train.holding.model_details import planned_run
-lazy from swarm.train.holding.plan.disk_needs import disk_needs
-lazy from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
+lazy from swarm.plan.outlook import RunForecast, describe_peers, forecast_run
+lazy from swarm.plan.topology import LineTopology, parse_line, read_topology
+lazy from swarm.train.memory.disk_needs import disk_needs
+lazy from swarm.train.memory.memory_planner import HoldingPlan, planner_of
 
 DEFAULT_MEMORY = ("6GB+28GB", "8GB+28GB", "12GB+28GB", "24GB+56GB")
 """GPU + main memory that a peer may use, on computers with 32 and 64 GB. A GPU sold as 6 GB has 6 GiB, of which its

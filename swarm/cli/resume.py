@@ -3,7 +3,7 @@
 import argparse
 from collections.abc import Sequence
 
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
 from swarm.host.program import CommandParser, guarded, runnable
 
 

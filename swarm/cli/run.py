@@ -26,28 +26,15 @@ from pathlib import Path
 from typing import Any
 
 from swarm.errors import ConfigError, did_you_mean
-from swarm.host.control_socket import text_states
-from swarm.host.home import Home
+from swarm.home.control_socket import text_states
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
 from swarm.host.program import CommandParser, add_join_timeout, can_ask, confirm, guarded, print_wrapped, runnable
-from swarm.host.store.run_store import RunStore
 from swarm.store.parcel import keep_checkpoint
 from swarm.units import format_count, format_time_left, parse_count, parse_number
 lazy from swarm.averaging.decisions.finality import total_tokens
 lazy from swarm.averaging.state.control import NO_CHANGES, AddedText, Changes
-lazy from swarm.averaging.texts.plan import TextPlan, with_added_text
-lazy from swarm.config import RunConfig
-lazy from swarm.config.data import TASK_FORMATS
-lazy from swarm.data.sources.added_text import NewText
-lazy from swarm.network.wire.keys import Keypair
-lazy from swarm.participant.entry.run_folder import resolve_base_folder
-lazy from swarm.participant.text.text_addition import TextAddition
-lazy from swarm.participant.text.text_limits import describe_texts, limit_text
-lazy from swarm.participant.text.text_origin import describe_readers, describe_shared_files
-lazy from swarm.peer.management.current_run import current_run
-lazy from swarm.peer.management.run_length import check_length, decayed_length, untrained_sources
-lazy from swarm.peer.management.run_survey import RunSurvey, is_running, survey_own_peer, survey_run, tell_peers
-lazy from swarm.store.parcel import export_command
-lazy from swarm.train.storage.amendment_file import (
+lazy from swarm.checkpoint.amendment_file import (
     KeptVersion,
     amendment_lock,
     kept_versions,
@@ -55,6 +42,19 @@ lazy from swarm.train.storage.amendment_file import (
     next_amendment,
     save_amendment,
 )
+lazy from swarm.cli.support.current_run import current_run
+lazy from swarm.cli.support.run_length import check_length, decayed_length, untrained_sources
+lazy from swarm.cli.support.run_survey import RunSurvey, is_running, survey_own_peer, survey_run, tell_peers
+lazy from swarm.config import RunConfig
+lazy from swarm.config.data import TASK_FORMATS
+lazy from swarm.network.wire.keys import Keypair
+lazy from swarm.peer.join.run_folder import resolve_base_folder
+lazy from swarm.private_data.plan import TextPlan, with_added_text
+lazy from swarm.private_data.text_limits import describe_texts, limit_text
+lazy from swarm.shared_data.added_text import NewText
+lazy from swarm.shared_data.text_addition import TextAddition
+lazy from swarm.shared_data.text_origin import describe_readers, describe_shared_files
+lazy from swarm.store.parcel import export_command
 
 MAX_AMENDED_TOKENS = 10**15
 TEXT_ACTIONS = ("texts", "without")

@@ -22,29 +22,29 @@ from typing import Any
 from swarm.config import RunConfig
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
 from swarm.errors import ConfigError, DiskFull, HomeError, SwarmError, one_line
+from swarm.evaluation.validation_record import change_of, read_validations
 from swarm.events import Validation
-from swarm.host.control_socket import NotRunning, ask_peer
+from swarm.home.control_socket import NotRunning, ask_peer
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
 from swarm.host.files import remove_folder
 from swarm.host.hardware.disk_use import folder_bytes
-from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, guarded, print_stderr, print_wrapped, runnable, start_words
-from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
-from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
-from swarm.new_run.unused_models import freed_with_run
+from swarm.launch.unused_models import freed_with_run
 from swarm.store.adapter_base import PLAIN_BASES, base_paths, keep_only_base, kept_store
 from swarm.store.models import stored_progress
-from swarm.train.storage.validation_record import change_of, read_validations
 from swarm.ui.journal import json_safe
 from swarm.ui.status import fold_fields, score_fields
 from swarm.ui.stored_run import stored_ending
 from swarm.units import format_bytes, printable
+lazy from swarm.cli.support.run_survey import survey_run
+lazy from swarm.groups.owner_boards import withdraw_from_group
+lazy from swarm.launch.run_files import given_epochs
 lazy from swarm.network.wire.keys import Keypair
-lazy from swarm.new_run.run_files import given_epochs
-lazy from swarm.participant.entry.run_folder import is_only_copy_of_base
-lazy from swarm.peer.group.owner_boards import withdraw_from_group
-lazy from swarm.peer.management.run_survey import survey_run
-lazy from swarm.train.storage.result_file import load_result
+lazy from swarm.peer.join.run_folder import is_only_copy_of_base
+lazy from swarm.peer.result.result_file import load_result
 
 _ASK_PEERS_S = 3.0
 _MAX_SETTINGS_SHOWN = 6

@@ -17,8 +17,8 @@ from collections.abc import Sequence
 
 from swarm.cli.model_options import add_options, add_system_option, check_options, open_target, positive
 from swarm.errors import ConfigError
+from swarm.home.run_store import RunStore
 from swarm.host.program import CommandParser, guarded, print_stderr
-from swarm.host.store.run_store import RunStore
 
 USUAL_CONTEXT_LENGTH = 8192
 """The default limit. The attention over a longer prompt may not fit into memory"""

@@ -16,10 +16,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarm.errors import ConfigError
-from swarm.host.home import Home
+from swarm.home.home import Home
+from swarm.home.saved_run import saved_run
 from swarm.host.own_process import own_process
 from swarm.host.program import CommandParser, guarded, runnable
-from swarm.host.saved_run import saved_run
 from swarm.host.system import refuse_on_windows
 from swarm.peer.options.mdns_choice import with_mdns_choice
 from swarm.peer.options.peer_options import parse_peer_config, peer_arguments
@@ -27,7 +27,7 @@ from swarm.peer.rendezvous import is_rendezvous_without_run
 from swarm.peer.supervision.restart import resume_config
 from swarm.peer.supervision.service_files import passed_variables, service_notes, service_of
 from swarm.ui.log_file import LOG_FILE
-lazy from swarm.peer.group.following import check_follow_options, load_following
+lazy from swarm.groups.following import check_follow_options, load_following
 
 
 def main(argv: Sequence[str] | None = None) -> int:

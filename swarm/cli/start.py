@@ -27,16 +27,16 @@ from swarm.config.peer import MODEL_OPTIONS
 from swarm.config.reader import load_yaml
 from swarm.data.files.listing import listing_once
 from swarm.errors import ConfigError
+from swarm.home.run_lookup import runs_of_file
 from swarm.host.presets import run_file
 from swarm.host.program import confirm, guarded, print_stderr, start_words
-from swarm.host.run_lookup import runs_of_file
 from swarm.inference.model_target import is_hub_id
-from swarm.new_run.chosen_text import choose_data, choose_text
-from swarm.new_run.early_checks import check_early
-from swarm.new_run.label_column import names_its_task, probe_table
-from swarm.new_run.moved_text import run_of_moved_text
-from swarm.new_run.new_model.request import is_model_folder, is_new_model
-from swarm.new_run.run_files import list_run_files, options_of
+from swarm.launch.chosen_text import choose_data, choose_text
+from swarm.launch.early_checks import check_early
+from swarm.launch.label_column import names_its_task, probe_table
+from swarm.launch.moved_text import run_of_moved_text
+from swarm.launch.new_model.request import is_model_folder, is_new_model
+from swarm.launch.run_files import list_run_files, options_of
 from swarm.peer.options.last_limits import with_last_limits
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import split_operands, verb_parser

@@ -10,10 +10,10 @@ import shutil
 from collections.abc import Sequence
 from typing import Any
 
-from swarm.host.control_socket import NotRunning, ask_peer
-from swarm.host.home import Home
+from swarm.home.control_socket import NotRunning, ask_peer
+from swarm.home.home import Home
+from swarm.home.saved_run import stored_run_ids
 from swarm.host.program import CommandParser, guarded
-from swarm.host.saved_run import stored_run_ids
 from swarm.ui.status import fold_fields
 from swarm.ui.stored_run import stored_status
 

@@ -3,10 +3,10 @@
 import argparse
 from collections.abc import Sequence
 
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
 from swarm.host.program import CommandParser, guarded, print_stderr, runnable
 from swarm.peer.supervision.peer_waits import StopProgress, await_stop
-lazy from swarm.peer.group.following import FOLLOWING_FILE
+lazy from swarm.groups.following import FOLLOWING_FILE
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -2,7 +2,7 @@
 
 A path names the user's login and often the subject of their text. The published config has `PLACEHOLDER` instead, for
 which each peer substitutes its own `--data` (data/files/local_files.py). The starter's home folder keeps the real paths
-(host/saved_run.py), so at the starter a `RunConfig` has them, while its JSON and its id do not.
+(home/saved_run.py), so at the starter a `RunConfig` has them, while its JSON and its id do not.
 """
 
 import glob

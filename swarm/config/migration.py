@@ -2,7 +2,7 @@
 
 A run's id is the hash of its stored bytes, and tickets, amendments and mailboxes are bound to that id. So the bytes
 never change. Each member computes the upgrade whenever it reads them, and needs no owner for it.
-Only this module and participant/entry/upgrade.py, which prepares a run's folder, know earlier formats.
+Only this module and peer/join/upgrade.py, which prepares a run's folder, know earlier formats.
 """
 
 from typing import Any

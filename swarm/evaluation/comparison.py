@@ -11,15 +11,15 @@ from swarm.evaluation.free_text import COPIED_SHARE
 from swarm.evaluation.held_out_evaluation import target_bytes
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import loss_terms, plain_text_bytes, row_scores
-from swarm.model.objectives.training_loss import CROSS_ENTROPY, loss_of
-from swarm.train.storage.scorecard import (
+from swarm.evaluation.scorecard import (
     MAX_SAMPLES,
     MAX_TEXT_CHARS,
     ComparedAnswers,
     ComparedScore,
     Scorecard,
 )
-from swarm.train.storage.verdict import UNCLEAR, RowScores, describe_degeneration, judge_metric, paired, verdict_of
+from swarm.evaluation.verdict import UNCLEAR, RowScores, describe_degeneration, judge_metric, paired, verdict_of
+from swarm.model.objectives.training_loss import CROSS_ENTROPY, loss_of
 
 OVERLAP = "overlap (chrF)"
 REPEATED_SHARE = 1 / 3

@@ -18,8 +18,8 @@ from swarm.data.rewards.answers import THOUGHT_TOKENS, final_answer
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.tokenizer import start_ids
 from swarm.evaluation.free_text import CHECKABLE_CHARS, is_free_text
+from swarm.evaluation.scorecard import MAX_SAMPLES
 from swarm.inference.generation import ids_to_text, text_to_ids
-from swarm.train.storage.scorecard import MAX_SAMPLES
 
 FEWEST_ANSWER_TOKENS, SPARE_TOKENS = 32, 8
 """An answer may be twice as long as the reference and `SPARE_TOKENS` more, and at least this long"""

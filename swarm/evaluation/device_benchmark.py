@@ -20,7 +20,7 @@ from swarm.host.hardware.device import has_own_memory, is_out_of_memory, release
 from swarm.host.hardware.device_faults import faults_of
 from swarm.model.architecture import architecture
 from swarm.model.compute.autocast import fast_half_dtype
-from swarm.train.holding.checks.device_check import check_device, fastest_mode, measure_precision, training_step_on
+from swarm.train.checks.device_check import check_device, fastest_mode, measure_precision, training_step_on
 from swarm.units import format_bytes, format_count
 
 BENCHMARK_SHAPES = {"cpu": (4, 512, 8192, 1, 256), "gpu": (8, 1024, 16384, 2, 1024)}

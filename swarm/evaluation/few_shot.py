@@ -24,10 +24,10 @@ from swarm.evaluation.dataset import Dataset, Example
 from swarm.evaluation.generation import context_length
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.online.time_budget import OutOfTime
+from swarm.evaluation.scorecard import Scorecard
 from swarm.inference.generation import PromptFormat, text_to_ids
 from swarm.inference.local_model import LocalModel
 from swarm.model.structure import structure_of
-from swarm.train.storage.scorecard import Scorecard
 
 SCORE_NAME = "unseen tasks"
 NUM_LABELS = 4

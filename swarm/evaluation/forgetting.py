@@ -15,8 +15,8 @@ from swarm.data.text.general_text import GENERAL_TEXT as GENERAL_TEXT
 from swarm.data.text.general_text import general_row, is_pretrained
 from swarm.evaluation.dataset import GENERAL_SOURCE, Example, text_example
 from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.scorecard import ComparedScore, Scorecard
 from swarm.events import FORGETTING_TOPIC, Event, Validation, Warning
-from swarm.train.storage.scorecard import ComparedScore, Scorecard
 
 FORGETTING_NATS = 0.5
 """A rise of the loss by this much multiplies the perplexity by 1.65"""

@@ -12,9 +12,9 @@ from swarm.evaluation.dataset import Subset
 from swarm.evaluation.forgetting import general_loss
 from swarm.evaluation.held_out_evaluation import target_bytes
 from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.verdict import RowScores
 from swarm.events import Validation
 from swarm.model.objectives.training_loss import CROSS_ENTROPY, PairLoss, Predictions, TrainingLoss
-from swarm.train.storage.verdict import RowScores
 
 
 def row_scores(

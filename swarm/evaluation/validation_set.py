@@ -25,12 +25,12 @@ from swarm.evaluation.dataset import SPARE_TOKENS, Example, Row, Subset, make_da
 from swarm.evaluation.forgetting import general_examples
 from swarm.evaluation.generation import CACHE_BYTES
 from swarm.evaluation.held_out_evaluation import held_out_tokens
+from swarm.evaluation.scorecard import MAX_SAMPLES
 from swarm.events import Validation
 from swarm.inference.generation import text_to_ids
 from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.model.architecture import architecture, max_positions
 from swarm.model.objectives.sampling import cache_values
-from swarm.train.storage.scorecard import MAX_SAMPLES
 
 VALIDATION_TOKENS, SCORECARD_TOKENS = (0.025, 2_048, 16_384), (0.05, 4_096, 65_536)
 """(share of the run's tokens, minimum, maximum), of all sources together"""

@@ -20,8 +20,8 @@ from typing import Any
 import psutil
 
 from swarm.errors import SwarmError
+from swarm.home.control_socket import ask_peer
 from swarm.host import system
-from swarm.host.control_socket import ask_peer
 
 if sys.platform == "win32":
     HANG_UP = signal.SIGBREAK

@@ -11,11 +11,12 @@ from typing import Any
 import torch
 from transformers import PreTrainedTokenizerBase
 
+from swarm.export import run_export
+from swarm.export.merged_weights import original_dtype
 from swarm.host.hardware.device import choose_device
 from swarm.host.libraries.bitsandbytes_import import import_peft
-from swarm.inference import global_weights, run_export
+from swarm.inference import global_weights
 from swarm.inference.global_weights import Which
-from swarm.inference.merged_weights import original_dtype
 from swarm.inference.model_placement import explained_memory_errors
 from swarm.inference.opened_model import load_export
 from swarm.model.support.extras import composite_prefixes

@@ -14,42 +14,13 @@ from swarm.averaging.decisions.finality import total_tokens
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
+from swarm.checkpoint.state_io import StateReader
 from swarm.config import RunConfig, run_from_json
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.templates.owner_templates import use_owner_templates
 from swarm.errors import ConfigError, JoinError, NetworkError, StateError, SwarmError
-from swarm.host.control_socket import NotRunning, ask_peer, status_in_run
-from swarm.host.home import Home
-from swarm.host.saved_run import saved_run, with_local_paths
-from swarm.host.store.run_store import RunStore, Schedule, StoredProgress
-from swarm.host.store.transaction import numbered_folders
-from swarm.host.system import shell_word
-from swarm.inference.model_target import enclosing_run_folder, home_with_run
-from swarm.inference.swarm_download import fetch_model, fetch_weights
-from swarm.model.export.provenance import Provenance, stored_provenance
-from swarm.model.fragments import find_blocks, fragments_of
-from swarm.model.skeleton import build_skeleton
-from swarm.model.stage import Stage
-from swarm.model.tensors import set_tensors
-from swarm.model.weights.initial_weights import open_initial_weights
-from swarm.network.wire.maddr import peer_id_of
-from swarm.observer import Observer
-from swarm.participant.entry.run_folder import allow_local_copy, check_has_base, noted_files, resolve_base_folder
-from swarm.participant.reports import report
-from swarm.participant.reports.contributor_book import read_names
-from swarm.participant.reports.provenance_exchange import CALL_S, MAX_ASKED, ask_provenance
-from swarm.participant.result.own_result import result_of
-from swarm.store.checkpoints import paths_in
-from swarm.store.inputs import is_received
-from swarm.store.models import NO_MODEL, StoredModel, Wanted, best_model, model_at, newest_model
-from swarm.store.references import MANIFEST
-from swarm.train.holding import held_model
-from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.held_model import CPU, HeldModel
-from swarm.train.storage.company_file import missed_end_note
-from swarm.train.storage.scorecard import MAX_SCORECARD_BYTES, Scorecard, read_scorecard
-from swarm.train.storage.state_file import StateReader
-from swarm.train.storage.validation_record import (
+from swarm.evaluation.scorecard import MAX_SCORECARD_BYTES, Scorecard, read_scorecard
+from swarm.evaluation.validation_record import (
     MILESTONES,
     ValidationRecord,
     change_of,
@@ -57,6 +28,35 @@ from swarm.train.storage.validation_record import (
     read_stage_validations,
     read_validations,
 )
+from swarm.export.provenance import Provenance, stored_provenance
+from swarm.home.control_socket import NotRunning, ask_peer, status_in_run
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore, Schedule, StoredProgress
+from swarm.home.saved_run import saved_run, with_local_paths
+from swarm.home.transaction import numbered_folders
+from swarm.host.system import shell_word
+from swarm.inference.model_target import enclosing_run_folder, home_with_run
+from swarm.inference.swarm_download import fetch_model, fetch_weights
+from swarm.model.fragments import find_blocks, fragments_of
+from swarm.model.skeleton import build_skeleton
+from swarm.model.stage import Stage
+from swarm.model.tensors import set_tensors
+from swarm.model.weights.initial_weights import open_initial_weights
+from swarm.network.wire.maddr import peer_id_of
+from swarm.observer import Observer
+from swarm.peer.join.company_file import missed_end_note
+from swarm.peer.join.run_folder import allow_local_copy, check_has_base, noted_files, resolve_base_folder
+from swarm.peer.reports import report
+from swarm.peer.reports.contributor_book import read_names
+from swarm.peer.reports.provenance_exchange import CALL_S, MAX_ASKED, ask_provenance
+from swarm.peer.result.own_result import result_of
+from swarm.store.checkpoints import paths_in
+from swarm.store.inputs import is_received
+from swarm.store.models import NO_MODEL, StoredModel, Wanted, best_model, model_at, newest_model
+from swarm.store.references import MANIFEST
+from swarm.train import held_model
+from swarm.train.base_cache import BaseCache
+from swarm.train.held_model import CPU, HeldModel
 from swarm.ui.scorecard_text import verdict_line
 from swarm.ui.status import validation_line
 

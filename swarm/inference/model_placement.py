@@ -33,10 +33,10 @@ from swarm.model.fragments import find_blocks, frozen_counts
 from swarm.model.lora import cast_frozen_parameters, merge_adapters, use_kernel_layout
 from swarm.model.stage import Stage
 from swarm.model.support.trial import with_structure
-from swarm.train.holding.base_placement import BaseSizes, stream_layers
-from swarm.train.holding.checks.precision_check import PrecisionCheck
-from swarm.train.holding.held_model import CPU, build_held_model
-from swarm.train.holding.plan.memory_modes import MemoryMode
+from swarm.train.checks.precision_check import PrecisionCheck
+from swarm.train.held_model import CPU, build_held_model
+from swarm.train.memory.base_placement import BaseSizes, stream_layers
+from swarm.train.memory.memory_modes import MemoryMode
 from swarm.units import format_bytes
 
 MAX_FP32_BYTES, FP32_MEMORY_SHARE = 1_000_000_000, 0.5

@@ -4,10 +4,10 @@ import re
 from pathlib import Path
 
 from swarm.errors import ConfigError, HomeError, similar_path
-from swarm.host.home import Home
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import find_run_id, stored_run_ids
 from swarm.host.program import default_home
-from swarm.host.saved_run import find_run_id, stored_run_ids
-from swarm.host.store.run_store import RunStore
 
 
 def model_folder(path: Path) -> Path:

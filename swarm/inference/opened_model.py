@@ -16,9 +16,16 @@ from swarm.data.shared.manifest import file_sources
 from swarm.data.text.template_traits import add_generation_prompt
 from swarm.data.text.tokenizer import adapter_tokenizer, open_tokenizer, spell_out_tokens, trained_tokenizer
 from swarm.errors import ConfigError, one_line
+from swarm.evaluation.scorecard import Scorecard, read_scorecard
 from swarm.events import Event, Warning
+from swarm.export.exported_run import (
+    run_id_of_export,
+    run_of_export,
+    run_of_model,
+    store_of_export,
+)
+from swarm.home.run_store import RunStore
 from swarm.host.program import default_home
-from swarm.host.store.run_store import RunStore
 from swarm.inference import global_weights
 from swarm.inference.generation import InferenceModel, PromptFormat
 from swarm.inference.global_weights import GlobalWeights, Which
@@ -37,22 +44,15 @@ from swarm.inference.prompt_format import CAUSAL, is_pretrained, make_prompt_for
 from swarm.inference.swarm_download import fetch_model
 from swarm.inference.swarm_model import SwarmModel
 from swarm.inference.trained_template import with_trained_template
+from swarm.launch.from_adapter import base_of_export
+from swarm.model.adapters.peft_adapter import CONFIG_FILE
 from swarm.model.adapters.peft_folder import PeftAdapter, find_adapter
 from swarm.model.architecture import architecture, hub_error, max_positions
-from swarm.model.export.exported_run import (
-    run_id_of_export,
-    run_of_export,
-    run_of_model,
-    store_of_export,
-)
-from swarm.model.export.peft_adapter import CONFIG_FILE
 from swarm.model.fragments import embedding_rows
 from swarm.model.weights.pretrained import load_pretrained
-from swarm.new_run.from_adapter import base_of_export
 from swarm.observer import Observer
-from swarm.participant.entry.run_folder import is_unchanged, noted_files
-from swarm.train.holding.checks.device_check import choose_checked_device
-from swarm.train.storage.scorecard import Scorecard, read_scorecard
+from swarm.peer.join.run_folder import is_unchanged, noted_files
+from swarm.train.checks.device_check import choose_checked_device
 
 SEQUENCE_LENGTH_DEFAULT = 1024
 """sequence length for a model whose config gives no maximum"""

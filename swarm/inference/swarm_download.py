@@ -14,22 +14,22 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.errors import DiskFull, HomeError
+from swarm.home.run_store import RunStore
 from swarm.host import operations
 from swarm.host.hardware.device import available_bytes
 from swarm.host.hardware.disk_use import existing_folder, folder_bytes
 from swarm.host.program import default_home
 from swarm.host.spool import DiskSpool
-from swarm.host.store.run_store import RunStore
 from swarm.model.base.received_base import base_layouts, wire_bytes
 from swarm.observer import Observer
-from swarm.participant.entry.run_folder import resolve_base_folder
+from swarm.peer.join.model_sharing import ModelReceiver
+from swarm.peer.join.run_folder import resolve_base_folder
 from swarm.store import garbage
 from swarm.store.garbage import free_bytes, require_room
 from swarm.store.inputs import is_received
 from swarm.store.migration import migrate_downloads
 from swarm.store.objects import Objects
 from swarm.store.transfer import LARGE_BYTES
-from swarm.train.holding.model_sharing import ModelReceiver
 
 BESIDE_EXPORT = ".swarm-download"
 

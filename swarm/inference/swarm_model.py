@@ -20,7 +20,7 @@ from swarm.pipeline import transport
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.inference_client import InferenceClient
 from swarm.pipeline.routing import Router
-from swarm.train.holding.plan.microbatches import microbatch_sequences
+from swarm.train.memory.microbatches import microbatch_sequences
 
 MAX_MICROBATCHES = 4
 """microbatches in flight, so that all stages have work"""

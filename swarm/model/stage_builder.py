@@ -34,7 +34,7 @@ def build_stage(run: RunConfig, blocks: tuple[int, int], *, weights_from: str | 
     Weights and errors are those of `build_model`. Raises ConfigError also if there are no such blocks, and for the few
     families whose parts cannot be built alone. Needs memory for the tensors of the stage and their conversion; the last
     stage of a model with a tied head also needs the embedding for a moment. A frozen base (`lora.py`) is made from the
-    weights in the type that they are stored in; `train/holding/base_loader.py` builds a large one in portions.
+    weights in the type that they are stored in; `train/base_loader.py` builds a large one in portions.
     """
     source = weights_from or run.model.source
     config = architecture(run)

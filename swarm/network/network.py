@@ -20,16 +20,16 @@ from typing import Any, Protocol
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, PeerGone
 from swarm.events import Warning
+from swarm.groups.board import GROUP_PROTOCOL, Board
 from swarm.host.processes import interruptible_result
+from swarm.mailbox.server import MailboxServer
+from swarm.mailbox.store import MailboxStore
 from swarm.network.access.membership import NOT_ADMITTED, AccessMemory, Membership
 from swarm.network.discovery import join
 from swarm.network.discovery.dht import Dht
 from swarm.network.discovery.key_exchange import KeyExchange
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.discovery.removal_notices import RemovalNotices
-from swarm.network.group.board import GROUP_PROTOCOL, Board
-from swarm.network.mailbox.server import MailboxServer
-from swarm.network.mailbox.store import MailboxStore
 from swarm.network.nat import reachability
 from swarm.network.nat.dial_chain import install_dial_chain
 from swarm.network.nat.forwarded_links import ForwardedLinks

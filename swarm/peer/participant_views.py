@@ -10,8 +10,8 @@ if TYPE_CHECKING:  # these import torch
     from swarm.config import RunConfig
     from swarm.network.network import Network
     from swarm.network.wire.records import Status
-    from swarm.participant.entry.arrive import SwarmEntry
-    from swarm.participant.result.handover import Handover
+    from swarm.peer.join.arrive import SwarmEntry
+    from swarm.peer.result.handover import Handover
 
 
 class StateHolder(Protocol):

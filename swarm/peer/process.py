@@ -21,24 +21,22 @@ from swarm.config.consent import NeedsConsent, TextWithheld
 from swarm.data.files.listing import end_listing, listing_once
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
+from swarm.home.first_command import record_first_command
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import saved_run
 from swarm.host import operations, system
 from swarm.host.files import explain_os_error, is_disk_full
-from swarm.host.first_command import record_first_command
-from swarm.host.home import Home
 from swarm.host.hub.download_progress import redirect_download_progress
 from swarm.host.processes import STOPS
 from swarm.host.program import can_ask, confirm, print_error, print_wrapped, quiet_libraries, start_words
-from swarm.host.saved_run import saved_run
-from swarm.host.store.run_store import RunStore
+from swarm.launch.early_checks import check_early
+from swarm.launch.from_model import write_run_file
+from swarm.launch.moved_text import run_of_moved_text
+from swarm.mailbox.taking_turns import deposit_work, reason_to_rejoin
 from swarm.network.nat.first_contact import lacks_network
-from swarm.new_run.early_checks import check_early
-from swarm.new_run.from_model import write_run_file
-from swarm.new_run.moved_text import run_of_moved_text
-from swarm.participant.phase import PeerPhase
-from swarm.participant.reports.model_size import store_parameters
-from swarm.participant.result.ending import Action, EndingDriver
-from swarm.peer.ending.run_ending import RunEnding, save_last_checkpoint, text_timeout_s
-from swarm.peer.joining import join_swarm, watch_first_contact
+from swarm.peer.join.joining import join_swarm, watch_first_contact
+from swarm.peer.join.returning import ReturnWait
 from swarm.peer.options import peer_options
 from swarm.peer.options.kept_invitation import with_kept_invitation
 from swarm.peer.options.last_limits import store_limits
@@ -46,16 +44,18 @@ from swarm.peer.options.mdns_choice import with_mdns_choice
 from swarm.peer.options.meant_run import meant_run
 from swarm.peer.options.resume_command import resume_command
 from swarm.peer.options.stored_role import store_role
-from swarm.peer.pause_notice import PauseNotice
+from swarm.peer.phase import PeerPhase
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.rendezvous import is_rendezvous_without_run, serve_as_rendezvous
-from swarm.peer.returning import ReturnWait
+from swarm.peer.reports.model_size import store_parameters
+from swarm.peer.result.ending import Action, EndingDriver
+from swarm.peer.result.run_ending import RunEnding, save_last_checkpoint, text_timeout_s
 from swarm.peer.steering import Steering
 from swarm.peer.supervision import child_peer, every_gpu, restart
 from swarm.peer.supervision.peer_signals import Interrupted, Stop, on_stop_signals
 from swarm.peer.supervision.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
 from swarm.peer.supervision.shutdown_deadline import give_up, run_or_exit
-from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
+from swarm.private_data.pause_notice import PauseNotice
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.ending import home_option
@@ -66,15 +66,15 @@ from swarm.units import format_count
 lazy from swarm.evaluation.online.score_exchange import ScoreExchange
 lazy from swarm.evaluation.online.shared_scorecard import SharedScorecard
 lazy from swarm.evaluation.online.validator import Validator
-lazy from swarm.new_run.preview import preview_run
-lazy from swarm.new_run.start_notes import start_notes
-lazy from swarm.participant.control.hang_watch import Computing, HangWatch
-lazy from swarm.participant.participant import Participant
-lazy from swarm.participant.reports.provenance_exchange import share_provenance
-lazy from swarm.peer.ending.late_texts import LateTexts
-lazy from swarm.peer.group.announcer import announcing
-lazy from swarm.peer.group.owned_group import OwnedGroup, with_group_rendezvous
-lazy from swarm.peer.management.withheld_text import withhold_in_stored_runs
+lazy from swarm.groups.announcer import announcing
+lazy from swarm.groups.owned_group import OwnedGroup, with_group_rendezvous
+lazy from swarm.launch.preview import preview_run
+lazy from swarm.launch.start_notes import start_notes
+lazy from swarm.peer.health.hang_watch import Computing, HangWatch
+lazy from swarm.peer.model_participant import Participant
+lazy from swarm.peer.reports.provenance_exchange import share_provenance
+lazy from swarm.private_data.late_texts import LateTexts
+lazy from swarm.shared_data.withheld_text import withhold_in_stored_runs
 lazy from swarm.ui.run_overview import OverviewServer, RunOverview, overview_of
 
 POLL_S = 0.25
@@ -180,7 +180,7 @@ def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> in
         with peer:
             code = peer.take_part(on_ready)
     except TextWithheld as refusal:
-        from swarm.peer.management.withheld_text import withhold_deleted_rows  # imports torch
+        from swarm.shared_data.withheld_text import withhold_deleted_rows  # imports torch
 
         home = Home.open(config.home, exclusive=False)
         with contextlib.suppress(SwarmError, Interrupted), peer.interruptible():

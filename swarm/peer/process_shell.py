@@ -4,8 +4,8 @@ from contextlib import ExitStack, closing
 
 from swarm.errors import HomeError
 from swarm.events import Bus, Warning
-from swarm.host.control_socket import CommandHandler, ControlSocket
-from swarm.host.home import Home
+from swarm.home.control_socket import CommandHandler, ControlSocket
+from swarm.home.home import Home
 from swarm.ui.log_file import LogFile
 
 

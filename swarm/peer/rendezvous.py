@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NetworkError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, NewAddress, Ready
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.steering import Steering
 from swarm.peer.supervision.peer_signals import Interrupted, Stop
 from swarm.ui.console import make_ui
 from swarm.ui.status import activity_line
 from swarm.units import format_bytes
-lazy from swarm.network.mailbox.store import MailboxStore
+lazy from swarm.mailbox.store import MailboxStore
 lazy from swarm.network.wire.interfaces import listen_choices
 lazy from swarm.network.wire.maddr import best_maddrs, host_and_port, is_public
 

@@ -17,10 +17,10 @@ from typing import Any
 from swarm.config import PeerConfig
 from swarm.config.hours import format_clock_time, format_minute, minute_of_day, parse_hours
 from swarm.errors import ConfigError
+from swarm.home.home import Home
+from swarm.home.unwritten import write_soon
 from swarm.host.files import atomic_write
 from swarm.host.hardware import sensors
-from swarm.host.home import Home
-from swarm.host.store.unwritten import write_soon
 from swarm.peer.options.peer_options import LIMITS_HELP, parse_peer_config
 from swarm.ui.ending import home_option
 

@@ -7,8 +7,8 @@ the marker `no-adapter-export`, which an export deletes.
 from pathlib import Path
 
 from swarm.config import RunConfig
+from swarm.home.run_store import RunStore
 from swarm.host.files import remove_file, remove_folder, replace_path
-from swarm.host.store.run_store import RunStore
 from swarm.store.inputs import base_file, extras_file, tokenizer_object
 
 KEPT_BASES = "models"

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any
 
 from swarm.errors import HomeError
+from swarm.home.entries import UNREADABLE
+from swarm.home.run_store import RunStore
+from swarm.home.transaction import is_numbered, next_numbered, numbered_folders
 from swarm.host.files import atomic_write, read_file, replace_path
-from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import is_numbered, next_numbered, numbered_folders
 from swarm.store.references import MANIFEST, Files, Reference, add_reference, encode_manifest, modified_at
 from swarm.store.state_file import StoredState
 

@@ -17,12 +17,12 @@ from pathlib import Path
 from filelock import FileLock
 
 from swarm.errors import DiskFull, HomeError
+from swarm.home.entries import UNREADABLE
+from swarm.home.run_store import RunStore
+from swarm.home.transaction import is_numbered, numbered_folders
 from swarm.host.files import read_file, remove_file, remove_folder, replace_path
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.spool import DiskSpool
-from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import is_numbered, numbered_folders
 from swarm.store.checkpoints import Placed, ordered_checkpoints, paths_in, references
 from swarm.store.migration import migrate
 from swarm.store.objects import DELIVERY, LEASE_PREFIX, STATE_PREFIX, WRITING, Lease, Objects, digest_in, state_name
@@ -31,7 +31,7 @@ from swarm.store.state_file import DIGEST, is_intact
 from swarm.units import format_bytes
 
 CACHED_BASES = Path("cache", "bases")
-"""In the home folder; see train/holding/base_cache.py"""
+"""In the home folder; see train/base_cache.py"""
 DOWNLOADS = Path("cache", "from-swarm")
 """In the home folder. A command holds NAME.lock while it uses the folder NAME"""
 OTHER_BASES_BYTES = 10_000_000_000

@@ -11,7 +11,7 @@ Code that takes the folder of a model also takes the folder of a run's objects, 
 from pathlib import Path
 
 from swarm.config import RunConfig
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 
 EXTRAS_NAME = "extras.safetensors"
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from swarm.config import run_from_json
 from swarm.errors import HomeError, SwarmError
+from swarm.home.entries import UNREADABLE
+from swarm.home.run_store import RunStore
+from swarm.home.transaction import is_numbered
 from swarm.host.files import remove_file, remove_folder, replace_path, sync_folder
 from swarm.host.safetensors_header import read_header
-from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import is_numbered
 from swarm.store.checkpoints import record_places, references
 from swarm.store.inputs import object_names
 from swarm.store.objects import Lease, partial_name, state_name

@@ -1,5 +1,5 @@
 """Which stored model of a run is the newest, and which is the best. Every command and every peer asks here.
-participant/result/own_result.py decides which of the two is the run's result.
+peer/result/own_result.py decides which of the two is the run's result.
 
 The functions verify weights, so they should not run on an event loop. They only read, so the peer may be running.
 """
@@ -11,8 +11,8 @@ from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.errors import StateError, one_line
-from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import RunStore, StoredProgress
+from swarm.home.entries import UNREADABLE
+from swarm.home.run_store import RunStore, StoredProgress
 from swarm.store.checkpoints import paths_in
 from swarm.store.references import Reference, modified_at, spare_state
 from swarm.store.state_file import StoredState

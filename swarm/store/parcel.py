@@ -18,11 +18,11 @@ from typing import Any
 
 from swarm.config import RunConfig
 from swarm.errors import StateError, one_line
+from swarm.home.entries import UNREADABLE, StoredFile
+from swarm.home.run_store import RunStore
+from swarm.home.transaction import Transaction, next_numbered, numbered_folders
 from swarm.host.blobs import Blob, open_blob
 from swarm.host.files import remove_folder
-from swarm.host.store.entries import UNREADABLE, StoredFile
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import Transaction, next_numbered, numbered_folders
 from swarm.store.checkpoints import as_newest, copy_newest
 from swarm.store.garbage import open_objects
 from swarm.store.models import NO_MODEL, StoredModel, Wanted, best_model, newest_model, stored_progress

@@ -24,13 +24,13 @@ lazy from safetensors import SafetensorError
 
 from swarm.config import RunConfig
 from swarm.errors import BadMessage
+from swarm.home.entries import UNREADABLE
+from swarm.home.run_store import RunStore
 from swarm.host import operations
 from swarm.host.blobs import sha256_of
 from swarm.host.files import replace_path, sync_folder
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.spool import DiskSpool, Spool
-from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import RunStore
 from swarm.store.chunks import CHUNK_BYTES, HASH_BYTES, ChunkList, cut
 from swarm.store.garbage import open_objects, require_room
 from swarm.store.objects import partial_name

@@ -20,10 +20,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from swarm.home.entries import UNREADABLE
+from swarm.home.run_store import RunStore
+from swarm.home.transaction import next_numbered
 from swarm.host.files import atomic_write, read_file, remove_folder, replace_path, sync_folder
-from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import next_numbered
 from swarm.store.objects import state_name
 from swarm.store.state_file import DIGEST, StoredState
 

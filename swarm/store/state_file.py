@@ -5,7 +5,7 @@
      "weights": ..., "buffer-0": ...}
 
 Its digest covers the hash of each chunk of the vectors, and all metadata except the credit table. So it names the
-object, and proves the chunk list that another peer sends. train/storage/state_file.py converts it to and from tensors.
+object, and proves the chunk list that another peer sends. checkpoint/state_io.py converts it to and from tensors.
 """
 
 import contextlib
@@ -19,11 +19,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarm.home.entries import UNREADABLE
+from swarm.home.run_store import Schedule
 from swarm.host import operations
 from swarm.host.blobs import open_blob
 from swarm.host.safetensors_header import TensorEntry, read_header
-from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import Schedule
 from swarm.store.chunks import CHUNK_BYTES, hash_named
 lazy from swarm.network.wire.records import Tip
 

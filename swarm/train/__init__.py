@@ -1,1 +1,1 @@
-"""Ties data, model and averaging together: the inner loop, checkpoints, and one peer's life from join to leave."""
+"""The training thread, and the model that it holds. Start with trainer.py."""

@@ -1,0 +1,1 @@
+"""Views of events: the console, the log, the page and the trackers."""

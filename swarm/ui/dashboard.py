@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
+from swarm.evaluation.validation_record import read_validations, shown_curve
 from swarm.events import Activity, Complete, Event, Operations, Progress, Warning
-from swarm.host.home import Home
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import saved_run
 from swarm.host.libraries.installation import ARCHIVE
 from swarm.host.program import runnable
-from swarm.host.saved_run import saved_run
-from swarm.host.store.run_store import RunStore
-from swarm.participant.reports.stage_map import format_stage
-from swarm.train.storage.validation_record import read_validations, shown_curve
+from swarm.peer.reports.stage_map import format_stage
 from swarm.ui.blocks import ending_block, wrap_words
 from swarm.ui.curve_start import curve_start
 from swarm.ui.ending import home_option
@@ -39,8 +39,8 @@ from swarm.ui.status import (
 )
 from swarm.units import printable
 lazy from swarm.averaging.state.credit import Credit
-lazy from swarm.participant.contacts.inviting import named_invitation
-lazy from swarm.train.storage.scorecard import Scorecard
+lazy from swarm.evaluation.scorecard import Scorecard
+lazy from swarm.peer.invitations.inviting import named_invitation
 lazy from swarm.ui.contributors import contributor_rows
 lazy from swarm.ui.scorecard_text import scorecard_lines
 

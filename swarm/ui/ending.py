@@ -7,19 +7,19 @@ from collections.abc import Sequence
 
 from swarm.config import RunConfig
 from swarm.errors import HomeError
+from swarm.evaluation.validation_record import ValidationRecord, change_of, is_baseline, read_validations
 from swarm.events import Complete
-from swarm.host.home import Home
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
 from swarm.host.libraries.installation import hf_command
 from swarm.host.program import default_home, start_words
-from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
-from swarm.train.storage.validation_record import ValidationRecord, change_of, is_baseline, read_validations
 from swarm.ui.status import member_line, validation_line
 from swarm.units import format_time_left
-lazy from swarm.train.storage.amendment_file import load_amendment
-lazy from swarm.train.storage.member_scores import read_member_scores
-lazy from swarm.train.storage.result_file import load_result
-lazy from swarm.train.storage.scorecard import Scorecard
+lazy from swarm.checkpoint.amendment_file import load_amendment
+lazy from swarm.evaluation.member_scores import read_member_scores
+lazy from swarm.evaluation.scorecard import Scorecard
+lazy from swarm.peer.result.result_file import load_result
 lazy from swarm.ui.scorecard_text import scorecard_lines
 
 LONGEST_GAP_S = 600.0

@@ -15,8 +15,8 @@ from typing import Any
 
 from swarm.errors import HomeError
 from swarm.events import Complete, Event, Progress
+from swarm.home.run_store import RunStore
 from swarm.host.files import atomic_write, open_private, read_at
-from swarm.host.store.run_store import RunStore
 
 JOURNAL_TAIL_BYTES = 65_536
 MAX_JOURNAL_BYTES = 32 * 10**6

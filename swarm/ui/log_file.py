@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, TextIO, cast
 
 from swarm.events import Event
-from swarm.host.address_key import without_key
+from swarm.home.address_key import without_key
 from swarm.host.files import open_private
 from swarm.ui.console import PlainView
 

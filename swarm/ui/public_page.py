@@ -20,13 +20,13 @@ from pydantic import TypeAdapter
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
+from swarm.evaluation.scorecard import Contributor
 from swarm.host.files import atomic_write
 from swarm.host.system import shell_word
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Strict
-from swarm.participant.reports.model_size import describe_model
-from swarm.participant.reports.stage_map import Blocks, HeldStage, format_stage
-from swarm.train.storage.scorecard import Contributor
+from swarm.peer.reports.model_size import describe_model
+from swarm.peer.reports.stage_map import Blocks, HeldStage, format_stage
 from swarm.ui.curve_start import curve_start
 from swarm.ui.peer_summary import format_peer_count
 from swarm.ui.run_overview import RunOverview

@@ -12,14 +12,14 @@ from swarm.config import run_from_json
 from swarm.config.describe import model_name
 from swarm.errors import HomeError, SwarmError
 from swarm.events import Complete, MemberScore, Progress, Warning
-from swarm.host.store.entries import UNREADABLE
-from swarm.host.store.run_store import RunStore, StoredProgress
+from swarm.home.entries import UNREADABLE
+from swarm.home.run_store import RunStore, StoredProgress
 from swarm.store.checkpoints import listed_states
 from swarm.store.models import stored_progress
 from swarm.ui.journal import has_left, last_ending, last_progress
 from swarm.units import format_count
 lazy from swarm.averaging.state.credit import mean_credit
-lazy from swarm.participant.reports.contributor_book import read_names
+lazy from swarm.peer.reports.contributor_book import read_names
 lazy from swarm.ui.contributors import contributor_rows
 
 MAX_ROWS = 100

@@ -16,16 +16,16 @@ from pydantic import Field
 from swarm.averaging.catch_up.tips import ASK_S
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, PeerRefused, SwarmError
-from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
+from swarm.evaluation.scorecard import Contributor
+from swarm.evaluation.validation_record import MAX_CURVE_POINTS
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, TokenCount
-from swarm.participant.reports.model_size import stored_parameters
-from swarm.participant.reports.stage_map import Blocks
+from swarm.peer.reports.model_size import stored_parameters
+from swarm.peer.reports.stage_map import Blocks
 from swarm.store.models import stored_progress
-from swarm.train.storage.scorecard import Contributor
-from swarm.train.storage.validation_record import MAX_CURVE_POINTS
 from swarm.ui.recalled_run import MAX_ROWS, LastView
 from swarm.ui.stored_run import stored_status
 

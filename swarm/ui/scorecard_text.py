@@ -5,8 +5,8 @@ import textwrap
 import unicodedata
 from itertools import compress
 
+from swarm.evaluation.scorecard import ComparedAnswers, ComparedScore, Scorecard
 from swarm.host.program import runnable
-from swarm.train.storage.scorecard import ComparedAnswers, ComparedScore, Scorecard
 from swarm.units import format_share, printable
 
 WIDTH, CARD_CHARS, SHOWN_SAMPLES, SHOWN_CONTRIBUTORS = 79, 200, 2, 6

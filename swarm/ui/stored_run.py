@@ -6,10 +6,10 @@ from typing import Any
 
 from swarm.config import RunConfig
 from swarm.events import Activity, Complete
-from swarm.host.home import Home
+from swarm.home.home import Home
+from swarm.home.run_store import StoredProgress
+from swarm.home.saved_run import saved_run
 from swarm.host.program import start_words
-from swarm.host.saved_run import saved_run
-from swarm.host.store.run_store import StoredProgress
 from swarm.store.models import stored_progress
 from swarm.ui.blocks import ending_block
 from swarm.ui.dashboard import Dashboard

@@ -14,8 +14,8 @@ from typing import Protocol
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, one_line
 from swarm.events import Event, Progress, Validation
+from swarm.home.run_store import RunStore
 from swarm.host.libraries.installation import require
-from swarm.host.store.run_store import RunStore
 from swarm.host.system import shell_word
 
 _WANDB_HINT = "run `wandb login`, or set WANDB_MODE=offline"

@@ -9,7 +9,7 @@ from wanlab import forwarder
 from wanlab.topology import from_json, load, parse, parse_loss, parse_rate, parse_time
 
 from swarm.errors import ConfigError
-from swarm.forecast.topology import ready_made
+from swarm.plan.topology import ready_made
 
 TWO = {"a": {"up": "20mbit", "latency": "5ms", "loss": "10%"}, "b": {"latency": "7.5ms", "jitter": "1ms"}}
 
@@ -126,7 +126,7 @@ def test_forwarder_commands_encode_links_and_paths():
     ({"hosts": TWO, "sysctls": ["net.core"]}, "it is not a table"),
 ])  # fmt: skip
 def test_invalid_lab_topology_is_refused(document, says):
-    """What plans refuse as well is in tests/unit/forecast/test_topology.py."""
+    """What plans refuse as well is in tests/unit/plan/test_topology.py."""
     with pytest.raises(ConfigError) as caught:
         parse(document)
     assert says in caught.value.what

@@ -5,8 +5,8 @@ import sys
 import pytest
 
 from simulators.forked import Forked
-from swarm.host.saved_run import saved_runs
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import saved_runs
 from tests.compat import watched
 from tests.compat.program import Program
 from tests.compat.stored_homes import record_of, unpacked

@@ -12,12 +12,12 @@ from swarm.config.data import MARKS
 from swarm.config.migration import FORMAT, has_todays_rules
 from swarm.data.sources.shards import cache_settings
 from swarm.errors import ConfigError, NewerFormat
+from swarm.evaluation.validation_record import read_validations, write_validations
+from swarm.home.run_lookup import record_inputs, runs_of_file
+from swarm.home.run_store import RunStore
 from swarm.host.presets import run_file
-from swarm.host.run_lookup import record_inputs, runs_of_file
-from swarm.host.store.run_store import RunStore
-from swarm.participant.entry import hub_revisions
-from swarm.participant.entry.upgrade import is_confirmed, upgrade_folder
-from swarm.train.storage.validation_record import read_validations, write_validations
+from swarm.launch import hub_revisions
+from swarm.peer.join.upgrade import is_confirmed, upgrade_folder
 
 MODEL = {"model_type": "gptj", "n_embd": 16, "n_layer": 4, "n_head": 2, "rotary_dim": 4, "vocab_size": 257}
 FILE = {"name": "t", "model": {"config": MODEL}, "data": {"files": ["a.txt"]}}

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 from swarm.store.models import stored_progress
 from swarm.store.parcel import adopt
 from tests.compat.stored_homes import NAMES, record_of, weights_digest

@@ -6,9 +6,9 @@ import pytest
 import yaml
 from safetensors import safe_open
 
-from swarm.host.saved_run import saved_runs
+from swarm.evaluation.validation_record import read_validations
+from swarm.home.saved_run import saved_runs
 from swarm.store.models import stored_progress
-from swarm.train.storage.validation_record import read_validations
 from tests.compat.stored_homes import NAMES, record_of
 from tests.unit.store.support import newest_of
 

@@ -6,21 +6,21 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from swarm.host.home import Home
-from swarm.host.saved_run import saved_runs
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import numbered_folders
-from swarm.network.mailbox.store import MailboxStore
+from swarm.checkpoint.state_io import read_state
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import saved_runs
+from swarm.home.transaction import numbered_folders
+from swarm.mailbox.remote_store import RemoteFiles, RunCipher
+from swarm.mailbox.run_box import DepositedObjects
+from swarm.mailbox.run_key import load_run_key
+from swarm.mailbox.snapshot import RunSnapshot
+from swarm.mailbox.store import MailboxStore
 from swarm.network.wire.keys import Keypair
-from swarm.participant.mailbox.run_box import DepositedObjects
-from swarm.participant.mailbox.run_key import load_run_key
-from swarm.participant.mailbox.snapshot import RunSnapshot
 from swarm.store import garbage
-from swarm.store.mailbox import RemoteFiles, RunCipher
 from swarm.store.models import Wanted, model_at, stored_progress
 from swarm.store.pull import pull_parcel
 from swarm.store.references import spare_states
-from swarm.train.storage.state_file import read_state
 from tests.compat.stored_homes import HOMES, NAMES
 
 

@@ -42,8 +42,8 @@ LEFT_OUT = re.compile(
 """Logs and compiled code name the folders of the machine"""
 IN_FILES = """
 from swarm.host.hardware.retention import FILE_RETENTION
-from swarm.train.holding.plan import memory_modes
-from swarm.train.storage import autosave
+from swarm.train.memory import memory_modes
+from swarm.checkpoint import autosave
 memory_modes.LEAST_RETENTIONS, memory_modes.FEWEST_FILE_ROUND_BYTES = (FILE_RETENTION,), 0
 autosave.AUTOSAVE_S, autosave.MAX_APPENDED_ROUNDS = 3600, 10**6
 """
@@ -269,7 +269,7 @@ def stages_with_adapters(writer):
 def kill_after_a_checkpoint(writer, *command):
     ada = writer.start("ada", *command, patch=IN_FILES)
     ada.wait_for(lambda: len(ada.events("round")) >= 4)
-    writer.python("-c", "from swarm.host.control_socket import *; ask_peer(Path('ada'), 'checkpoint')")
+    writer.python("-c", "from swarm.home.control_socket import *; ask_peer(Path('ada'), 'checkpoint')")
     saved = len(ada.events("round"))
     ada.wait_for(lambda: len(ada.events("round")) >= saved + 8)
     ada.process.kill()

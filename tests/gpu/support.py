@@ -15,9 +15,9 @@ from swarm.evaluation.online.validator import Validator
 from swarm.events import Round, Validation, Warning
 from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.model.lora import is_frozen_matrix_name
-from swarm.train.holding.checks import device_check
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.plan.memory_modes import memory_modes
+from swarm.train.checks import device_check
+from swarm.train.held_model import build_held_model
+from swarm.train.memory.memory_modes import memory_modes
 from swarm.train.optim.moments import SMALLEST_SECOND_MOMENT, EightBitMoments
 from swarm.train.step.training_step import TrainingStep
 from tests.swarm.support import peers_in_process, wait_until, write_run

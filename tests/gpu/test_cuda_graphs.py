@@ -12,9 +12,9 @@ from swarm.model.adapters.token_rows import add_token_rows, reset_token_rows
 from swarm.model.compute import compile_trials, cuda_graphs
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.model.replayed_pass import can_replay
-from swarm.participant.entry.first_part import plan_part
-from swarm.train.holding.checks.precision_check import PrecisionCheck
-from swarm.train.loop.fast_paths import trials_of
+from swarm.peer.join.first_part import plan_part
+from swarm.train.checks.precision_check import PrecisionCheck
+from swarm.train.fast_paths import trials_of
 from swarm.train.step.training_step import TrainingStep
 from tests.gpu.support import BATCH, LLAMA, error, gradient_of, prepared, tiny_run
 

@@ -17,8 +17,8 @@ from swarm.host.hardware.device_faults import faults_of
 from swarm.model.base import streaming
 from swarm.model.compute.autocast import fast_half_dtype, set_fast_half_dtype
 from swarm.testing.gpu import kernels
-from swarm.train.holding.checks import device_check, feature_checks
-from swarm.train.holding.checks.device_check import check_device, choose_checked_device, measure_precision
+from swarm.train.checks import device_check, feature_checks
+from swarm.train.checks.device_check import check_device, choose_checked_device, measure_precision
 from tests.gpu.support import short_device_check
 from tests.unit.train.step.support import scale_attention_gradients
 
@@ -82,7 +82,7 @@ def test_a_rising_clock_does_not_favor_the_last_type(meter, monkeypatch):
 
 @pytest.mark.nightly
 def test_negated_gradients_of_queries_and_keys_are_found(monkeypatch):
-    monkeypatch.setattr("swarm.train.holding.plan.memory_modes.fuse_grouped_attention", lambda: None)
+    monkeypatch.setattr("swarm.train.memory.memory_modes.fuse_grouped_attention", lambda: None)
     scale_attention_gradients(monkeypatch, (-1, -1, 1), lambda query: query.is_cuda)
     assert "in one matrix" in check_device(GPU).problem
 

@@ -11,7 +11,7 @@ from swarm.model.compute.flash_attention import has_varlen_attention
 from swarm.model.compute.grouped_attention import fuse_grouped_attention
 from swarm.model.recompute import recompute_blocks
 from swarm.testing.gpu import kernels
-from swarm.train.holding.checks import device_check
+from swarm.train.checks import device_check
 from swarm.train.optim.muon import orthogonal
 from tests.unit.model.compute.test_compact_rows import small
 

@@ -10,12 +10,12 @@ import torch
 from swarm.config import PeerConfig
 from swarm.model.compute.fp32_parts import use_fp32_parts
 from swarm.model.skeleton import build_skeleton
-from swarm.train.holding.checks import precision_check
-from swarm.train.holding.checks.precision_check import REPEAT_S
-from swarm.train.holding.held_model import slow_attention_note
-from swarm.train.holding.plan.memory_modes import MemoryMode
-from swarm.train.holding.plan.planner import plan_holding
-from swarm.train.loop.serving import stage_compute
+from swarm.train.checks import precision_check
+from swarm.train.checks.precision_check import REPEAT_S
+from swarm.train.held_model import slow_attention_note
+from swarm.train.memory.memory_modes import MemoryMode
+from swarm.train.memory.planner import plan_holding
+from swarm.train.serving import stage_compute
 from tests.gpu.support import LLAMA, tiny_run
 from tests.gpu.test_precision_check import (
     AUTOCAST,

@@ -9,24 +9,24 @@ import torch
 
 from swarm.cli import chat, evaluate
 from swarm.data.base.batch import Batch
-from swarm.host.store.run_store import RunStore
-from swarm.inference import run_export
+from swarm.export import run_export
+from swarm.home.run_store import RunStore
 from swarm.inference.local_model import LocalModel
 from swarm.inference.opened_model import open_model
 from swarm.model.base import frozen_matrix, nf4_kernel, tables
 from swarm.model.base.frozen_matrix import Matrix, freeze_matrix
 from swarm.model.compute.autocast import set_fast_half_dtype
 from swarm.model.lora import frozen_tensors, is_adapted
-from swarm.participant.entry.run_folder import resolve_base_folder
-from swarm.train.holding import base_cache, base_loader
-from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.checks import device_check
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.model_sharing import BaseReader
+from swarm.peer.join.model_sharing import BaseReader
+from swarm.peer.join.run_folder import resolve_base_folder
+from swarm.train import base_cache, base_loader
+from swarm.train.base_cache import BaseCache
+from swarm.train.checks import device_check
+from swarm.train.held_model import build_held_model
 from tests.gpu.support import error
-from tests.unit.inference.export.chat_models import chat_model
+from tests.unit.export.chat_models import chat_model
 from tests.unit.inference.support import adapted, make_home, make_weights
-from tests.unit.train.holding.test_base_loader import lora_run, write_model
+from tests.unit.train.test_base_loader import lora_run, write_model
 
 pytestmark = pytest.mark.slow
 GPU = torch.device("cuda")
@@ -118,7 +118,7 @@ def test_a_checkpoint_answers_from_its_compact_base(places):
 @pytest.mark.parametrize("place", ["home", "full", "export"])
 def test_a_model_that_does_not_fit_runs_on_the_cpu_or_says_why_not(meter, places, place, monkeypatch, capsys):
     # The self-check needs more memory than this model, and would report the card as full.
-    monkeypatch.setattr("swarm.train.holding.checks.device_check._checked_gpu", lambda *chosen: chosen[:3])
+    monkeypatch.setattr("swarm.train.checks.device_check._checked_gpu", lambda *chosen: chosen[:3])
     arguments = [str(places / place), "--prompt", "The", "--max-tokens", "3", "--temperature", "0", "--json"]
     assert chat.main([*arguments, "--device", "cpu"]) == 0
     wanted = json.loads(capsys.readouterr().out)["text"]

@@ -9,15 +9,15 @@ from swarm.averaging.state import layout as buckets
 from swarm.averaging.state.drift import Drift
 from swarm.config import LoraConfig, PeerConfig
 from swarm.data.base.batch import Batch
-from swarm.forecast import measured
-from swarm.forecast.friends import home_line
-from swarm.forecast.needs import costs_of
 from swarm.model.compute.split_bf16 import split_parameters
 from swarm.model.lora import base_digest, frozen_tensors, merged_tensor
-from swarm.train.holding.checks.device_check import fastest_mode, training_step_on
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.model_sharing import BaseReader
-from swarm.train.holding.plan.planner import plan_holding
+from swarm.peer.join.model_sharing import BaseReader
+from swarm.plan import measured
+from swarm.plan.friends import home_line
+from swarm.plan.needs import costs_of
+from swarm.train.checks.device_check import fastest_mode, training_step_on
+from swarm.train.held_model import build_held_model
+from swarm.train.memory.planner import plan_holding
 from tests.gpu.support import BATCH, LLAMA, error, gradient_of, prepared, tiny_run
 
 GPU = torch.device("cuda")

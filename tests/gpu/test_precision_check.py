@@ -21,14 +21,14 @@ from swarm.model.compute import split_bf16
 from swarm.model.compute.fp32_parts import is_fp32_part
 from swarm.pipeline.span import Microbatch
 from swarm.testing.gpu import kernels
-from swarm.train.holding.checks import device_check, precision_check
-from swarm.train.holding.checks.feature_checks import check_features
-from swarm.train.holding.checks.precision_check import REPEAT_S, PrecisionCheck
-from swarm.train.holding.checks.precision_verdict import Difference
-from swarm.train.holding.checks.span_comparison import SpanComparison
-from swarm.train.holding.plan.memory_modes import MemoryMode, memory_modes
-from swarm.train.holding.plan.memory_planner import planner_of
-from swarm.train.loop.serving import stage_compute
+from swarm.train.checks import device_check, precision_check
+from swarm.train.checks.feature_checks import check_features
+from swarm.train.checks.precision_check import REPEAT_S, PrecisionCheck
+from swarm.train.checks.precision_verdict import Difference
+from swarm.train.checks.span_comparison import SpanComparison
+from swarm.train.memory.memory_modes import MemoryMode, memory_modes
+from swarm.train.memory.memory_planner import planner_of
+from swarm.train.serving import stage_compute
 from swarm.train.step.training_step import TrainingStep
 from tests.gpu.support import LLAMA, check_activation_codec, error, events_of, flat, run_file, tiny_run, train_in_stages
 from tests.swarm.support import peers_in_process, wait_until, write_run

@@ -11,7 +11,7 @@ from swarm.model.compute import loss_scale
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.graph_store import GraphBudget
 from swarm.testing.gpu import kernels
-from swarm.train.holding.plan.memory_modes import NextMode
+from swarm.train.memory.memory_modes import NextMode
 from tests.gpu.support import BATCH, LLAMA, check_second_moment_floor, error, flat, gradient_of, prepared, tiny_run
 from tests.seeds import slow
 from tests.unit.model.parts_support import COMMON_FAMILIES

@@ -11,9 +11,9 @@ from swarm.config import PeerConfig
 from swarm.events import Check
 from swarm.model.base import streaming, tables
 from swarm.model.lora import adapters_off, frozen_tensors
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.plan import mode_selector
-from swarm.train.holding.plan.memory_modes import memory_modes
+from swarm.train.held_model import build_held_model
+from swarm.train.memory import mode_selector
+from swarm.train.memory.memory_modes import memory_modes
 from swarm.train.step.training_step import TrainingStep
 from tests.gpu.support import BATCH, LLAMA, error, gradient_of, tiny_run, train_alone
 

@@ -11,7 +11,7 @@ from swarm.codec import transfer
 from swarm.data.base.batch import Batch
 from swarm.model.compute import loss_scale
 from swarm.model.lora import frozen_tensors, is_frozen_matrix_name
-from swarm.train.holding.plan.memory_modes import MemoryMode, NextMode
+from swarm.train.memory.memory_modes import MemoryMode, NextMode
 from swarm.train.step.held_fragment import OffloadedFragment
 from tests.seeds import slow
 from tests.unit.train.step.cases import CASES, LLAMA, PLAIN, run_of

@@ -7,8 +7,8 @@ from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.model.objectives.training_loss import predictions_of
 from swarm.model.tensors import named_tensors
 from swarm.model.weights import initial_weights
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.state_weights import state_reader
+from swarm.train.held_model import build_held_model
+from swarm.train.state_weights import state_reader
 from tests.gpu.support import BATCH, tiny_run
 
 

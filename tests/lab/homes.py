@@ -10,7 +10,7 @@ import subprocess
 import time
 
 from simulators.forked import Forked
-from swarm.peer.local_swarm import ALL_FILES
+from swarm.cli.support.local_swarm import ALL_FILES
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import PatientSwarm, write_run
 

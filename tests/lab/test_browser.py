@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from swarm.config import DataConfig
 from swarm.events import Activity, Complete, Progress, Ready, Round, Validation, Warning
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.access.tickets import decode
 from tests.lab.browser_support import browser as browser

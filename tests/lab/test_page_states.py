@@ -10,8 +10,8 @@ from playwright.sync_api import expect
 
 from swarm.cli import export, monitor
 from swarm.events import Activity, Complete, MemberScore, Progress, Ready, Round, Validation, Warning
-from swarm.host.control_socket import ask_peer
-from swarm.host.home import Home
+from swarm.home.control_socket import ask_peer
+from swarm.home.home import Home
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.page import MAX_WAITING, Page
 from tests.lab.browser_support import browser as browser

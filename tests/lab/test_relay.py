@@ -12,7 +12,7 @@ from simulators.forked import Forked
 from swarm.cli import invite, join, monitor
 from swarm.cli import run as run_command
 from swarm.errors import NobodyAnswers, NotAdmitted
-from swarm.host.address_key import without_key
+from swarm.home.address_key import without_key
 from swarm.host.own_process import environment
 from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.peer.options.verbs import line_arguments

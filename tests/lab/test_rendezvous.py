@@ -7,7 +7,7 @@ import pytest
 
 from simulators.forked import Forked
 from swarm.cli import run as run_command
-from swarm.peer.local_swarm import ALL_FILES, agree
+from swarm.cli.support.local_swarm import ALL_FILES, agree
 from tests.cheap_peers import cheap_peer
 from tests.lab import lab_support as support
 from tests.lab.homes import enter

@@ -13,7 +13,7 @@ from hivemind.p2p import P2PContext, PeerID
 from hivemind.proto import dht_pb2
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
-from swarm.host.address_key import key_in, without_key
+from swarm.home.address_key import key_in, without_key
 from swarm.network.access.address_keys import AddressKeys
 from swarm.network.network import Network
 from swarm.network.wire import records

@@ -10,13 +10,13 @@ from typing import Any
 import yaml
 
 from simulators.forked import Forked
+from swarm.cli.support.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
 from swarm.config import PeerConfig
 from swarm.events import Bus, Event
-from swarm.host.address_key import with_key
-from swarm.host.home import Home
-from swarm.host.saved_run import share_local_paths
-from swarm.participant.participant import Participant
-from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
+from swarm.home.address_key import with_key
+from swarm.home.home import Home
+from swarm.home.saved_run import share_local_paths
+from swarm.peer.model_participant import Participant
 from tests.cheap_peers import cheap_peer, cheap_peers
 from tests.waiting import PATIENCE
 from tests.waiting import wait_until as wait_until

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from swarm.config import PeerConfig
-from swarm.host.home import Home
-from swarm.new_run.from_model import write_run_file
-from swarm.train.holding.held_model import build_held_model
+from swarm.home.home import Home
+from swarm.launch.from_model import write_run_file
+from swarm.train.held_model import build_held_model
 from tests.swarm.support import peers_in_process, wait_until
-from tests.unit.inference.export.chat_models import chat_model, chat_rows
+from tests.unit.export.chat_models import chat_model, chat_rows
 from tests.unit.inference.test_peft_folders import IDS, peft_adapter
 
 

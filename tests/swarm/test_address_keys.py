@@ -9,15 +9,15 @@ from hivemind.proto import dht_pb2
 
 from swarm.errors import ConfigError, NotAdmitted
 from swarm.events import Ready, Warning
-from swarm.host.address_key import key_in, with_key, without_key
+from swarm.home.address_key import key_in, with_key, without_key
 from swarm.network.access.address_keys import AddressKeys
 from swarm.network.access.invitation_word import invitation_in
 from swarm.network.transport.direct_streams import open_stream
 from swarm.network.transport.endpoint import PROTOCOL
 from swarm.network.wire.maddr import through
 from swarm.observer import Observer
-from swarm.participant.contacts.invitation import invite_line
-from swarm.participant.entry.arrive import KEY_REFUSED
+from swarm.peer.invitations.invitation import invite_line
+from swarm.peer.join.arrive import KEY_REFUSED
 from tests.swarm.network_support import LOOPBACK, OTHER_RUN, PATIENCE_S, RUN, call, key_of, until
 from tests.swarm.support import peers_in_process, write_run
 

@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM
 import swarm
 from swarm.errors import NobodyAnswers
 from swarm.events import Left, Round
-from swarm.host.control_socket import NotRunning
+from swarm.home.control_socket import NotRunning
 from swarm.peer.options.peer_options import EXAMPLE_PEER
 from tests.unit.inference.support import adapted
 

@@ -11,10 +11,10 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 from swarm.cli import chat, evaluate, export
 from swarm.config import PeerConfig
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
-from swarm.new_run.from_model import write_run_file
-from swarm.train.storage.validation_record import read_validations
+from swarm.evaluation.validation_record import read_validations
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.launch.from_model import write_run_file
 from tests.swarm.support import RunPeer
 
 NAMES = ["Ada", "Ben", "Cleo", "Dan", "Eve", "Finn", "Gus", "Hal", "Ida", "Jon"]

@@ -5,12 +5,12 @@ import shutil
 
 import pytest
 
+from swarm.checkpoint.amendment_file import kept_versions
 from swarm.cli import export, invite
 from swarm.cli import run as run_command
-from swarm.host.store.run_store import RunStore
-from swarm.train.storage.amendment_file import kept_versions
-from swarm.train.storage.result_file import load_result
-from swarm.train.storage.scorecard import read_scorecard
+from swarm.evaluation.scorecard import read_scorecard
+from swarm.home.run_store import RunStore
+from swarm.peer.result.result_file import load_result
 from tests.swarm.support import Swarm, peers_in_process, wait_until
 from tests.swarm.test_taking_turns import WAIT_S, invitation_of, train, warnings, write_private_run
 from tests.unit.inference.support import adapted

@@ -14,7 +14,7 @@ from swarm.cli import invite
 from swarm.config.consent import NeedsConsent, TextWithheld
 from swarm.errors import JoinError
 from swarm.network.access.own_peers import own_peers_environment
-from swarm.participant.text.deleted_rows import is_text_withheld
+from swarm.shared_data.deleted_rows import is_text_withheld
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.swarm.test_taking_turns import friends as friends
 from tests.swarm.test_taking_turns import train, warnings

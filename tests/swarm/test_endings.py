@@ -12,16 +12,16 @@ import time
 import pytest
 
 from simulators import forked
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.spares.keeper import SpareKeeper
+from swarm.checkpoint.resume_state import PausedState
 from swarm.host import operations
 from swarm.inference.global_weights import from_home
 from swarm.peer.supervision import shutdown_deadline
 from swarm.pipeline.origin import Origin
 from swarm.pipeline.span import SpanCompute
-from swarm.train.holding.plan.microbatches import FEWEST_OVERLAPPED_STEPS
-from swarm.train.loop.trainer import Trainer
-from swarm.train.storage.paused import PausedState
+from swarm.train.memory.microbatches import FEWEST_OVERLAPPED_STEPS
+from swarm.train.trainer import Trainer
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import GPTJ, QUICK, Swarm, write_run
 from tests.swarm.test_result import digests, exported, wait_for, wait_for_exit

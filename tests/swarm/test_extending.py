@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from swarm.config.objectives import OBJECTIVE_SPECS
+from swarm.launch.settings import choose_rate
 from swarm.model.objectives import training_loss
-from swarm.new_run.settings import choose_rate
 from tests.unit.post_training.support import save_model, write_rows
 
 ROOT = Path(__file__).parents[2]
@@ -83,8 +83,8 @@ import pytest, swarm
 from swarm.cli import start
 from swarm.config import load_run
 from swarm.errors import ConfigError
-from swarm.host.home import Home
-from swarm.new_run.from_model import write_run_file
+from swarm.home.home import Home
+from swarm.launch.from_model import write_run_file
 from swarm.peer.options.peer_options import make_parser, parse_peer_config, peer_arguments
 
 for parser in (make_parser(), start.make_parser()):

@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from swarm.peer.local_swarm import LocalPeer, LocalSwarm
+from swarm.cli.support.local_swarm import LocalPeer, LocalSwarm
 from tests.swarm.support import Swarm, write_run
 
 ROUND_DEADLINE_S = 60.0

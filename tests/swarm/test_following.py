@@ -6,8 +6,8 @@ import pytest
 
 from swarm.cli import monitor
 from swarm.cli.run import main as swarm_run
-from swarm.host.store.run_store import RunStore
-from swarm.model.export.provenance import Provenance
+from swarm.export.provenance import Provenance
+from swarm.home.run_store import RunStore
 from swarm.observer import Observer
 from swarm.ui.run_overview import OverviewReader
 from tests.swarm.support import QUICK, Swarm, write_run

@@ -15,11 +15,11 @@ import time
 import pytest
 
 from simulators.forked import Forked
-from swarm.host.home import Home
-from swarm.host.saved_run import saved_runs
-from swarm.peer.ending import run_ending
+from swarm.home.home import Home
+from swarm.home.saved_run import saved_runs
+from swarm.peer.join.company_file import load_company
+from swarm.peer.result import run_ending
 from swarm.store.models import stored_progress
-from swarm.train.storage.company_file import load_company
 from tests.cheap_peers import cheap_peer
 from tests.full_disk import FullDisk
 from tests.seeds import slow

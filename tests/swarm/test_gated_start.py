@@ -7,12 +7,12 @@ import pytest
 
 from swarm.cli import export
 from swarm.config import PeerConfig
-from swarm.host.home import Home
-from swarm.new_run.from_model import write_run_file
-from swarm.participant.contacts.invitation import invite_line
+from swarm.home.home import Home
+from swarm.launch.from_model import write_run_file
+from swarm.peer.invitations.invitation import invite_line
 from tests.hub_support import small_hub
 from tests.swarm.support import peers_in_process, wait_until
-from tests.unit.inference.export.chat_models import chat_model, chat_rows
+from tests.unit.export.chat_models import chat_model, chat_rows
 
 
 @pytest.mark.nightly

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.network.wire.keys import Keypair
 from tests.swarm.support import QUICK, InProcessPeer, peers_in_process, wait_until, write_run
 

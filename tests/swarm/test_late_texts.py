@@ -4,7 +4,7 @@ import pytest
 
 from swarm.cli import invite
 from swarm.errors import ConfigError
-from swarm.participant.text import text_messages
+from swarm.private_data import text_messages
 from tests.swarm.support import GPTJ, Swarm, peers_in_process, write_run
 from tests.swarm.test_collector import joined
 from tests.swarm.test_own_texts import wait, write_texts

@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 from swarm.cli import export
 from swarm.evaluation.online.validator import Validator
 from swarm.events import Round, Validation
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.held_model import build_held_model
 from tests.swarm.support import TEXT, peers_in_process, wait_until, write_run
 
 UNTRAINED_LOSS = math.log(257)

@@ -5,11 +5,11 @@ import time
 import pytest
 
 from swarm.errors import PeerRefused
+from swarm.mailbox import invitation_uses
+from swarm.mailbox.client import MailboxClient
+from swarm.mailbox.invitation_uses import InvitationUses
+from swarm.mailbox.store import MailboxStore
 from swarm.network.access.tickets import Ticket, encode
-from swarm.network.mailbox import invitation_uses
-from swarm.network.mailbox.client import MailboxClient
-from swarm.network.mailbox.invitation_uses import InvitationUses
-from swarm.network.mailbox.store import MailboxStore
 from tests.swarm.network_support import LOOPBACK, key, key_of
 
 NOW = int(time.time())

@@ -10,8 +10,8 @@ from transformers import AutoModelForCausalLM
 
 from simulators.forked import Forked
 from swarm.cli import export, start
-from swarm.host.saved_run import saved_runs
-from swarm.peer.local_swarm import LocalSwarm, agree
+from swarm.cli.support.local_swarm import LocalSwarm, agree
+from swarm.home.saved_run import saved_runs
 from tests.plugins import installed_plugins
 from tests.swarm.support import TEXT
 from tests.unit.inference.support import adapted

@@ -12,10 +12,10 @@ from swarm.events import Check
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.model.lora import frozen_tensors
 from swarm.network.wire.records import BaseCopies
+from swarm.peer.join import kept_model, model_sharing
 from swarm.store import chunks, garbage, pull, server
 from swarm.store.inputs import base_file, model_paths
-from swarm.train.holding import kept_model, model_sharing
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.held_model import build_held_model
 from tests.full_disk import FullDisk
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.unit.inference.support import adapted

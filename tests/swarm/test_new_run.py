@@ -6,8 +6,8 @@ import pytest
 
 from swarm.config import AccessConfig, PeerConfig, load_run
 from swarm.errors import ConfigError
-from swarm.host.home import Home
-from swarm.new_run.from_model import write_run_file
+from swarm.home.home import Home
+from swarm.launch.from_model import write_run_file
 from tests.swarm.support import RunPeer, peers_in_process, write_run
 from tests.unit.inference.support import TEXT, adapted
 

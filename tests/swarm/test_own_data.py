@@ -8,11 +8,11 @@ import pytest
 
 from swarm.cli import export, invite
 from swarm.cli import run as run_command
-from swarm.host.home import Home
-from swarm.host.saved_run import saved_run
-from swarm.host.store.run_store import RunStore
-from swarm.participant.text.own_text import shares_scores
-from swarm.store.mailbox import RunCipher
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import saved_run
+from swarm.mailbox.remote_store import RunCipher
+from swarm.peer.data.own_text import shares_scores
 from swarm.store.parcel import pack
 from tests.swarm.support import QUICK, Swarm, write_run
 from tests.unit.post_training.support import write_rows

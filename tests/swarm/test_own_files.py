@@ -9,7 +9,7 @@ import pytest
 
 from swarm.errors import ConfigError
 from swarm.events import Warning
-from swarm.participant.text.own_text import NOT_READ
+from swarm.peer.data.own_text import NOT_READ
 from swarm.pipeline import microbatch_codec
 from tests.swarm.support import peers_in_process, wait_until, write_run
 

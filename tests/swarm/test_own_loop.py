@@ -20,8 +20,8 @@ import swarm
 from swarm.api.callback import _close_after_training
 from swarm.cli import command_module
 from swarm.errors import ConfigError
-from swarm.host.control_socket import ask_peer
-from swarm.host.home import Home
+from swarm.home.control_socket import ask_peer
+from swarm.home.home import Home
 from tests.conftest import daemons
 from tests.plugins import installed_plugins
 from tests.swarm.support import GPTJ, wait_until

@@ -8,12 +8,12 @@ import pytest
 from swarm.cli import remove, runs
 from swarm.cli import run as run_command
 from swarm.errors import NobodyAnswers, PeerRefused
-from swarm.host.control_socket import ControlSocket
+from swarm.groups.owned_group import OwnedGroup
+from swarm.home.control_socket import ControlSocket
 from swarm.inference.global_weights import from_home
+from swarm.mailbox.taking_turns import deposit_work
 from swarm.network.access.tickets import Ticket, encode
-from swarm.participant.result.delivery import DELIVERY, DeliveryShelf
-from swarm.peer.group.owned_group import OwnedGroup
-from swarm.peer.taking_turns import deposit_work
+from swarm.peer.result.delivery import DELIVERY, DeliveryShelf
 from tests.swarm.test_taking_turns import friends, train, warnings, write_private_run  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -51,7 +51,7 @@ def test_the_model_in_the_mailbox_is_collected_first(group, command):
 
 def test_a_friend_delivers_her_model_before_she_is_removed_and_only_to_the_owner(group, monkeypatch):
     bob = group.join("bob", **group.invitation())
-    monkeypatch.setattr("swarm.participant.mailbox.run_mailbox.RunMailbox._deposit", mock.AsyncMock())
+    monkeypatch.setattr("swarm.mailbox.run_mailbox.RunMailbox._deposit", mock.AsyncMock())
     bob.close()
     ada, tips = night_of_ada(group)
     peer = ada.participant

@@ -10,7 +10,7 @@ import torch
 from swarm.cli import export, monitor
 from swarm.errors import StateError
 from swarm.inference.global_weights import from_folder
-from swarm.train.holding import held_model
+from swarm.train import held_model
 from tests.swarm.support import QUICK, InProcessPeer, peers_in_process, wait_until, write_run
 
 ROUND_S = 60.0

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from swarm.averaging.scheduler import RoundScheduler
-from swarm.participant import leave
+from swarm.peer import leave
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 

@@ -18,9 +18,9 @@ from typing import Any
 import psutil
 import pytest
 
-from swarm.host.home import Home
+from swarm.cli.support.local_swarm import LocalPeer, LocalSwarm, finish_with_parent
+from swarm.home.home import Home
 from swarm.network.wire.keys import Keypair
-from swarm.peer.local_swarm import LocalPeer, LocalSwarm, finish_with_parent
 from swarm.peer.options import peer_options
 from tests.swarm.support import QUICK, RunPeer, Swarm, own_ports, write_run
 

@@ -17,7 +17,7 @@ from simulators.forked import Forked
 from swarm.cli import doctor, export, finish, limits, pause, resume, status
 from swarm.config.hours import format_minute, minute_of_day
 from swarm.errors import SwarmError
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
 from swarm.peer.options.peer_options import EXAMPLE_PEER, parse_peer_config, peer_arguments
 from swarm.peer.supervision import every_gpu
 from tests.swarm.support import QUICK, Swarm, wait_until, write_run

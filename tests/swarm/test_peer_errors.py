@@ -18,11 +18,11 @@ from swarm.config import PeerConfig, canonical_json
 from swarm.config.packing import pack_config
 from swarm.errors import JoinError
 from swarm.events import Bus
-from swarm.host.address_key import key_in, with_key
-from swarm.host.home import Home
+from swarm.home.address_key import key_in, with_key
+from swarm.home.home import Home
 from swarm.network.discovery import join
-from swarm.participant import base
-from swarm.participant.participant import Participant
+from swarm.peer import participant as base
+from swarm.peer.model_participant import Participant
 from swarm.peer.options.peer_options import EXAMPLE_PEER
 from tests.swarm.network_support import DEAD, Nets
 from tests.swarm.support import InProcessPeer, RunPeer, peers_in_process, wait_until, write_run

@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 from simulators.forked import Forked
 from swarm.averaging.methods.base import learning_rate
 from swarm.cli import export
-from swarm.peer.local_swarm import agree
+from swarm.cli.support.local_swarm import agree
 from swarm.train.step.training_step import TrainingStep
 from tests.cheap_peers import cheap_peer
 from tests.plugins import installed_plugins

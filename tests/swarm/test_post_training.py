@@ -8,12 +8,12 @@ from swarm.cli import chat, evaluate
 from swarm.config import PeerConfig
 from swarm.data.rewards.reward import RewardError
 from swarm.errors import ConfigError
+from swarm.evaluation.validation_record import read_validations
 from swarm.events import Progress
-from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
-from swarm.new_run.from_model import write_run_file
-from swarm.new_run.start_notes import trained_tokens
-from swarm.train.storage.validation_record import read_validations
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.launch.from_model import write_run_file
+from swarm.launch.start_notes import trained_tokens
 from tests.swarm.support import peers_in_process, wait_until
 from tests.unit.post_training.support import save_model, write_rows
 

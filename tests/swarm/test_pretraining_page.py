@@ -10,7 +10,7 @@ from transformers import AutoTokenizer
 
 from swarm.cli import command_module
 from swarm.cli.start import start_config
-from swarm.new_run.preview import preview_run
+from swarm.launch.preview import preview_run
 from tests.swarm.test_getting_started import ROOT, WAIT_S, Shell
 
 PAGE = (ROOT / "docs" / "pretraining.md").read_text()

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from swarm.errors import SwarmError
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
 from tests.swarm.support import QUICK, write_run
 from tests.swarm.test_who_sees_what import MARKERS, WAIT_S, markers_in
 from tests.waiting import wait_until
@@ -34,7 +34,7 @@ with swarm.join(input(), listen="/ip4/127.0.0.1/tcp/0", threads=1, no_validation
     input()
 """
 DEMO_ON_LOOPBACK = f"""
-from swarm.peer.local_swarm import LocalSwarm
+from swarm.cli.support.local_swarm import LocalSwarm
 launch = LocalSwarm._launch
 LocalSwarm._launch = lambda self, words: launch(self, [word.replace("0.0.0.0", "127.0.0.1") for word in words])
 {SWARM}

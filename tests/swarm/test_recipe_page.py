@@ -14,7 +14,7 @@ from tests.hub_support import small_hub
 from tests.swarm.test_getting_started import ROOT, WAIT_S, Shell
 from tests.unit.data.raft_support import made_up, write_csv
 from tests.unit.inference.support import TEXT
-from tests.unit.new_run.test_model_growth import save_base
+from tests.unit.launch.test_model_growth import save_base
 from tests.unit.post_training.support import write_rows
 
 PAGE = (ROOT / "docs" / "gpt-jt.md").read_text()

@@ -11,12 +11,12 @@ from swarm.cli import remove
 from swarm.config import PeerConfig
 from swarm.errors import JoinError, NobodyAnswers
 from swarm.events import Bus
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.network.discovery import join
-from swarm.participant.contacts.invitation import invite_line
-from swarm.participant.text.text_exchange import TextFetcher
-from swarm.peer import joining
+from swarm.peer.invitations.invitation import invite_line
+from swarm.peer.join import joining
 from swarm.peer.options.kept_invitation import with_kept_invitation
+from swarm.shared_data.text_exchange import TextFetcher
 from tests.swarm.support import QUICK, own_ports, peers_in_process, wait_until, write_run
 
 WAIT_S = 60.0

@@ -12,11 +12,11 @@ from hivemind.proto import dht_pb2
 
 import swarm
 from swarm.errors import PeerRefused
+from swarm.groups.board import GROUP_PROTOCOL, Board
+from swarm.groups.letters import GROUP_ID, write_card
+from swarm.mailbox.store import MailboxStore
 from swarm.network.access.membership import NOT_ADMITTED
 from swarm.network.access.tickets import Ticket, encode
-from swarm.network.group.board import GROUP_PROTOCOL, Board
-from swarm.network.group.letters import GROUP_ID, write_card
-from swarm.network.mailbox.store import MailboxStore
 from swarm.network.nat.forwarder import FORWARD_PROTOCOL
 from swarm.network.nat.rendezvous import RENDEZVOUS_PROTOCOL
 from swarm.network.transport.direct_streams import open_stream

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.peer.local_swarm import LocalPeer, agree
+from swarm.cli.support.local_swarm import LocalPeer, agree
 from tests.swarm.support import QUICK, Swarm, write_run
 
 STEP_S = 90.0

@@ -5,11 +5,11 @@ import random
 
 import pytest
 
+from swarm.checkpoint.amendment_file import load_amendment, next_amendment
 from swarm.cli import evaluate
 from swarm.cli.run import main as swarm_run
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 from swarm.inference.global_weights import from_home
-from swarm.train.storage.amendment_file import load_amendment, next_amendment
 from tests.swarm.support import QUICK, Swarm, own_ports, peers_in_process, write_run
 
 pytestmark = pytest.mark.slow

@@ -12,14 +12,14 @@ from unittest import mock
 
 import pytest
 
+from swarm.cli.support.local_swarm import LocalPeer
 from swarm.errors import HomeError
+from swarm.evaluation.validation_record import ValidationRecord, write_validations
 from swarm.events import Validation
-from swarm.host.saved_run import saved_runs
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import saved_runs
 from swarm.peer import process
-from swarm.peer.local_swarm import LocalPeer
 from swarm.store.transfer import Patience
-from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
 from tests.unit.store.support import file_of
 

@@ -13,7 +13,7 @@ from swarm.cli import export
 from swarm.errors import NobodyAnswers
 from swarm.host import operations
 from swarm.network import network
-from swarm.participant.control import hang_watch
+from swarm.peer.health import hang_watch
 from tests.cheap_peers import cheap_peer
 from tests.swarm.loop_support import Loop
 from tests.swarm.support import QUICK, Swarm, wait_until, write_run

@@ -4,7 +4,7 @@ import pytest
 import yaml
 
 from swarm.cli import export
-from swarm.peer.local_swarm import LocalSwarm
+from swarm.cli.support.local_swarm import LocalSwarm
 from tests.unit.post_training.support import LLAMA, write_rows
 
 WAIT_S = 200

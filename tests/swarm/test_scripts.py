@@ -15,7 +15,7 @@ from transformers import AutoModelForCausalLM
 
 from swarm.averaging.catch_up.tips import rank_tips
 from swarm.cli import demo, export, monitor
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.network.discovery import join
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status, Tip

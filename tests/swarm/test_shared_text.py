@@ -15,7 +15,8 @@ from swarm.data.stream.split_reader import SplitReader
 from swarm.errors import ConfigError, JoinError
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Activity, Check, Ready, Warning
-from swarm.participant.text import shared_text, text_watch
+from swarm.peer.data import text_watch
+from swarm.shared_data import shared_text
 from swarm.store.inputs import text_folder
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.swarm.test_invited_run import ask_everything

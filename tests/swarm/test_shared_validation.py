@@ -6,10 +6,10 @@ import pytest
 
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
+from swarm.evaluation.validation_record import read_validations
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Validation
-from swarm.host.store.run_store import RunStore
-from swarm.train.storage.validation_record import read_validations
+from swarm.home.run_store import RunStore
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 

@@ -7,10 +7,10 @@ import pytest
 
 from simulators.forked import Forked
 from swarm.averaging.spares import rebuild
-from swarm.host.store.run_store import RunStore
+from swarm.cli.support.local_swarm import LocalPeer, LocalSwarm
+from swarm.home.run_store import RunStore
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Tip
-from swarm.peer.local_swarm import LocalPeer, LocalSwarm
 from swarm.store.references import spare_states
 from tests.cheap_peers import cheap_peer
 from tests.swarm.support import GPTJ, Swarm, write_run

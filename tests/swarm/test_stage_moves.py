@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.peer.local_swarm import LocalPeer
+from swarm.cli.support.local_swarm import LocalPeer
 from tests.swarm.support import Swarm
 from tests.swarm.test_faults import Watch, assert_gone, kill
 from tests.swarm.test_stages import four_fragments

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.peer.local_swarm import LocalPeer, LocalSwarm
+from swarm.cli.support.local_swarm import LocalPeer, LocalSwarm
 from tests.swarm.support import GPTJ, Swarm, write_run
 from tests.swarm.test_faults import Watch, assert_gone, kill, ready, rounds_go_on
 

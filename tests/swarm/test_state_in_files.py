@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from simulators.forked import Forked
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
+from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FILE_RETENTION
-from swarm.host.store.run_store import RunStore
 from swarm.inference.global_weights import from_home
 from swarm.store.models import Wanted, newest_model
 from tests.cheap_peers import cheap_peer
@@ -25,8 +25,8 @@ WAIT_S = 180
 
 def peer_in_files(arguments):
     """It is killed in the middle of a checkpoint once its home has the file `kill`."""
-    from swarm.train.holding.plan import memory_modes
-    from swarm.train.storage import autosave, tensor_file
+    from swarm.checkpoint import autosave, tensor_file
+    from swarm.train.memory import memory_modes
 
     trigger = Path(arguments[arguments.index("--home") + 1], "kill")
     pieces = tensor_file.file_pieces

@@ -2,9 +2,9 @@
 
 import pytest
 
+from swarm.checkpoint.amendment_file import kept_versions
 from swarm.cli.run import main as swarm_run
-from swarm.host.store.run_store import RunStore
-from swarm.train.storage.amendment_file import kept_versions
+from swarm.home.run_store import RunStore
 from tests.swarm.support import QUICK, peers_in_process, wait_until, write_run
 
 

@@ -12,12 +12,12 @@ import psutil
 import pytest
 
 from simulators import forked
-from swarm.host.store.transaction import numbered_folders
-from swarm.participant import base
+from swarm.checkpoint import autosave, checkpoint
+from swarm.checkpoint.resume_state import PausedState
+from swarm.home.transaction import numbered_folders
+from swarm.peer import participant as base
 from swarm.store import garbage
-from swarm.train.loop import trainer
-from swarm.train.storage import autosave, checkpoint
-from swarm.train.storage.paused import PausedState
+from swarm.train import trainer
 from tests.cheap_peers import cheap_peer
 from tests.swarm.network_support import kill_daemon
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run

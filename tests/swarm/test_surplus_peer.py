@@ -4,13 +4,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from swarm.averaging.decisions import trainer_count
-from swarm.averaging.seats import surplus
+from swarm.averaging.seats import surplus, trainer_count
 from swarm.cli import invite
 from swarm.cli.run import main as swarm_run
-from swarm.participant.reports.report import standby_activity
-from swarm.participant.result.ending import EndingDriver
-from swarm.peer.ending.ending_effects import PeerEffects
+from swarm.peer.reports.report import standby_activity
+from swarm.peer.result.ending import EndingDriver
+from swarm.peer.result.ending_effects import PeerEffects
 from tests.join_support import join_config
 from tests.swarm.support import GPTJ, peers_in_process, wait_until, write_run
 from tests.swarm.test_invited_run import printed
@@ -96,7 +95,7 @@ def test_an_owner_with_a_first_stage_keeps_following_the_rounds(start, monkeypat
 
 
 def assert_same_result(peers, monkeypatch):
-    monkeypatch.setattr("swarm.participant.leave.HAND_OVER_S", 3600.0)  # neither may depend on this deadline
+    monkeypatch.setattr("swarm.peer.leave.HAND_OVER_S", 3600.0)  # neither may depend on this deadline
 
     def end(peer):
         wait_until(peer.participant.is_complete, timeout_s=WAIT_S, what="the stop")

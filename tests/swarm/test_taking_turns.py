@@ -14,11 +14,11 @@ from swarm.cli import run as run_command
 from swarm.data.shared.chunk_store import split_cleaned
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.errors import NotAdmitted, PeerRefused
-from swarm.network.mailbox.client import MailboxClient
-from swarm.network.mailbox.store import MailboxStore
-from swarm.participant.contacts.invitation import invite_line
-from swarm.participant.mailbox import base_files, run_mailbox
-from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
+from swarm.mailbox import base_files, run_mailbox
+from swarm.mailbox.client import MailboxClient
+from swarm.mailbox.store import MailboxStore
+from swarm.mailbox.taking_turns import deposit_work, reason_to_rejoin
+from swarm.peer.invitations.invitation import invite_line
 from tests.full_disk import FullDisk
 from tests.swarm.network_support import LOOPBACK, Nets
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run

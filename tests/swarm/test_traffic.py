@@ -16,7 +16,7 @@ import pytest
 from swarm.averaging.round import part_checks
 from swarm.codec import quantise
 from swarm.events import Round
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.held_model import build_held_model
 from tests.swarm.support import InProcessPeer, peers_in_process, wait_until, write_run
 
 PEERS = 4

@@ -8,7 +8,7 @@ import pytest
 from swarm.averaging.averager import Averager
 from swarm.events import Round, Warning
 from swarm.model.compute.compile_trials import CompileTrials
-from swarm.train.holding.plan.mode_selector import MemoryModeSelector
+from swarm.train.memory.mode_selector import MemoryModeSelector
 from swarm.train.optim import step_size
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from tests.swarm.support import peers_in_process, wait_until, write_run
@@ -52,7 +52,7 @@ def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_
     compiling = set()
     monkeypatch.setattr(step_size, "fewest_step_rows", lambda run, width: 1)
     monkeypatch.setattr(step_size, "SLOW_STEP_S", 0.0)
-    monkeypatch.setattr("swarm.train.loop.fast_paths.FEWEST_PARAMETERS", 0)
+    monkeypatch.setattr("swarm.train.fast_paths.FEWEST_PARAMETERS", 0)
     monkeypatch.setattr(Averager, "learning_rate", lambda self: 0.01)
     monkeypatch.setattr(FragmentOptimizer, "step", lambda self, rate: rates[self].append(rate))
     monkeypatch.setattr(CompileTrials, "try_if_due", lambda self, *_, **__: compiling.add(self))

@@ -9,7 +9,7 @@ from tests.swarm.support import GPTJ, peers_in_process, wait_until, write_run
 
 @pytest.mark.nightly
 def test_whole_peers_hand_no_request_over_to_each_other(tmp_path, monkeypatch):
-    monkeypatch.setattr("swarm.train.loop.serving.structure_of", lambda model: Structure())
+    monkeypatch.setattr("swarm.train.serving.structure_of", lambda model: Structure())
     run = write_run(tmp_path, fragments=2, model={"config": {**GPTJ, "n_layer": 2}})
     with peers_in_process() as make:
         first = make(tmp_path / "first", new_swarm=True, run=str(run))

@@ -20,7 +20,7 @@ from benches.simulation import Line, PeerPlan, Simulation, Trainer
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig, load_run
 from swarm.data.base.batch import Batch
 from swarm.host.presets import run_file
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.held_model import build_held_model
 
 VOCABULARY = 1536
 ROW_TOKENS = 64

@@ -13,8 +13,8 @@ from swarm.config import PeerConfig
 from swarm.data.base.batch import Batch
 from swarm.model.architecture import architecture
 from swarm.model.compute import compile_trials
-from swarm.participant.entry.first_part import plan_part
-from swarm.train.loop.fast_paths import spare_beside_graphs
+from swarm.peer.join.first_part import plan_part
+from swarm.train.fast_paths import spare_beside_graphs
 from swarm.train.step.training_step import TrainingStep
 
 OWN_LOOPS = {

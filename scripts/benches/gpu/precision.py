@@ -17,9 +17,9 @@ from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import trained_tokenizer
 from swarm.model.compute import compile_trials
 from swarm.model.compute.compile_trials import CompileTrials
-from swarm.train.holding.checks.device_check import fastest_mode
-from swarm.train.holding.checks.precision_check import PrecisionCheck
-from swarm.train.holding.plan.memory_modes import MemoryMode
+from swarm.train.checks.device_check import fastest_mode
+from swarm.train.checks.precision_check import PrecisionCheck
+from swarm.train.memory.memory_modes import MemoryMode
 from swarm.train.step.training_step import TrainingStep
 
 TEXT = Path(__file__).parents[3] / "LICENSE"

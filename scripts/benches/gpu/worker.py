@@ -21,9 +21,9 @@ from swarm.data.base.batch import Batch
 from swarm.evaluation.device_benchmark import peer_step, plain_step
 from swarm.model.architecture import architecture
 from swarm.model.support.trial import check_structure
-from swarm.participant.entry.first_part import plan_part
+from swarm.peer.join.first_part import plan_part
 from swarm.testing.gpu.meter import meter
-from swarm.train.holding.checks.device_check import check_device, fastest_mode, training_step_on
+from swarm.train.checks.device_check import check_device, fastest_mode, training_step_on
 
 SMALL_VALUES = 64
 """such products are computed, since the planner tries whether bfloat16 works"""

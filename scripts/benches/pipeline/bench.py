@@ -19,12 +19,12 @@ from benches import table as tables
 from benches.labrun import LabSwarm
 from swarm.cli.plan import parse_machine, with_known_shape
 from swarm.config import RunConfig, canonical_json, load_run, run_from_dict
-from swarm.forecast.hardware import KNOWN_GPUS
-from swarm.forecast.needs import Costs, costs_of, fewest_machines
-from swarm.forecast.outlook import forecast_run
-from swarm.forecast.topology import LineTopology, parse_line
 from swarm.host.presets import run_file
-from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
+from swarm.plan.hardware import KNOWN_GPUS
+from swarm.plan.needs import Costs, costs_of, fewest_machines
+from swarm.plan.outlook import forecast_run
+from swarm.plan.topology import LineTopology, parse_line
+from swarm.train.memory.memory_planner import HoldingPlan, planner_of
 
 NAME, HELP = "pipeline", "the speed that `swarm plan` expects of GPT-JT's stages, against a scale model (root)"
 GPU = KNOWN_GPUS["rtx-3090"]

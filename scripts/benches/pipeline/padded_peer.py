@@ -21,8 +21,8 @@ from swarm.model.compute.segment_attention import Segments
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.messages import MicrobatchAnswer, Verdict
 from swarm.pipeline.origin import Origin
-from swarm.train.holding.plan.memory_planner import MemoryPlanner
-from swarm.train.loop import serving
+from swarm.train import serving
+from swarm.train.memory.memory_planner import MemoryPlanner
 
 BACKWARD_SHARE = 2 / 3
 """Share of a stage's time: a backward pass has twice as many matrix products as a forward pass"""

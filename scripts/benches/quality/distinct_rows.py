@@ -27,7 +27,7 @@ from swarm.data.base.text_stream import TextStream
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.division import Division, divides_text
 from swarm.data.shared.pass_split import ReadingReports
-from swarm.participant.text.training_text import open_text
+from swarm.peer.data.training_text import open_text
 
 LAYOUTS = [
     ("text", ".jsonl", 1),

@@ -29,12 +29,12 @@ from swarm.cli.start import start_config
 from swarm.data.base.batch import Batch
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
-from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.events import Warning
+from swarm.launch.from_model import run_from_model
 from swarm.network.wire.records import Health, LossRecord, Status
-from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.held_model import build_held_model
+from swarm.shared_data.shared_stream import TextRows
+from swarm.train.held_model import build_held_model
 
 FAULTS = ("noise", "damaged", "repeat", "count")
 OWN_TEXT = "own text"

@@ -32,11 +32,11 @@ import psutil
 import yaml
 
 from simulators import forked
+from swarm.cli.support import demo_stages
+from swarm.cli.support.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
 from swarm.config import load_run
 from swarm.host.presets import run_file
 from swarm.host.program import quiet_libraries
-from swarm.peer import demo_stages
-from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
 
 LAYERS, STAGES = 6, 3
 JUST_JOINED_S = 3.0
@@ -46,7 +46,7 @@ PACE_S = 0.3
 
 def run_paced_peer(arguments: list[str]) -> int:
     from swarm.data.base.text_stream import next_batch_async
-    from swarm.train.loop import serving, stage_steps, trainer
+    from swarm.train import serving, stage_steps, trainer
 
     async def next_batch_later(*arguments: Any) -> Any:
         await asyncio.sleep(PACE_S)

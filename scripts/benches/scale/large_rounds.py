@@ -26,19 +26,19 @@ from simulators.faults.peer import STEP, Disk, Environment, Peer
 from swarm.averaging.state import outer_step, vectors
 from swarm.averaging.state.global_state import initial_state_from_parts
 from swarm.averaging.state.layout import fragment_layout
+from swarm.checkpoint.autosave import Autosave
 from swarm.codec.compiled import use_kernels
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.home.run_store import RunStore
 from swarm.host.hardware import retention
 from swarm.host.hardware.averaging_memory import averaging_rows
 from swarm.host.hardware.malloc import return_freed_memory
 from swarm.host.hardware.workload import StageSize, Workload
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.spool import DiskSpool
-from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
-from swarm.train.holding.plan.disk_needs import plan_disk
-from swarm.train.storage.autosave import Autosave
+from swarm.train.memory.disk_needs import plan_disk
 
 WIDTH = 4096
 ROUND_TOKENS = 1000

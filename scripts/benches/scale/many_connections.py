@@ -28,11 +28,11 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
+from swarm.cli.support.local_swarm import ALL_FILES, START_S, LocalPeer, LocalSwarm, agree
 from swarm.network.transport.connection_limits import MAX_CONNECTIONS, OPEN_FILES
 from swarm.network.transport.p2pd_limits import MAX_MEMORY_BYTES, MIB
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import host_and_port
-from swarm.peer.local_swarm import ALL_FILES, START_S, LocalPeer, LocalSwarm, agree
 
 LOCAL = ("--mdns=off", "--relay=off", "--page=off")
 TRAINERS = 3

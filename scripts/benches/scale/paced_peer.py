@@ -108,9 +108,9 @@ def main() -> None:
     from swarm.averaging.commits.apply import Applier
     from swarm.evaluation.dataset import Subset
     from swarm.evaluation.validation_set import ValidationSet
-    from swarm.train.holding.plan.mode_selector import MemoryModeSelector
-    from swarm.train.loop import trainer
-    from swarm.train.loop.updates import Updates
+    from swarm.train import trainer
+    from swarm.train.memory.mode_selector import MemoryModeSelector
+    from swarm.train.updates import Updates
 
     keep = LEVELS[sys.argv.pop(1)]
     steps = SleepingSteps(float(sys.argv.pop(1)))

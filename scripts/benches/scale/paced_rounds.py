@@ -37,8 +37,8 @@ import yaml
 lazy import torch
 
 from benches.scale.paced_peer import LEVELS, SCALE, Resumed, StepRecord, cpu_seconds
+from swarm.home.run_store import RunStore
 from swarm.host.files import atomic_write
-from swarm.host.store.run_store import RunStore
 from swarm.store.garbage import checkpoint_bytes
 lazy from benches.systems.whole_hivemind import import_whole_hivemind
 

@@ -26,7 +26,7 @@ import time
 from pathlib import Path
 
 from benches.scale.transfers import ROOT, wait
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STATE_BYTES = 652e6

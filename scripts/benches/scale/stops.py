@@ -55,8 +55,8 @@ def run_watched_peer() -> None:
     from swarm.host.program import quiet_libraries
 
     quiet_libraries(False)
-    from swarm.train.loop.updates import Updates
-    from swarm.train.storage.paused import PausedState
+    from swarm.checkpoint.resume_state import PausedState
+    from swarm.train.updates import Updates
 
     resume, fsync, train = PausedState.resume_optimizers, os.fsync, Updates.train
 

@@ -25,8 +25,8 @@ from typing import Any
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from swarm.host.control_socket import ask_peer
-from swarm.host.store.run_store import RunStore
+from swarm.home.control_socket import ask_peer
+from swarm.home.run_store import RunStore
 from swarm.store.garbage import checkpoint_bytes
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -18,13 +18,13 @@ from swarm.averaging.methods.pace import LONE_ROUNDS
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
+from swarm.launch.chosen_text import choose_text
+from swarm.launch.settings import choose_settings
 from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.keys import Keypair
-from swarm.new_run.chosen_text import choose_text
-from swarm.new_run.settings import choose_settings
-from swarm.participant.entry.first_part import plan_part
-from swarm.participant.text.training_text import open_text
+from swarm.peer.data.training_text import open_text
+from swarm.peer.join.first_part import plan_part
 from swarm.train.step.training_step import TrainingStep
 
 CPU = torch.device("cpu")

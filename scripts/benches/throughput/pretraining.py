@@ -30,9 +30,9 @@ from benches.commands import ROOT, unpacked
 from benches.labpeer import DidNotFinish
 from benches.worth.corpus import Corpus, Loop, split_parameters, write_tokenizer
 from swarm.config import TrainConfig
-from swarm.host.saved_run import saved_runs
-from swarm.train.loop.trainer import lower_thread_priority
+from swarm.home.saved_run import saved_runs
 from swarm.train.optim.muon import Muon
+from swarm.train.trainer import lower_thread_priority
 
 SHAPE: dict[str, Any] = {
     "hidden_size": 384,

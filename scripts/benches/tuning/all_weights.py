@@ -28,13 +28,13 @@ from benches import table as tables
 from benches.commands import peak_bytes, say
 from benches.labpeer import DidNotFinish
 from benches.public_tasks import Task, banking77, task_folder
+from swarm.checkpoint.tensor_file import sha256
 from swarm.cli.plan import KNOWN_SHAPES
+from swarm.cli.support.local_swarm import LocalPeer, LocalSwarm
+from swarm.home.saved_run import saved_runs
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.own_process import environment
-from swarm.host.saved_run import saved_runs
-from swarm.peer.local_swarm import LocalPeer, LocalSwarm
 from swarm.peer.supervision.peer_signals import finish_with_parent
-from swarm.train.storage.tensor_file import sha256
 
 NAME = "all-weights"
 HELP = "real peers that each train all weights of a large model: memory, disk and times"

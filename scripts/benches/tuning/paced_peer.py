@@ -59,7 +59,7 @@ def pace_training(pace: Pace) -> None:
     from transformers.modeling_layers import GradientCheckpointingLayer
 
     from swarm.pipeline.compute import StageCompute
-    from swarm.train.holding.checks import cpu_precision
+    from swarm.train.checks import cpu_precision
 
     layer_tokens: list[float] = []
     is_probing = False

@@ -29,10 +29,10 @@ from benches.kept import Kept
 from benches.labpeer import DidNotFinish, Peer, popen
 from benches.public_tasks import TASKS, Task, task_folder
 from swarm.errors import ConfigError
-from swarm.forecast.friends import times_sooner
-from swarm.forecast.needs import costs_of
-from swarm.host.saved_run import saved_runs
-from swarm.new_run.settings import FEWEST_FRAGMENTS
+from swarm.home.saved_run import saved_runs
+from swarm.launch.settings import FEWEST_FRAGMENTS
+from swarm.plan.friends import times_sooner
+from swarm.plan.needs import costs_of
 
 UPLOAD_MBIT = 20
 LAPTOP_MBIT = 5

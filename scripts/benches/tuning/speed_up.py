@@ -30,15 +30,15 @@ from swarm.averaging.state import outer_step
 from swarm.config import AccessConfig, AveragingConfig, RunConfig, canonical_json
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
-from swarm.data.stream.shared_stream import SharedStream, TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.host.hardware.malloc import keep_freed_memory
+from swarm.launch.chosen_text import choose_text
+from swarm.launch.settings import choose_settings
 from swarm.model.architecture import architecture
 from swarm.model.base.cpu_panels import has_panel_kernel
-from swarm.new_run.chosen_text import choose_text
-from swarm.new_run.settings import choose_settings
-from swarm.train.holding.base_placement import add_base_panels
-from swarm.train.holding.held_model import build_held_model
+from swarm.shared_data.shared_stream import SharedStream, TextRows
+from swarm.train.held_model import build_held_model
+from swarm.train.memory.base_placement import add_base_panels
 from swarm.train.step.training_step import TrainingStep
 
 NAME = "speed-up"

@@ -17,11 +17,11 @@ from swarm.averaging.traffic import USUAL_UPLOAD_BYTES_PER_S
 from swarm.cli.start import start_config
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
-from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.held_model import CPU, HeldModel, build_held_model
-from swarm.train.holding.plan.memory_modes import MemoryMode
+from swarm.launch.from_model import run_from_model
+from swarm.shared_data.shared_stream import TextRows
+from swarm.train.held_model import CPU, HeldModel, build_held_model
+from swarm.train.memory.memory_modes import MemoryMode
 from swarm.train.optim.fragment_optimizer import NO_MOMENTS
 from swarm.train.step.training_step import TrainingStep
 

@@ -27,13 +27,13 @@ from swarm.config import PeerConfig, load_run
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.events import Bus, Event, Warning
-from swarm.forecast.needs import MachineMemory, fewest_machines
+from swarm.home.home import Home
 from swarm.host.hardware.memory import CUDA_BYTES
-from swarm.host.home import Home
-from swarm.participant.participant import Participant
+from swarm.peer.model_participant import Participant
+from swarm.plan.needs import MachineMemory, fewest_machines
 from swarm.testing.gpu.meter import meter
-from swarm.train.holding.plan.memory_planner import HoldingPlan, planner_of
-from swarm.train.holding.plan.mode_selector import MemoryModeSelector
+from swarm.train.memory.memory_planner import HoldingPlan, planner_of
+from swarm.train.memory.mode_selector import MemoryModeSelector
 
 GB = 10**9
 LLAMA = {"model_type": "llama", "num_attention_heads": 32, "num_key_value_heads": 8}

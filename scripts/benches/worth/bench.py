@@ -28,22 +28,22 @@ from benches.kept import Kept
 from benches.simulation import Line, PeerPlan, Simulation
 from benches.worth import real
 from benches.worth.corpus import VOCABULARY, Corpus, Loop, write_architecture
-from swarm.averaging.decisions.trainer_count import upload_share
 from swarm.averaging.methods.long_run import LongRun
+from swarm.averaging.seats.trainer_count import upload_share
 from swarm.cli.start import start_config
 from swarm.config import AveragingConfig, RunConfig
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
-from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Round
-from swarm.forecast.needs import DDP_VALUE_BYTES, costs_of
-from swarm.forecast.topology import parse_line
 from swarm.host.hardware.malloc import keep_freed_memory
+from swarm.launch.from_model import run_from_model
 from swarm.model.compute.compile_trials import CompileTrials
-from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.held_model import CPU, HeldModel, build_held_model
+from swarm.plan.needs import DDP_VALUE_BYTES, costs_of
+from swarm.plan.topology import parse_line
+from swarm.shared_data.shared_stream import TextRows
+from swarm.train.held_model import CPU, HeldModel, build_held_model
 from swarm.train.step.training_step import TrainingStep
 
 NAME = "worth"

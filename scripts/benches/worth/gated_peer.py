@@ -21,9 +21,9 @@ def wait_before_training(gate: Path, step_s: float) -> None:
     from swarm.evaluation.online.evaluator import Evaluator
     from swarm.model.compute import compiled
     from swarm.model.compute.compile_trials import CompileTrials
-    from swarm.train.loop.boundary import Boundary
-    from swarm.train.loop.trainer import Trainer
+    from swarm.train.boundary import Boundary
     from swarm.train.step.fragment_set import FragmentSet
+    from swarm.train.trainer import Trainer
 
     train = Trainer._train
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from benches.worth.corpus import Corpus, Loop
-from swarm.train.loop.trainer import lower_thread_priority
+from swarm.train.trainer import lower_thread_priority
 
 PAUSE_S = 2.0
 RATE = 0.003

@@ -19,8 +19,8 @@ from benches import options as common
 from benches.labpeer import DidNotFinish, Peer, popen
 from benches.worth.corpus import DATASET, Corpus
 from benches.worth.loop_clock import LoopClock
-from swarm.forecast.topology import parse_line
-from swarm.host.saved_run import saved_runs
+from swarm.home.saved_run import saved_runs
+from swarm.plan.topology import parse_line
 
 HOME_LINE = "20/100/80ms"
 HUB_PORT = 8080

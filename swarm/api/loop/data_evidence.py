@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.hooks import RemovableHandle
 
 from swarm.errors import ConfigError
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 
 MAX_HASHED_BYTES, ROWS_AT_ONCE = 2**28, 256
 MAX_PROBED_VALUES = 2**20

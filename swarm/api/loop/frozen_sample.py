@@ -13,8 +13,8 @@ import numpy as np
 import torch
 
 from swarm.errors import ConfigError, NetworkError
-from swarm.host.store.entries import StoredFile
-from swarm.host.store.run_store import RunStore
+from swarm.home.entries import StoredFile
+from swarm.home.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.call_rates import CallRate

@@ -14,9 +14,9 @@ from torch import nn
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.errors import ConfigError, NetworkError, StateError
 from swarm.events import Bus, Warning
+from swarm.home.run_store import RunStore
+from swarm.home.unwritten import write_soon
 from swarm.host.files import TENSOR_BACKEND
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.unwritten import write_soon
 from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.call_rates import CallRate

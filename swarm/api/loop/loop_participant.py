@@ -21,14 +21,14 @@ from swarm.averaging.state.result_size import size_limit, size_of
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.events import Bus, Event, Round, Warning
+from swarm.home.home import Home
 from swarm.host.hardware.retention import FULL_RETENTION
-from swarm.host.home import Home
 from swarm.model.specs import FragmentSpec
-from swarm.participant.base import BaseParticipant
-from swarm.participant.entry.restore import LocalWeights
-from swarm.participant.entry.run_folder import RunChoice, resumed_run
-from swarm.participant.leave import FINAL_ROUND_S
-from swarm.train.loop.meter import TrainingMeter
+from swarm.peer.join.restore import LocalWeights
+from swarm.peer.join.run_folder import RunChoice, resumed_run
+from swarm.peer.leave import FINAL_ROUND_S
+from swarm.peer.participant import BaseParticipant
+from swarm.train.meter import TrainingMeter
 from swarm.train.optim.adamw import ramp
 
 POLL_S = 0.05

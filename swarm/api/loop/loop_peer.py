@@ -31,23 +31,23 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.config.loop import DRAWN_SEED
 from swarm.errors import ConfigError, SwarmError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
 from swarm.host import operations
 from swarm.host.hardware.stay_awake import stay_awake
-from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
+from swarm.mailbox.taking_turns import deposit_work
 from swarm.network.access.invitation_word import shortened
-from swarm.participant.contacts.invitation import invite_line
-from swarm.participant.result.agreement import Agreement
-from swarm.participant.result.ending import Action, EndingDriver, EndingView
-from swarm.participant.result.handover import resumable_result
-from swarm.peer.ending.ending_effects import PeerEffects
+from swarm.peer.invitations.invitation import invite_line
 from swarm.peer.options.mdns_choice import with_mdns_choice
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments
 from swarm.peer.participant_views import ResultHolder
 from swarm.peer.process_shell import open_log_and_socket
+from swarm.peer.result.agreement import Agreement
+from swarm.peer.result.ending import Action, EndingDriver, EndingView
+from swarm.peer.result.ending_effects import PeerEffects
+from swarm.peer.result.handover import resumable_result
 from swarm.peer.supervision.peer_signals import ECHO_S
-from swarm.peer.taking_turns import deposit_work
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal
 from swarm.units import DURATIONS

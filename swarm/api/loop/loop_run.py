@@ -14,9 +14,9 @@ from swarm.config import AccessConfig, AveragingConfig, ModelConfig, RunConfig, 
 from swarm.config.loop import DRAWN_SEED, LoopConfig
 from swarm.config.reader import dataclass_from_dict, need
 from swarm.errors import ConfigError
-from swarm.host.home import Home
-from swarm.host.saved_run import saved_runs
-from swarm.participant.entry.plugin_check import with_plugin_digests
+from swarm.home.home import Home
+from swarm.home.saved_run import saved_runs
+from swarm.peer.join.plugin_check import with_plugin_digests
 
 FEWEST_ROUND_STEPS, MOST_ROUND_STEPS, USUAL_ROUNDS = 4, 50, 50
 MAX_DECLARED_RATE = 10.0

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from swarm.averaging.catch_up.state_sync import Synchroniser
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, PeerRefused, StateError

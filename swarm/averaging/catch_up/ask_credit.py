@@ -5,7 +5,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 from swarm.averaging.catch_up.tips import ASK_S
-from swarm.averaging.commits.network import Directory, Messenger
+from swarm.averaging.network import Directory, Messenger
 from swarm.averaging.state import credit
 from swarm.averaging.state.agreement import Agreement, flagged_in_most
 from swarm.averaging.state.credit import Credit

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.latecomers import NOTICE_S, CatchUpNotice
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.state.global_state import in_chunks
 from swarm.errors import NetworkError
 from swarm.events import Activity, Warning

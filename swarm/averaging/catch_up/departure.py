@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
+from swarm.averaging.context import Context
 from swarm.averaging.state.credit import OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError

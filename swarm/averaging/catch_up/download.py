@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 import torch
 
 from swarm.averaging.catch_up.ask_credit import ask_credit
-from swarm.averaging.commits.network import Messenger
 from swarm.averaging.commits.request_windows import CHUNKS_IN_FLIGHT, RequestWindows
 from swarm.averaging.methods import method_of
+from swarm.averaging.network import Messenger
 from swarm.averaging.state import contributor_history, vectors
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit

@@ -19,9 +19,9 @@ from swarm.averaging.catch_up.replay import fetch_commits_leading_to
 from swarm.averaging.catch_up.tips import MAX_TIP_QUERIES, peers_with_tip
 from swarm.averaging.commits import history
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.context import Context
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from swarm.averaging.catch_up.download import Offer, StateShape, ask_offer
 from swarm.averaging.catch_up.tips import ATTEST_S, MAX_TIP_QUERIES, TIP_RETRY_S, AttestedTip, choose_tip
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
 from swarm.events import Warning

@@ -22,8 +22,8 @@ from swarm.averaging.catch_up.sources import Sources
 from swarm.averaging.catch_up.tips import AttestedTip
 from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer, repair_file
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
+from swarm.averaging.context import Context
 from swarm.averaging.state.global_state import GlobalState, Manifest, Ranked, outranks
 from swarm.errors import NetworkError, StateError
 from swarm.events import Activity, Warning

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from swarm.averaging.commits.network import Messenger
+from swarm.averaging.network import Messenger
 from swarm.errors import NetworkError
 from swarm.network.wire.records import Status, Tip
 

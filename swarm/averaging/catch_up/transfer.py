@@ -16,7 +16,7 @@ from swarm.averaging.catch_up.download import Download, Offer, StateGone, StateI
 from swarm.averaging.catch_up.replay import fetch_commits, furthest_holder
 from swarm.averaging.catch_up.tips import peers_with_tip
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
 from swarm.events import Check, Warning

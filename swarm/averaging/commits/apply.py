@@ -15,7 +15,6 @@ import torch
 
 from swarm.averaging.commits import fork_choice
 from swarm.averaging.commits.amendments import amended_state
-from swarm.averaging.commits.context import Context, DiskUnusable
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.known_peers import KnownPeers
 from swarm.averaging.commits.messages import Commit
@@ -25,6 +24,7 @@ from swarm.averaging.commits.result_fetcher import OversizedResult, ResultFetche
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.commits.stale_work import DriftAge
 from swarm.averaging.commits.voters import Candidate, Voters
+from swarm.averaging.context import Context, DiskUnusable
 from swarm.averaging.decisions import finality
 from swarm.averaging.state import agreement, outer_step, result_size, vectors
 from swarm.averaging.state.contribution import KeptShares

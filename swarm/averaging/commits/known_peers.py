@@ -1,8 +1,8 @@
 """Which peers have a record as contributors to a fragment, and what that allows them in its rounds."""
 
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.voters import Voters
+from swarm.averaging.context import Context
 from swarm.averaging.decisions import standing
 from swarm.averaging.state.ledger import Ledger
 

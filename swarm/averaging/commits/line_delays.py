@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from swarm.averaging.commits.network import Directory, Messenger
+from swarm.averaging.network import Directory, Messenger
 from swarm.errors import NetworkError
 
 PROMPT_S = 1.0

@@ -6,8 +6,8 @@ invited peers, and for large fragments, whose rounds are much rarer than heartbe
 
 from collections.abc import Set
 
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.fork_choice import ForkView
+from swarm.averaging.context import Context
 
 
 class ModelRank:

@@ -8,9 +8,9 @@ from functools import partial
 
 import torch
 
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal
 from swarm.averaging.commits.result_log import ResultLog
+from swarm.averaging.context import Context
 from swarm.averaging.state import result_size, vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout

@@ -26,9 +26,9 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from swarm.averaging.commits import long_forks
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.fork_choice import Branch, ForkView, votes_of, weigh
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
+from swarm.averaging.context import Context
 from swarm.averaging.decisions import finality, staleness, standing
 from swarm.averaging.state import policy, scaling
 from swarm.averaging.state.contributor_history import recent_contributors

@@ -7,7 +7,7 @@ a task needs some number of sequential steps that no batch size replaces. Its do
 their minimum, so whitening, which shrinks them, would leave the model undertrained. And it gains more from a higher
 inner learning rate than from a longer outer step.
 
-The constants were chosen with `scripts/bench.py speed-up`. new_run/settings.py applies the defaults.
+The constants were chosen with `scripts/bench.py speed-up`. launch/settings.py applies the defaults.
 
 Measured with four simulated peers and one seed, in right answers on banking77 unless said otherwise:
 

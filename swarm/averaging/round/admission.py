@@ -15,8 +15,8 @@ import statistics
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import RoundProposal, Seating
+from swarm.averaging.context import Context
 from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import (

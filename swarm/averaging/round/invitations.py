@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import BUSY_REASON, Invitation, RoundProposal, member_message
+from swarm.averaging.context import Context
 from swarm.averaging.round.deadlines import MIN_REPLY_S, RoundDeadlines
 from swarm.averaging.round.stragglers import Stragglers
 from swarm.averaging.state import policy

@@ -15,7 +15,6 @@ from typing import Any
 import torch
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import (
     BUSY_REASON,
     Commit,
@@ -25,14 +24,15 @@ from swarm.averaging.commits.messages import (
     member_message,
     push_message,
 )
+from swarm.averaging.context import Context
 from swarm.averaging.decisions import finality
 from swarm.averaging.decisions.shares import MAX_SHARE
-from swarm.averaging.round import admission
 from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.in_parts import ContributionEncoder
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
 from swarm.averaging.round.stragglers import Stragglers
 from swarm.averaging.round.uplinks import RoundUplinks
+from swarm.averaging.seats import admission
 from swarm.averaging.state import policy
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout

@@ -9,9 +9,9 @@ import contextlib
 import logging
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Contributor, Part, RoundProposal, make_commit
 from swarm.averaging.commits.result_fetcher import OversizedResult
+from swarm.averaging.context import Context
 from swarm.averaging.round.admission import seating_for
 from swarm.averaging.round.deadlines import RoundDeadlines
 from swarm.averaging.round.invitations import Invitations

@@ -21,8 +21,8 @@ from itertools import zip_longest
 import torch
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context, DiskUnusable
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal, is_signed_push
+from swarm.averaging.context import Context, DiskUnusable
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import in_parts

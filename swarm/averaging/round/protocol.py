@@ -20,8 +20,8 @@ for a few rounds (averaging/lead.py).
 """
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, PartResult, RoundProposal
+from swarm.averaging.context import Context
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.round.part_checks import PartChecker

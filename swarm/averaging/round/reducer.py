@@ -18,7 +18,6 @@ from typing import Any
 import torch
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import (
     Commit,
     Contributor,
@@ -28,6 +27,7 @@ from swarm.averaging.commits.messages import (
     is_signed_push,
     result_message,
 )
+from swarm.averaging.context import Context
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.reduce.trust import Trust

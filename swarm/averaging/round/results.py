@@ -5,8 +5,8 @@ import contextlib
 import logging
 from collections.abc import Sequence
 
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Contributor, PartResult, RoundProposal
+from swarm.averaging.context import Context
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer
 from swarm.errors import BadMessage, NetworkError
 from swarm.network.wire import records

@@ -13,9 +13,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.messages import Part, PartResult, Tokens, canonical_bytes
+from swarm.averaging.context import Context
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import BadMessage, PeerRefused

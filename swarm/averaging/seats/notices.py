@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.context import Context
 from swarm.averaging.round.admission import MAX_VERSIONS_BEHIND, awake
 from swarm.averaging.round.invitations import MADDRS_PER_MEMBER
 from swarm.averaging.seats.view import MAX_ROSTER_NOTICE_BYTES, RosterNotice, RosterView, patience_s, view_of_notice

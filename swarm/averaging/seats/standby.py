@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import get_args
 
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.round.admission import CHALLENGER_ODDS, MAX_VERSIONS_BEHIND, awake, is_challenger, winning_ticket
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.seats.surplus import SurplusWatch

@@ -13,10 +13,10 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.decisions import trainer_count
-from swarm.averaging.decisions.trainer_count import run_duration, upload_share
+from swarm.averaging.context import Context
+from swarm.averaging.seats import trainer_count
+from swarm.averaging.seats.trainer_count import run_duration, upload_share
 from swarm.averaging.state.roster import is_owner
 from swarm.config import RunConfig
 from swarm.events import Warning

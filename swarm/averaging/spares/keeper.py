@@ -24,8 +24,8 @@ from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.replayer import is_large
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
+from swarm.averaging.context import Context
 from swarm.averaging.spares.assignment import SPARES, SpareCandidate, assign
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import outer_step

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.spares.keeper import YOUNG_VERSIONS, SpareKeeper
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state.global_state import GlobalState

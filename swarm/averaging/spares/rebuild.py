@@ -24,7 +24,7 @@ from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.spares.last_holders import LastHolders
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState

@@ -22,7 +22,7 @@ CLOSED_S = 60.0
 
 
 class Store(Protocol):
-    """Where copies are stored (train/storage/spare_disk.py). All methods but `tips` may take long."""
+    """Where copies are stored (checkpoint/spare_disk.py). All methods but `tips` may take long."""
 
     room_bytes: int
     """space for all copies together"""

@@ -53,7 +53,7 @@ class AddedText(Strict):
 
 
 class RunText(DeclaredText):
-    """A text that the run lists (averaging/texts/plan.py)."""
+    """A text that the run lists (private_data/plan.py)."""
 
     holder: Annotated[str, Field(max_length=80)]
     """peer id of the member who declared it"""

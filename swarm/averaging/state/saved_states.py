@@ -18,7 +18,7 @@ DOWNLOAD = "download-"
 
 
 class SavedStates:
-    """The states that a peer keeps on disk. This class keeps only downloads; train/storage/state_file.py also saves
+    """The states that a peer keeps on disk. This class keeps only downloads; checkpoint/state_io.py also saves
     states. Methods may take long."""
 
     def __init__(self, objects: Objects | None = None) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from swarm.config import RunConfig
 from swarm.data.templates.named_templates import DEFAULT
 from swarm.data.templates.template_files import pack_templates, unpack_templates
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 from swarm.network.wire.keys import Keypair, verify
 from swarm.store.inputs import tokenizer_object
 

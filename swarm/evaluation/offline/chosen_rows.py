@@ -20,9 +20,9 @@ from swarm.evaluation.offline import task_accuracy
 from swarm.evaluation.offline.card_note import CardNote
 from swarm.evaluation.offline.given_text import GivenText
 from swarm.evaluation.offline.row_columns import with_columns
+from swarm.evaluation.scorecard import Scorecard
 from swarm.evaluation.validation_set import answer_limit, held_out_examples, held_out_sequences
 from swarm.inference.opened_model import OpenedModel
-from swarm.train.storage.scorecard import Scorecard
 
 LONGEST_WINDOW = 1_024
 """For a model that is not from a run"""

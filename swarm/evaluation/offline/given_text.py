@@ -28,7 +28,7 @@ from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError, SwarmError
 from swarm.evaluation.accepted_answers import rows_with_lists, with_accepted_answers
 from swarm.evaluation.dataset import Row
-from swarm.new_run.chosen_text import choose_text
+from swarm.launch.chosen_text import choose_text
 
 OPENING_CHARS = 2_000
 MAX_SEARCHED_ROWS = 200_000

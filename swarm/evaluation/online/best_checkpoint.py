@@ -3,13 +3,9 @@
 import math
 
 from swarm.averaging.state.global_state import GlobalState
+from swarm.checkpoint.checkpoint import keep_best
 from swarm.config import RunConfig
-from swarm.events import Validation, Warning
-from swarm.host.store.run_store import RunStore
-from swarm.participant.control.loss_watch import is_collapsed
-from swarm.participant.result.own_result import is_best_rolled_back
-from swarm.train.storage.checkpoint import keep_best
-from swarm.train.storage.validation_record import (
+from swarm.evaluation.validation_record import (
     ValidationRecord,
     change_of,
     extend_curve,
@@ -17,6 +13,10 @@ from swarm.train.storage.validation_record import (
     read_validations,
     write_validations,
 )
+from swarm.events import Validation, Warning
+from swarm.home.run_store import RunStore
+from swarm.peer.health.loss_watch import is_collapsed
+from swarm.peer.result.own_result import is_best_rolled_back
 from swarm.units import format_count
 
 OVERFITTING = "overfitting"

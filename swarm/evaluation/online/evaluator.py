@@ -28,6 +28,7 @@ from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.measured_peer import MeasuredPeer
 from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
+from swarm.evaluation.scorecard import Scorecard
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Check, Validation
 from swarm.host.hardware.container import usable_cores
@@ -41,13 +42,12 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton
 from swarm.model.tensors import share_tensors
-from swarm.participant.phase import PeerPhase
-from swarm.participant.text.own_text import own_validation_files
-from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.held_model import CPU
-from swarm.train.holding.plan.memory_modes import MemoryMode
-from swarm.train.holding.state_weights import state_reader
-from swarm.train.storage.scorecard import Scorecard
+from swarm.peer.data.own_text import own_validation_files
+from swarm.peer.phase import PeerPhase
+from swarm.train.base_cache import BaseCache
+from swarm.train.held_model import CPU
+from swarm.train.memory.memory_modes import MemoryMode
+from swarm.train.state_weights import state_reader
 
 POLL_S = 0.1
 KEPT_MEASUREMENTS = 16

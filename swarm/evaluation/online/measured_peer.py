@@ -11,14 +11,14 @@ from swarm.averaging.state.credit import Credit
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.rewards.reward import RewardSource
 from swarm.events import Bus
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
-from swarm.participant.entry.arrive import SwarmEntry
-from swarm.participant.phase import PeerPhase
-from swarm.train.holding.plan.memory_planner import HoldingPlan
-from swarm.train.loop.boundary import Boundary
-from swarm.train.loop.trainer import Trainer
+from swarm.peer.join.arrive import SwarmEntry
+from swarm.peer.phase import PeerPhase
+from swarm.train.boundary import Boundary
+from swarm.train.memory.memory_planner import HoldingPlan
+from swarm.train.trainer import Trainer
 
 
 class TimedPeer(Protocol):

@@ -7,17 +7,17 @@ that sees the harm lowers the rate of its own steps.
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import RATE_CUT
-from swarm.events import Validation, Warning
-from swarm.host.store.run_store import RunStore
-from swarm.participant.control.recovery import RollbackChoice
-from swarm.train.storage.amendment_file import next_amendment
-from swarm.train.storage.validation_record import (
+from swarm.checkpoint.amendment_file import next_amendment
+from swarm.evaluation.validation_record import (
     change_of,
     is_baseline,
     is_clearly_better,
     read_validations,
 )
-from swarm.train.storage.verdict import TOO_FEW_ROWS
+from swarm.evaluation.verdict import TOO_FEW_ROWS
+from swarm.events import Validation, Warning
+from swarm.home.run_store import RunStore
+from swarm.peer.health.recovery import RollbackChoice
 
 CLEAR_SHARE = 0.02
 """A loss that moves by less is neither harm nor a gain"""

@@ -6,6 +6,8 @@ import time
 from typing import Any
 
 from swarm.errors import NetworkError
+from swarm.evaluation.member_scores import MemberScores, read_member_scores, write_member_scores
+from swarm.evaluation.validation_record import extend_curve, read_validations
 from swarm.events import Activity, Bus, Check, Event, MemberScore, Validation
 from swarm.host import operations
 from swarm.network.network import Network
@@ -15,10 +17,8 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.frames import parse_json
 from swarm.network.wire.records import parse
-from swarm.participant.entry.arrive import SwarmEntry
-from swarm.participant.text.own_text import has_own_text, own_validation_files
-from swarm.train.storage.member_scores import MemberScores, read_member_scores, write_member_scores
-from swarm.train.storage.validation_record import extend_curve, read_validations
+from swarm.peer.data.own_text import has_own_text, own_validation_files
+from swarm.peer.join.arrive import SwarmEntry
 from swarm.ui.status import member_line
 from swarm.units import printable
 

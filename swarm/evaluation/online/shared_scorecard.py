@@ -15,17 +15,7 @@ from swarm.evaluation.few_shot import WORSE_AT_UNSEEN_TASKS
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.time_budget import QUIET_S
-from swarm.events import Activity, Check
-from swarm.host import operations
-from swarm.network.progress_exchange import RemoteStallTimer
-from swarm.network.transport.incoming_requests import Answer
-from swarm.network.transport.link import Link
-from swarm.network.wire.call_rates import CallRate
-from swarm.network.wire.records import Tip
-from swarm.participant.result.stored_weights import StoredWeights
-from swarm.participant.text.deleted_rows import is_text_withheld
-from swarm.participant.text.own_text import has_private_scores, own_validation_files
-from swarm.train.storage.scorecard import (
+from swarm.evaluation.scorecard import (
     MAX_CONTRIBUTORS,
     MAX_SCORECARD_BYTES,
     Contributor,
@@ -33,6 +23,16 @@ from swarm.train.storage.scorecard import (
     read_scorecard,
     write_scorecard,
 )
+from swarm.events import Activity, Check
+from swarm.host import operations
+from swarm.network.progress_exchange import RemoteStallTimer
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.records import Tip
+from swarm.peer.data.own_text import has_private_scores, own_validation_files
+from swarm.peer.result.stored_weights import StoredWeights
+from swarm.shared_data.deleted_rows import is_text_withheld
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import OTHER_ROWS
 from swarm.units import format_time_left

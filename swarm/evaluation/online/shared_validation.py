@@ -15,16 +15,16 @@ from pydantic import Field
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import NetworkError
 from swarm.events import Validation
+from swarm.home.run_store import RunStore
 from swarm.host import operations
-from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.progress_exchange import RemoteStallTimer
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict
-from swarm.participant.text.deleted_rows import is_text_withheld
-from swarm.participant.text.own_text import has_private_scores
+from swarm.peer.data.own_text import has_private_scores
+from swarm.shared_data.deleted_rows import is_text_withheld
 
 CALLS, CALL_S, MAX_RESULT_BYTES = CallRate(10.0, burst=20), 10.0, 256 * 1024
 POLL_S, MAX_ASKED = 0.25, 3

@@ -23,11 +23,7 @@ from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.rate_watch import RateWatch
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.time_budget import SHORTEST_LOSS_S, TimeBudget, skipped_validation
-from swarm.evaluation.validation_set import ValidationSet
-from swarm.events import Check, Validation
-from swarm.participant.text.own_text import own_validation_files
-from swarm.train.loop.trainer import Trainer
-from swarm.train.storage.validation_record import (
+from swarm.evaluation.validation_record import (
     MILESTONES,
     ValidationRecord,
     change_of,
@@ -36,6 +32,10 @@ from swarm.train.storage.validation_record import (
     note_stage_validation,
     read_stage_validations,
 )
+from swarm.evaluation.validation_set import ValidationSet
+from swarm.events import Check, Validation
+from swarm.peer.data.own_text import own_validation_files
+from swarm.train.trainer import Trainer
 
 POLL_S, RETRY_S, CLOSE_S = 0.25, 2.0, 30.0
 FEWEST_SEQUENCES = 2

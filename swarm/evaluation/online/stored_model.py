@@ -23,6 +23,7 @@ from swarm.data.base.batch import Batch
 from swarm.evaluation.dataset import Example, Subset
 from swarm.evaluation.generation import Answer, word_for_word_answer
 from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.verdict import FEWEST_ROWS
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.malloc import trim_heaps
 from swarm.inference.layerwise_model import LayerwiseModel
@@ -33,10 +34,9 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton
 from swarm.model.tensors import named_tensors
 from swarm.model.weights.initial_weights import is_sliceable, open_initial_weights
-from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.held_model import HeldModel, build_held_model, is_run_start, load_states, matches_start
-from swarm.train.holding.state_weights import state_reader, unstored_state
-from swarm.train.storage.verdict import FEWEST_ROWS
+from swarm.train.base_cache import BaseCache
+from swarm.train.held_model import HeldModel, build_held_model, is_run_start, load_states, matches_start
+from swarm.train.state_weights import state_reader, unstored_state
 
 BASE_BYTES = {"fp32": 4.0, "bf16": 2.0, "nf4": 0.6}
 MEMORY_SHARE = 0.6

@@ -16,10 +16,12 @@ from typing import NamedTuple
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
+from swarm.checkpoint.state_io import StateReader
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.forgetting import ForgettingWatch, forgetting_advice
 from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.member_scores import read_member_scores
 from swarm.evaluation.metrics import is_loss_only
 from swarm.evaluation.online.best_checkpoint import (
     KEPT,
@@ -35,24 +37,22 @@ from swarm.evaluation.online.rate_watch import RateWatch
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.online.time_budget import skipped_validation
-from swarm.events import Check, Event, Round, Validation, Warning
-from swarm.host import operations
-from swarm.host.hardware.malloc import trim_heaps
-from swarm.host.hardware.memory import MemoryPlan
-from swarm.host.hardware.write_budget import ALL_WRITES, best_bytes_allowed
-from swarm.participant.entry.run_folder import noted_folder
-from swarm.store.garbage import free_bytes
-from swarm.store.models import Wanted, best_model
-from swarm.train.loop.trainer import Trainer, lower_thread_priority
-from swarm.train.storage.member_scores import read_member_scores
-from swarm.train.storage.scorecard import MAX_SAMPLES
-from swarm.train.storage.state_file import StateReader
-from swarm.train.storage.validation_record import (
+from swarm.evaluation.scorecard import MAX_SAMPLES
+from swarm.evaluation.validation_record import (
     MILESTONES,
     ValidationRecord,
     change_of,
     read_validations,
 )
+from swarm.events import Check, Event, Round, Validation, Warning
+from swarm.host import operations
+from swarm.host.hardware.malloc import trim_heaps
+from swarm.host.hardware.memory import MemoryPlan
+from swarm.host.hardware.write_budget import ALL_WRITES, best_bytes_allowed
+from swarm.peer.join.run_folder import noted_folder
+from swarm.store.garbage import free_bytes
+from swarm.store.models import Wanted, best_model
+from swarm.train.trainer import Trainer, lower_thread_priority
 from swarm.units import format_bytes
 
 EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.01, 20.0

@@ -2,7 +2,7 @@
 
 Counts the persistent and temporary memory of training and averaging: weights, gradients, the inner optimizer's state,
 global weights with outer momentum, error feedback, old states (retention.py), a running round, and the activations of
-the microbatches in flight. What a block keeps is measured (train/holding/plan/block_memory.py); where that is not
+the microbatches in flight. What a block keeps is measured (train/memory/block_memory.py); where that is not
 possible, an upper bound over the usual families takes its place.
 """
 

@@ -11,12 +11,12 @@ from transformers import RepetitionPenaltyLogitsProcessor
 
 from swarm.data.replies.reply_parser import ParsedReply
 from swarm.data.text.stop_tokens import read_model_settings
+from swarm.evaluation.scorecard import prefers_greedy
 from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler
 from swarm.inference.opened_model import OpenedModel
 from swarm.inference.serving.prompts import PromptEncoder
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest
 from swarm.inference.serving.structured_output import StructuredAnswer
-from swarm.train.storage.scorecard import prefers_greedy
 
 NEUTRAL_SAMPLING = {"temperature": 1.0, "top_k": 0, "top_p": 1.0, "min_p": 0.0}
 

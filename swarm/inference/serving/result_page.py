@@ -8,7 +8,7 @@ from typing import Any
 from swarm.config.describe import model_name
 from swarm.errors import ConfigError, SwarmError
 from swarm.events import Complete
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.host.program import print_stderr
 from swarm.inference.global_weights import from_home
 from swarm.inference.opened_model import OpenedModel, open_model, open_weights

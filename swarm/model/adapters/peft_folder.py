@@ -24,11 +24,11 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError, one_line
+from swarm.home.run_store import RunStore
 from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes, import_peft
 from swarm.host.libraries.installation import require
-from swarm.host.store.run_store import RunStore
+from swarm.model.adapters.peft_adapter import CONFIG_FILE, PREFIX, WEIGHTS_FILE
 from swarm.model.architecture import architecture, auto_tokenizer, hub_error
-from swarm.model.export.peft_adapter import CONFIG_FILE, PREFIX, WEIGHTS_FILE
 from swarm.model.support.extras import composite_prefixes
 from swarm.model.weights.folder_check import is_same_weight
 from swarm.model.weights.pretrained import load_pretrained

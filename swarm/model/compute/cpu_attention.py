@@ -1,7 +1,7 @@
 """Works around two weaknesses of torch's fused attention on CPUs.
 
 On some CPUs, its backward pass is much slower in bfloat16, although their matrix products are faster. Attention is then
-computed in fp32 (train/holding/checks/cpu_precision.py). And it skips masked keys only in tiles of 512, so it
+computed in fp32 (train/checks/cpu_precision.py). And it skips masked keys only in tiles of 512, so it
 computes twice the pairs that a causal row of that length needs. A compiled block therefore attends in slices of
 queries.
 """

@@ -1,4 +1,4 @@
-"""Computes chosen modules of a 16-bit model in fp32. train/holding/checks/precision_check.py chooses them.
+"""Computes chosen modules of a 16-bit model in fp32. train/checks/precision_check.py chooses them.
 
 Such a *part* keeps its weights as they are stored, and converts them for each pass. It saves only its inputs, and is
 recomputed in the backward pass. So neither the converted weights nor the wider activations outlast the pass, and the

@@ -1,4 +1,4 @@
-"""Keeps an open run closed to everybody who was not given its address (host/address_key.py).
+"""Keeps an open run closed to everybody who was not given its address (home/address_key.py).
 
 A caller never sends a key, but the HMAC of its own peer id under that key. The connection authenticates that id, so
 its receiver cannot reuse the proof, which says nothing about the run. Both ends of a link show one.
@@ -18,7 +18,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from swarm.host.address_key import KEY_BYTES, KEY_PATTERN
+from swarm.home.address_key import KEY_BYTES, KEY_PATTERN
 
 MAX_KEYS = 16
 MAX_CREDENTIAL_CHARACTERS = 2000

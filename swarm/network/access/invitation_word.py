@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from base58 import b58decode, b58encode
 
 from swarm.errors import BadMessage, ConfigError
-from swarm.host.address_key import KEY_BYTES, key_in, with_key, without_key
+from swarm.home.address_key import KEY_BYTES, key_in, with_key, without_key
 from swarm.network.access.tickets import GRANT_KINDS, Grant, Ticket, decode, encode
 from swarm.network.wire.keys import Keypair, key_of_peer_id, peer_id_of_key
 

@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.network.wire.keys import Keypair
 
 OWN_PEERS_VARIABLE = "STARTED_BY_SWARM_WITH_PEERS"

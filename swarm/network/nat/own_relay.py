@@ -6,7 +6,7 @@ from pathlib import Path
 
 from swarm.config import PeerConfig
 from swarm.events import Check, Event, Warning
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.host.system import shell_word
 from swarm.network.nat.relay_choice import chosen_relay, relay_notice, store_relay, stored_relay
 from swarm.network.nat.relayed_links import RelayedLinks

@@ -4,9 +4,9 @@ import contextlib
 from pathlib import Path
 
 from swarm.config.relay import is_relay_choice
+from swarm.home.run_store import RunStore
 from swarm.host.files import atomic_write
 from swarm.host.libraries.installation import require
-from swarm.host.store.run_store import RunStore
 from swarm.network.wire.relay_address import PUBLIC_DOMAIN, PUBLIC_RELAYS
 
 RELAY_FILE = RunStore.relay.path.name

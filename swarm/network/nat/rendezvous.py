@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from swarm.errors import NetworkError, NobodyAnswers
-from swarm.host.address_key import without_key
+from swarm.home.address_key import without_key
 from swarm.network.transport.direct_streams import WRONG_PROTOCOL
 from swarm.network.transport.endpoint import BACKOFF, Endpoint
 from swarm.network.transport.greeting import MUST_UPDATE, must_update

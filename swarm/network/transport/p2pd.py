@@ -22,7 +22,7 @@ from hivemind.p2p import P2P
 from hivemind.utils.multiaddr import Multiaddr
 
 from swarm.errors import NetworkError
-from swarm.host.control_socket import can_hold_socket
+from swarm.home.control_socket import can_hold_socket
 from swarm.host.own_process import own_process
 from swarm.network.transport import watchdog
 from swarm.network.transport.hivemind_patches import is_client_reading, patch_client

@@ -16,7 +16,7 @@ from hivemind.p2p import PeerID
 from hivemind.utils.multiaddr import Multiaddr
 
 from swarm.errors import ConfigError
-from swarm.host.address_key import with_key, without_key
+from swarm.home.address_key import with_key, without_key
 from swarm.host.hardware.sensors import is_behind_wsl_nat
 from swarm.network.wire.interfaces import interface_addresses
 from swarm.network.wire.keys import MAX_PEER_ID_CHARACTERS

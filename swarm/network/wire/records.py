@@ -97,7 +97,7 @@ Span = Annotated[list[Annotated[int, Field(ge=0, le=MAX_FRAGMENTS)]], Field(min_
 
 
 class StageClaim(Strict):
-    """The stage that a peer would like to move to; placement/placement.py decides which peer may."""
+    """The stage that a peer would like to move to; pipeline/placement/placement.py decides which peer may."""
 
     stage: Span
     gain: Annotated[float, Field(ge=0, le=1e9)]
@@ -121,7 +121,7 @@ class Spare(Strict):
 
 
 class BaseCopies(Strict):
-    """What a peer has of a frozen base that is not on the hub (participant/spare_bases.py)."""
+    """What a peer has of a frozen base that is not on the hub (peer/spare_bases.py)."""
 
     stored: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
     """The fragments that it can send from its disk"""
@@ -183,7 +183,7 @@ class DeclaredText(Strict):
     num_rows: Annotated[TokenCount, OMITTED_IF_EMPTY] = 0
     """the distinct rows that `fingerprint` covers"""
     fingerprint: Annotated[Fingerprint, OMITTED_IF_EMPTY] = ""
-    """one digest of all parsed rows together (participant/text/own_rows.py); stored amendments can lack it"""
+    """one digest of all parsed rows together (private_data/own_rows.py); stored amendments can lack it"""
 
     @property
     def is_shared(self) -> bool:
@@ -199,7 +199,7 @@ class DeclaredText(Strict):
 
 
 class TextPace(Strict):
-    """How far a peer has read its own and the shared text (averaging/texts/pacer.py)."""
+    """How far a peer has read its own and the shared text (private_data/pacer.py)."""
 
     own: DeclaredText | None
     clock: _VirtualTime
@@ -213,7 +213,7 @@ class TextPace(Strict):
 
 
 class Pause(Strict):
-    """A peer's announcement that it will return (averaging/texts/states.py)."""
+    """A peer's announcement that it will return (private_data/states.py)."""
 
     number: Annotated[int, Field(ge=0, le=MAX_PAUSE_NUMBER)]
     """a peer's announcement with the highest number applies"""
@@ -266,7 +266,7 @@ class TimeShares(Strict):
 
 
 class LossRecord(Strict):
-    """How well the model has done on a peer's text (participant/control/loss_watch.py)."""
+    """How well the model has done on a peer's text (peer/health/loss_watch.py)."""
 
     scope: Annotated[str, Field(max_length=16)] = ""
     """a hash of the text, the phase and the newest rollback; only losses of one scope can be compared"""
@@ -280,7 +280,7 @@ LossVerdict = Literal["none", "normal", "high", "diverged"]
 
 
 class Health(Strict):
-    """A peer's vote on whether the run has collapsed (participant/control/recovery.py)."""
+    """A peer's vote on whether the run has collapsed (peer/health/recovery.py)."""
 
     record: LossRecord
     verdict: LossVerdict
@@ -298,7 +298,7 @@ class Status(Strict):
     name: PeerName
     role: Annotated[str, Field(pattern=r"^(trainer|rendezvous|observer)$")]
     collects: bool = False
-    """it exchanges amendments and results like a trainer, but trains nothing (participant/collector.py)"""
+    """it exchanges amendments and results like a trainer, but trains nothing (peer/result/collector.py)"""
     maddrs: Annotated[list[Maddr], Field(max_length=8)] = []
     reach: Reach = ""
     """whether others can dial it (reachability.py); empty if unknown"""
@@ -337,7 +337,7 @@ class Status(Strict):
     is_returning: bool = False
     """it waits for them now"""
     is_stuck: bool = False
-    """one of its passes stands still (participant/control/hang_watch.py)"""
+    """one of its passes stands still (peer/health/hang_watch.py)"""
     vacancies: Annotated[list[Vacancy], Field(max_length=MAX_VACANCIES)] = []
     rebuilds: bool = False
     """its user has agreed that lost layers begin again"""

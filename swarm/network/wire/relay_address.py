@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable
 from urllib.parse import urlsplit
 
-from swarm.host.address_key import without_key
+from swarm.home.address_key import without_key
 
 PUBLIC_RELAYS, PUBLIC_DOMAIN = "public", "relay.n0.iroh.link"
 _RELAYED = re.compile(r"(?:/dns/([\w.-]+)/tcp/(\d+)/(https?))?/p2p-circuit/p2p/\w+", re.ASCII)

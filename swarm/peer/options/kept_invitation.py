@@ -7,8 +7,8 @@ import re
 
 from swarm.config import PeerConfig
 from swarm.errors import SwarmError
+from swarm.home.home import Home
 from swarm.host.files import atomic_write
-from swarm.host.home import Home
 from swarm.units import maddr_problem
 
 INVITATION_FILE = "invitation.json"

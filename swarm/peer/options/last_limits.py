@@ -13,8 +13,8 @@ from typing import Any
 from swarm.config import PeerConfig
 from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError
+from swarm.home.unwritten import write_soon
 from swarm.host.program import print_stderr, start_words
-from swarm.host.store.unwritten import write_soon
 from swarm.peer.options.peer_options import LIMITS_HELP, parse_peer_config
 from swarm.units import format_bytes
 

@@ -4,13 +4,13 @@ import contextlib
 
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.errors import SwarmError
-from swarm.host.home import Home
+from swarm.home.home import Home
+from swarm.home.run_lookup import runs_of_file
+from swarm.home.run_store import RunStore
 from swarm.host.presets import run_file
-from swarm.host.run_lookup import runs_of_file
-from swarm.host.store.run_store import RunStore
-from swarm.new_run.chosen_text import choose_data
-from swarm.new_run.from_model import find_run_file
-lazy from swarm.participant.entry.run_folder import is_unchanged, resumed_run, run_joined_before
+from swarm.launch.chosen_text import choose_data
+from swarm.launch.from_model import find_run_file
+lazy from swarm.peer.join.run_folder import is_unchanged, resumed_run, run_joined_before
 
 
 def meant_run(config: PeerConfig, home: Home) -> RunConfig | None:

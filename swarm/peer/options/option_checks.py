@@ -6,7 +6,7 @@ from swarm.config import PeerConfig
 from swarm.config.data import check_encoding
 from swarm.config.peer import MODEL_OPTIONS, OPTIONS, SHARING_OPTIONS
 from swarm.errors import ConfigError
-from swarm.new_run.overrides import given_settings
+from swarm.launch.overrides import given_settings
 from swarm.peer.options.run_settings import ALL_RUN_KEYS, decided_by_the_swarm
 from swarm.units import format_bytes, maddr_problem, parse_bytes, parse_rate, printable
 

@@ -5,7 +5,7 @@ import os
 from typing import Any
 
 from swarm.config import PeerConfig
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.host.program import start_words
 from swarm.host.system import shell_word
 from swarm.peer.options.peer_options import peer_arguments

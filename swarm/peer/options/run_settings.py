@@ -7,7 +7,7 @@ from typing import Any
 from swarm.config import RunConfig
 from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError
-from swarm.new_run.overrides import OPTION_KEYS
+from swarm.launch.overrides import OPTION_KEYS
 
 
 def _run_keys(cls: Any, at: str = "") -> dict[str, str]:

@@ -4,9 +4,9 @@ import contextlib
 
 from swarm.config import PeerConfig
 from swarm.errors import SwarmError
-from swarm.host.home import Home
-from swarm.host.saved_run import saved_run
-from swarm.host.store.run_store import RunStore
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import saved_run
 
 
 def store_role(store: RunStore, role: str) -> None:

@@ -19,10 +19,10 @@ from typing import Any
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, SwarmError
-from swarm.host.control_socket import ask_peer
+from swarm.home.control_socket import ask_peer
+from swarm.home.saved_run import share_local_paths
 from swarm.host.hardware.container import available_bytes
 from swarm.host.hardware.sensors import query_gpus
-from swarm.host.saved_run import share_local_paths
 from swarm.host.system import refuse_on_windows
 from swarm.peer.options.peer_options import peer_process
 from swarm.peer.supervision.peer_signals import finish_with_parent, on_stop_signals

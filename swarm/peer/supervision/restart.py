@@ -22,7 +22,7 @@ from swarm.host.processes import STACK_SIGNALS, STOPS, parent_check, terminate_m
 from swarm.host.program import import_quickly, print_stderr
 from swarm.peer.supervision.peer_signals import on_stop_signals
 
-PRELOADED_MODULES = ("swarm.participant.participant", "swarm.evaluation.online.validator")
+PRELOADED_MODULES = ("swarm.peer.model_participant", "swarm.evaluation.online.validator")
 """the modules that a peer needs; they import torch, transformers and hivemind"""
 PAUSED = 75
 """exit code of a peer that has left for a pause"""

@@ -1,0 +1,1 @@
+"""The inner optimizers, which take the local steps."""

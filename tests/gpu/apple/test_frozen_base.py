@@ -7,11 +7,11 @@ import torch
 
 from swarm.errors import PeerRefused
 from swarm.model.lora import frozen_tensors
-from swarm.train.holding import base_cache
-from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.model_sharing import BaseReader
-from tests.unit.train.holding.test_base_loader import lora_run
+from swarm.peer.join.model_sharing import BaseReader
+from swarm.train import base_cache
+from swarm.train.base_cache import BaseCache
+from swarm.train.held_model import build_held_model
+from tests.unit.train.test_base_loader import lora_run
 
 
 def test_a_base_is_read_without_the_device(meter, tmp_path, monkeypatch):

@@ -5,7 +5,7 @@ import torch
 
 from swarm.model.base import frozen_matrix, nf4_kernel
 from swarm.model.base.frozen_matrix import Matrix, freeze_matrix
-from swarm.train.holding.held_model import slow_base_note
+from swarm.train.held_model import slow_base_note
 from tests.gpu.support import tiny_run
 
 

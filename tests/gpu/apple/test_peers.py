@@ -8,7 +8,7 @@ import torch
 from swarm.host.hardware.device import choose_device
 from swarm.pipeline.graphs import RandomState
 from swarm.testing.gpu import kernels
-from swarm.train.holding.checks.device_check import measure_precision
+from swarm.train.checks.device_check import measure_precision
 from swarm.train.optim import moments
 from swarm.train.step import fragment_set
 from tests.gpu.support import (

@@ -19,8 +19,8 @@ from swarm.config import LoraConfig
 from swarm.data.rewards.reward import Completion, Reward, RewardSource
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
-from swarm.new_run.from_model import run_from_model
-from swarm.new_run.overrides import given_settings
+from swarm.launch.from_model import run_from_model
+from swarm.launch.overrides import given_settings
 from tests.unit.inference.support import TEXT, adapted
 
 DIGITS, WEIGHT = re.compile(r"\d"), 0.5

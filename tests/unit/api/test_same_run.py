@@ -15,15 +15,15 @@ from swarm.api.loaded_model import store_model
 from swarm.config.home_paths import in_home, without_home
 from swarm.data.templates.template_files import TEMPLATES_FILE, pack_templates
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.host import run_lookup
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run, saved_run
-from swarm.host.store.run_store import RunStore
+from swarm.home import run_lookup
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import save_run, saved_run
+from swarm.launch.from_adapter import adapter_digest, with_todays_digest
+from swarm.launch.from_model import write_run_file
+from swarm.launch.run_choice import choose_run
 from swarm.network.wire.keys import Keypair
-from swarm.new_run.from_adapter import adapter_digest, with_todays_digest
-from swarm.new_run.from_model import write_run_file
-from swarm.participant.entry.run_choice import choose_run
-from swarm.participant.entry.run_folder import resolve_base_folder
+from swarm.peer.join.run_folder import resolve_base_folder
 from tests.unit.inference.support import TEXT, adapted
 
 OWNER = Keypair(bytes(32)).peer_id

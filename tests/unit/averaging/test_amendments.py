@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from simulators.faults.scenario import KEYS
+from swarm.checkpoint import state_io as state_file
+from swarm.checkpoint.amendment_file import KeptVersion, next_amendment
 from swarm.errors import BadMessage
 from swarm.network.wire.records import Tip
 from swarm.store.state_file import StoredState
-from swarm.train.storage import state_file
-from swarm.train.storage.amendment_file import KeptVersion, next_amendment
 from tests.unit.averaging.live_swarm import OWNER, STEP_TOKENS, applier_of, play_live, state_of
 
 

@@ -12,7 +12,7 @@ from swarm.averaging.lead import MAX_LEAD_ROUNDS, MIN_LEAD_S, LeadLimit, stalled
 from swarm.averaging.round import stragglers
 from swarm.errors import PeerRefused
 from swarm.network.wire.records import Status, Tip
-from swarm.participant.reports.late_members import LateMemberWarning
+from swarm.peer.reports.late_members import LateMemberWarning
 
 ROUND_S = 3
 TOKENS_PER_S = 100

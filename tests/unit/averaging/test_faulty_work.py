@@ -9,8 +9,8 @@ import torch
 
 from swarm.averaging.catch_up.ask_credit import SwarmCredit
 from swarm.network.wire.records import Health, LossRecord
-from swarm.participant.control import device_watch
-from swarm.train.holding.checks.device_check import DeviceFull
+from swarm.peer.health import device_watch
+from swarm.train.checks.device_check import DeviceFull
 from tests.unit.averaging.live_swarm import play_live, state_of, warnings_of
 
 

@@ -14,11 +14,11 @@ from simulators.simulated_swarm import Peer, play
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.fragment import Lifecycle
 from swarm.averaging.run_view import RunView
+from swarm.checkpoint.checkpoint import Checkpoint
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire.keys import Keypair
-from swarm.participant.result.result_server import ResultServer
-from swarm.train.storage.checkpoint import Checkpoint
+from swarm.peer.result.result_server import ResultServer
 from tests.unit.averaging.partial import LAYOUTS, fragment_of, make_world, tip_in
 
 MakeRun = Callable[..., RunConfig]

@@ -7,7 +7,7 @@ import pytest
 
 from simulators.faults.loop import StepLoop
 from simulators.simulated_swarm import Peer, World, play
-from swarm.averaging.commits import context
+from swarm.averaging import context
 from swarm.averaging.state import outer_step, whitening
 from swarm.codec import compress, quantise
 from swarm.network.wire.keys import Keypair

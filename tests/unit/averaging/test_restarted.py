@@ -13,11 +13,11 @@ from simulators.simulated_swarm import Peer
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
-from swarm.host.store.run_store import RunStore
-from swarm.train.storage import checkpoint
-from swarm.train.storage.checkpoint import Checkpoint
-from swarm.train.storage.state_file import StateReader
-from swarm.train.storage.tensor_file import sha256
+from swarm.checkpoint import checkpoint
+from swarm.checkpoint.checkpoint import Checkpoint
+from swarm.checkpoint.state_io import StateReader
+from swarm.checkpoint.tensor_file import sha256
+from swarm.home.run_store import RunStore
 from tests.unit.averaging.four_peers import RunScenario, open_round
 
 

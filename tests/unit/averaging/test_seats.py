@@ -15,7 +15,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.seats.view import RosterNotice, view_of_notice
 from swarm.errors import BadMessage
 from swarm.network.wire import records
-from swarm.participant.reports.report import outdated_model_warning, standby_activity
+from swarm.peer.reports.report import outdated_model_warning, standby_activity
 
 slow = pytest.mark.slow
 

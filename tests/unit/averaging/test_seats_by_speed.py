@@ -17,7 +17,7 @@ from swarm.averaging.state.turns import MAX_PASSES
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import parse
-from swarm.participant.reports.report import standby_activity
+from swarm.peer.reports.report import standby_activity
 
 IDS = [Keypair(f"{number:32}".encode()).peer_id for number in range(12)]
 OWNER, NEWCOMER = IDS[0], IDS[11]

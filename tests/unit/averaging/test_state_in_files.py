@@ -16,15 +16,15 @@ from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.state import state_store, vectors
 from swarm.averaging.state.global_state import initial_state, initial_state_from_parts
 from swarm.averaging.state.state_store import StateStore
+from swarm.checkpoint import autosave, checkpoint
+from swarm.checkpoint.autosave import Autosave
+from swarm.checkpoint.state_io import StateReader
 from swarm.errors import HomeError, StateError
+from swarm.home.run_store import RunStore
+from swarm.home.transaction import numbered_folders
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION, MINIMAL_RETENTION
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import numbered_folders
 from swarm.store import garbage
 from swarm.store.state_file import StoredState
-from swarm.train.storage import autosave, checkpoint
-from swarm.train.storage.autosave import Autosave
-from swarm.train.storage.state_file import StateReader
 from tests.seeds import some
 from tests.unit.averaging.live_swarm import applier_of, play_live, state_of, warnings_of
 from tests.unit.store.support import file_of

@@ -9,10 +9,10 @@ import pytest
 from simulators.faults.harm import BROKEN
 from simulators.faults.loop import play
 from simulators.large.swarm import LargeSwarm
-from swarm.averaging.decisions import trainer_count
+from swarm.averaging.seats import trainer_count
 from swarm.averaging.state.control import Changes, RunText, sign_amendment
-from swarm.participant.leave import surplus_needs_us
-from swarm.participant.reports.report import outdated_model_warning, standby_activity
+from swarm.peer.leave import surplus_needs_us
+from swarm.peer.reports.report import outdated_model_warning, standby_activity
 
 PEERS = 5
 TOTAL_TOKENS = 60_000

@@ -9,6 +9,8 @@ import torch
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.outer_step import learning_rate
+from swarm.checkpoint.amendment_file import load_amendment, next_amendment
+from swarm.checkpoint.checkpoint import Checkpoint
 from swarm.cli.run import main
 from swarm.config import (
     AccessConfig,
@@ -21,19 +23,17 @@ from swarm.config import (
 )
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
-from swarm.data.stream.shared_stream import SharedStream
 from swarm.errors import BadMessage
+from swarm.evaluation.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.events import Validation
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run
-from swarm.host.store.run_store import RunStore
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import save_run
 from swarm.network.wire.keys import Keypair
-from swarm.participant.text.text_origin import prepare_shared_text, sharing_checks
-from swarm.participant.text.text_watch import TextWatch
+from swarm.peer.data.text_watch import TextWatch
+from swarm.shared_data.shared_stream import SharedStream
+from swarm.shared_data.text_origin import prepare_shared_text, sharing_checks
 from swarm.store.inputs import text_folder
-from swarm.train.storage.amendment_file import load_amendment, next_amendment
-from swarm.train.storage.checkpoint import Checkpoint
-from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
 from tests.unit.data.shared.support import LENGTH, numbered, numbers_in, rows_of
 from tests.unit.data.task_sets import write_jsonl
 from tests.unit.store.support import write_into

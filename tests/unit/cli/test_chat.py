@@ -10,7 +10,7 @@ import pytest
 
 from swarm.cli import chat
 from swarm.errors import NetworkError
-from swarm.inference import run_export
+from swarm.export import run_export
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.local_model import LocalModel
 from tests.unit.inference.support import greedy_text, make_home, make_weights

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from swarm.cli import evaluate
-from swarm.inference import run_export
+from swarm.export import run_export
+from swarm.export.hf_folder import RUN_FILE
+from swarm.export.model_card import BEGIN, END
 from swarm.inference.global_weights import GlobalWeights
-from swarm.model.export.hf_folder import RUN_FILE
-from swarm.model.export.model_card import BEGIN, END
 from tests.unit.data.raft_support import as_dataset, made_up, write_csv, write_settings
 from tests.unit.inference.support import make_home, make_weights
 

@@ -11,21 +11,21 @@ import pytest
 import torch
 
 from swarm.averaging.state.global_state import GlobalState
+from swarm.checkpoint.checkpoint import Checkpoint
 from swarm.cli import export, group, identity, invite, remove, run, runs
 from swarm.config import AccessConfig, PeerConfig
 from swarm.errors import DiskFull
-from swarm.host.home import Home
+from swarm.export import model_card
+from swarm.groups.owned_group import OwnedGroup
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import save_run
 from swarm.host.program import guarded
-from swarm.host.saved_run import save_run
-from swarm.host.store.run_store import RunStore
-from swarm.model.export import model_card
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import Ticket
 from swarm.network.wire.keys import Keypair
-from swarm.participant.contacts.access_file import load_access, save_changes, save_ticket
-from swarm.peer.group.owned_group import OwnedGroup
+from swarm.peer.invitations.access_file import load_access, save_changes, save_ticket
 from swarm.peer.steering import Steering
-from swarm.train.storage.checkpoint import Checkpoint
 from tests.full_disk import FullDisk, at_each_write
 from tests.unit.cli.test_add_text import ROWS, Owner
 from tests.unit.cli.test_run_command import ADA, RUN, make_home, make_home_with_texts

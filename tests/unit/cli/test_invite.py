@@ -13,17 +13,17 @@ import pytest
 from swarm.cli import identity, invite
 from swarm.config import AccessConfig, DataConfig, ModelConfig, PeerConfig
 from swarm.errors import ConfigError
-from swarm.host.address_key import key_in, with_key
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run
-from swarm.host.store.run_store import RunStore
+from swarm.home.address_key import key_in, with_key
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import save_run
+from swarm.launch.run_choice import with_owner
 from swarm.network.access.tickets import MAX_USES, decode, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import through, who_can_join
-from swarm.participant.contacts.access_file import accept_ticket, own_ticket, save_ticket
-from swarm.participant.contacts.invitation import describe_run
-from swarm.participant.contacts.inviting import describe_upload, may_invite
-from swarm.participant.entry.run_choice import with_owner
+from swarm.peer.invitations.access_file import accept_ticket, own_ticket, save_ticket
+from swarm.peer.invitations.invitation import describe_run
+from swarm.peer.invitations.inviting import describe_upload, may_invite
 from tests.join_support import join_config
 from tests.swarm.network_support import RUN, key
 

@@ -43,7 +43,7 @@ def planned(*arguments: str, capsys: pytest.CaptureFixture[str]) -> dict[str, An
 
 @pytest.fixture
 def without_turns(monkeypatch):
-    monkeypatch.setattr("swarm.train.holding.plan.turn_modes.can_take_turns", lambda run: False)
+    monkeypatch.setattr("swarm.train.memory.turn_modes.can_take_turns", lambda run: False)
 
 
 def spans(machine: dict[str, Any]) -> list[list[int]]:

@@ -12,6 +12,8 @@ import torch
 from swarm.averaging.state.control import NO_CONTROL, RunText
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.outer_step import learning_rate
+from swarm.checkpoint.amendment_file import load_amendment, next_amendment, save_amendment
+from swarm.checkpoint.checkpoint import Checkpoint
 from swarm.cli import group, remove
 from swarm.cli.run import main
 from swarm.config import (
@@ -25,16 +27,14 @@ from swarm.config import (
     TrainConfig,
 )
 from swarm.events import Progress
-from swarm.host.control_socket import ControlSocket
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run
-from swarm.host.store.run_store import RunStore
-from swarm.model.export.model_card import ModelCardFacts, render_model_card
+from swarm.export.model_card import ModelCardFacts, render_model_card
+from swarm.groups.owned_group import OwnedGroup
+from swarm.home.control_socket import ControlSocket
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import save_run
 from swarm.network.wire.keys import Keypair
-from swarm.participant.contacts.access_file import load_access
-from swarm.peer.group.owned_group import OwnedGroup
-from swarm.train.storage.amendment_file import load_amendment, next_amendment, save_amendment
-from swarm.train.storage.checkpoint import Checkpoint
+from swarm.peer.invitations.access_file import load_access
 from swarm.ui.journal import json_line
 from tests.unit.store.support import write_into
 
@@ -256,8 +256,8 @@ def test_decay_begins_after_the_uncommitted_work(tmp_path, monkeypatch):
     _, folder = make_trained_home(tmp_path)
     status = {"progress": {"swarm_tokens": 1_000_000, "trained_tokens": 2_000_000}}
     monkeypatch.setattr("swarm.cli.run.is_running", lambda home, run: True)
-    monkeypatch.setattr("swarm.peer.management.run_survey.is_running", lambda home, run: True)
-    monkeypatch.setattr("swarm.peer.management.run_survey.status_in_run", lambda home, run_id: status)
+    monkeypatch.setattr("swarm.cli.support.run_survey.is_running", lambda home, run: True)
+    monkeypatch.setattr("swarm.cli.support.run_survey.status_in_run", lambda home, run_id: status)
     assert main(["stop", "--decay", "--home", str(tmp_path)]) == 0
     assert load_amendment(RunStore(folder)).changes.total_tokens == 2_200_000
 

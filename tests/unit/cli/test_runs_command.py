@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
+from swarm.checkpoint.amendment_file import next_amendment, save_amendment
 from swarm.cli import runs, status
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.evaluation.validation_record import ValidationRecord, write_validations
 from swarm.events import Activity, Complete, Progress, Validation
-from swarm.host.control_socket import ControlSocket
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run
-from swarm.host.store.run_store import RunStore
+from swarm.home.control_socket import ControlSocket
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import save_run
 from swarm.inference.model_target import model_folder
 from swarm.network.wire.keys import Keypair
-from swarm.train.storage.amendment_file import next_amendment, save_amendment
-from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.journal import Journal
 from tests.unit.store.support import write_weights
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run
-from swarm.host.store.run_store import RunStore
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import save_run
 from swarm.peer.options.peer_options import parse_peer_config, peer_arguments
 from swarm.peer.options.stored_role import store_role
 from tests.unit.cli.test_runs_command import FIRST, SECOND

@@ -8,8 +8,8 @@ import pytest
 
 from swarm.cli.start import start_config
 from swarm.errors import ConfigError
-from swarm.new_run.chosen_text import choose_text
-from swarm.new_run.run_files import add_run_file, options_of
+from swarm.launch.chosen_text import choose_text
+from swarm.launch.run_files import add_run_file, options_of
 from swarm.peer.options.peer_options import EXAMPLE_PEER, parse_peer_config
 from tests.join_support import join_config
 

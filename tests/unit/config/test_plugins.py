@@ -12,7 +12,7 @@ from swarm.config import DataConfig, ModelConfig, RunConfig, canonical_json, plu
 from swarm.config.averaging import DILOCO
 from swarm.config.run import check_plugin_names
 from swarm.errors import ConfigError, PluginError
-from swarm.host.home import Home
+from swarm.home.home import Home
 from tests.plugins import installed
 from tests.unit.cli.test_runs_command import store
 

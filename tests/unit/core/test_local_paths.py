@@ -10,8 +10,8 @@ from swarm.config.describe import data_names, model_name
 from swarm.config.local_paths import published, without_folders
 from swarm.data.files.local_files import FilesBelow
 from swarm.errors import ConfigError
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run, saved_run, saved_runs
+from swarm.home.home import Home
+from swarm.home.saved_run import save_run, saved_run, saved_runs
 
 MODEL = ModelConfig(
     config={"model_type": "llama", "tie_word_embeddings": False, "text_config": {"_name_or_path": "/home/secret/m"}}

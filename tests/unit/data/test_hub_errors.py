@@ -20,9 +20,9 @@ from swarm.data.stream.mixture import Mixture, open_mixture
 from swarm.data.text.tokenizer import byte_tokenizer, load_tokenizer
 from swarm.errors import ConfigError, NetworkError, SwarmError
 from swarm.evaluation.offline.raft_benchmark_files import read_tasks
+from swarm.launch import model_details
 from swarm.model.architecture import architecture
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint
-from swarm.train.holding import model_details
 from tests.hub_support import SmallHub, small_hub
 from tests.unit.data.raft_support import made_up, write_csv, write_parquet
 from tests.unit.data.task_sets import run_over, write_jsonl

@@ -16,7 +16,7 @@ from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.model.compute.segment_attention import are_causal, model_inputs
 from swarm.model.loss import held_out_loss
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.held_model import build_held_model
 
 PAD = 7_777
 

@@ -14,7 +14,6 @@ from swarm.data.files.named_splits import divide_files
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import TextManifest
 from swarm.data.shared.shared_files import SharedFiles
-from swarm.data.sources.added_text import write_new_text
 from swarm.data.sources.chunk_writer import write_own_text, write_shared_text
 from swarm.data.sources.held_out_split import content_key
 from swarm.data.sources.shards import find_shards
@@ -25,6 +24,7 @@ from swarm.data.stream.row_source import SampleSource
 from swarm.data.stream.sample_reader import ReadSettings
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
+from swarm.shared_data.added_text import write_new_text
 from tests.hub_support import small_hub
 
 ROWS = {

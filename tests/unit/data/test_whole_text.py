@@ -17,7 +17,6 @@ from swarm.data.base.spread_sample import spread_sample
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources import shards, text_size
-from swarm.data.sources.added_text import write_new_text
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.sources.held_out_split import HeldOutRule, split_samples
 from swarm.data.sources.shards import find_shards
@@ -25,6 +24,7 @@ from swarm.data.sources.text_size import measure_longest, measure_text
 from swarm.data.stream.concatenated_stream import tokenise_parts
 from swarm.data.stream.held_out_data import held_out_rows
 from swarm.data.stream.row_source import SampleSource
+from swarm.shared_data.added_text import write_new_text
 from tests.unit.data.task_sets import write_jsonl
 
 WORDS = ("extraordinary ", "river ", "שם ", "河 ")

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from swarm.home.control_socket import ControlSocket, NotRunning, ask_peer
+from swarm.home.home import Home
 from swarm.host import system
-from swarm.host.control_socket import ControlSocket, NotRunning, ask_peer
-from swarm.host.home import Home
 
 pytestmark = pytest.mark.skipif(system.IS_WINDOWS, reason="Windows uses neither Unix sockets nor modes")
 

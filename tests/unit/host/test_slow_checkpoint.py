@@ -6,9 +6,10 @@ import threading
 import pytest
 
 from swarm.errors import SwarmError
-from swarm.host import control_socket, operations
-from swarm.host.control_socket import ControlSocket, ask_peer
-from swarm.host.store.run_store import RunStore
+from swarm.home import control_socket
+from swarm.home.control_socket import ControlSocket, ask_peer
+from swarm.home.run_store import RunStore
+from swarm.host import operations
 from swarm.store.garbage import open_objects
 
 POLLS = 20

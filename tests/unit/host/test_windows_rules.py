@@ -18,12 +18,13 @@ from swarm.cli import demo, service
 from swarm.data.files.text_cache import TextCache
 from swarm.errors import ConfigError, HomeError
 from swarm.events import Warning
-from swarm.host import control_socket, files, processes, program, system
-from swarm.host.control_socket import SOCKET_FILE, ControlSocket, NotRunning, ask_peer
+from swarm.export.hf_folder import new_folder
+from swarm.home import control_socket
+from swarm.home.control_socket import SOCKET_FILE, ControlSocket, NotRunning, ask_peer
+from swarm.home.home import LONGEST_INNER_PATH, WINDOWS_PATH_CHARS, Home, HomeInUse
+from swarm.home.run_store import RunStore
+from swarm.host import files, processes, program, system
 from swarm.host.files import atomic_write
-from swarm.host.home import LONGEST_INNER_PATH, WINDOWS_PATH_CHARS, Home, HomeInUse
-from swarm.host.store.run_store import RunStore
-from swarm.model.export.hf_folder import new_folder
 from swarm.peer.supervision import every_gpu
 from swarm.store import garbage
 from swarm.store.models import stored_progress

@@ -2,10 +2,10 @@
 
 import torch
 
+from swarm.checkpoint.tensor_file import write_tensors
 from swarm.host.blobs import temporary_blob
 from swarm.host.hardware.write_budget import ALL_WRITES, DailyAllowance
 from swarm.host.spool import DiskSpool
-from swarm.train.storage.tensor_file import write_tensors
 
 
 def test_optional_writes_take_only_what_necessary_ones_leave():

@@ -10,14 +10,14 @@ import yaml
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.averaging.state.global_state import GlobalState, initial_state
+from swarm.checkpoint import checkpoint
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run
+from swarm.home.home import Home
+from swarm.home.saved_run import save_run
 from swarm.inference.global_weights import GlobalWeights
-from swarm.participant.entry.run_choice import complete_run, draft_run
-from swarm.train.holding import held_model
-from swarm.train.storage import checkpoint
+from swarm.launch.run_choice import complete_run, draft_run
+from swarm.train import held_model
 from tests.unit.store.support import write_into
 
 TEXT = "The quick brown fox jumps over the lazy dog, and the dog does not mind at all. "

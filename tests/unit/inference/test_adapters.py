@@ -11,12 +11,12 @@ from transformers import AutoModelForCausalLM
 
 from swarm.cli import chat, evaluate, export
 from swarm.errors import ConfigError
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 from swarm.inference import global_weights
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.opened_model import open_model
 from swarm.model.lora import LoraLinear, is_adapted
-from swarm.participant.entry.run_folder import resolve_base_folder
+from swarm.peer.join.run_folder import resolve_base_folder
 from tests.unit.inference.support import adapted, make_home, make_weights
 
 IDS = torch.tensor([[84, 104, 101, 32]])

@@ -10,11 +10,11 @@ from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import NewerFormat
 from swarm.events import Warning
+from swarm.export.exported_run import run_of_model
+from swarm.export.run_export import export_run
 from swarm.inference.opened_model import open_model
-from swarm.inference.run_export import export_run
-from swarm.model.export.exported_run import run_of_model
-from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.model_details import previewed_run
+from swarm.launch.from_model import run_from_model
+from swarm.launch.model_details import previewed_run
 from tests.hub_support import small_hub
 from tests.unit.inference.support import make_weights, recipe
 

@@ -11,12 +11,13 @@ import torch
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import ConfigError, HomeError, JoinError, StateError
 from swarm.events import Contributors, Warning
-from swarm.host.control_socket import ControlSocket
-from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
-from swarm.inference import global_weights, run_export, swarm_download
+from swarm.export import run_export
+from swarm.export.model_card import FILE
+from swarm.home.control_socket import ControlSocket
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.inference import global_weights, swarm_download
 from swarm.inference.global_weights import GlobalWeights, from_folder, from_home
-from swarm.model.export.model_card import FILE
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.ui.journal import Journal
 from tests.unit.inference.support import make_home, make_weights, moved

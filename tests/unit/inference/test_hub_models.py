@@ -5,7 +5,7 @@ import json
 import pytest
 
 from swarm.cli import chat, evaluate
-from swarm.participant.entry.run_folder import STARTED_HERE
+from swarm.peer.join.run_folder import STARTED_HERE
 from tests.hub_support import small_hub
 from tests.unit.inference.support import adapted, make_home, make_weights
 

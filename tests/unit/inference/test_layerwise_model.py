@@ -27,13 +27,13 @@ from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
 from swarm.model.objectives.training_loss import predictions_of
 from swarm.model.tensors import named_tensors
-from swarm.participant.phase import PeerPhase
-from swarm.train.holding.held_model import CPU, build_held_model, load_states
-from swarm.train.holding.state_weights import state_reader
-from swarm.train.loop.boundary import Boundary
-from swarm.train.loop.meter import TrainingMeter
+from swarm.peer.phase import PeerPhase
+from swarm.train.boundary import Boundary
+from swarm.train.held_model import CPU, build_held_model, load_states
+from swarm.train.meter import TrainingMeter
+from swarm.train.state_weights import state_reader
+from tests.unit.evaluation.test_validator import Peer
 from tests.unit.inference.support import make_weights, moved
-from tests.unit.inference.test_validator import Peer
 from tests.unit.model.test_initial_weights import run_of
 from tests.unit.post_training.support import write_rows
 

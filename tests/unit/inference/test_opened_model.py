@@ -8,11 +8,11 @@ import pytest
 import torch
 
 from swarm.errors import ConfigError, JoinError
-from swarm.inference import run_export
+from swarm.export import run_export
+from swarm.export.hf_folder import RUN_FILE
 from swarm.inference.generation import generate_tokens, make_token_sampler, text_to_ids
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.opened_model import OpenedModel, open_model, run_of_export
-from swarm.model.export.hf_folder import RUN_FILE
 from tests.unit.inference.support import make_home, make_weights
 
 

@@ -12,7 +12,7 @@ from swarm.cli import chat, evaluate, export
 from swarm.errors import ConfigError
 from swarm.inference.opened_model import open_model
 from tests.hub_support import small_hub
-from tests.unit.inference.export.chat_models import chat_model, chat_rows
+from tests.unit.export.chat_models import chat_model, chat_rows
 from tests.unit.inference.support import adapted, make_home, make_weights
 
 IDS = list(range(1, 20))

@@ -4,8 +4,8 @@ import pytest
 
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.export.hf_folder import with_names
 from swarm.inference.prompt_format import make_prompt_format
-from swarm.model.export.hf_folder import with_names
 
 
 @pytest.mark.parametrize(

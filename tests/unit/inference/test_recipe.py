@@ -16,14 +16,14 @@ from swarm.evaluation.forgetting import forgetting_advice
 from swarm.evaluation.held_out_evaluation import losses, make_held_out_batches
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Progress
-from swarm.inference import run_export
+from swarm.export import run_export
 from swarm.inference.conversation import Conversation
 from swarm.inference.generation import generate_tokens, make_token_sampler, text_to_ids
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.local_model import LocalModel
 from swarm.inference.opened_model import open_model
 from swarm.inference.prompt_format import prompt_format_of_run
-from swarm.participant.reports.report import describe_phase
+from swarm.peer.reports.report import describe_phase
 from swarm.ui.status import UiState, headline
 from tests.unit.inference.support import make_home, make_weights, recipe
 

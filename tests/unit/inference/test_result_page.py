@@ -9,15 +9,15 @@ import torch
 
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
+from swarm.evaluation.scorecard import SCORECARD_FILE, ComparedAnswers, ComparedScore, Scorecard, exported_scores
 from swarm.events import Complete
-from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
 from swarm.inference.generation import PromptFormat
 from swarm.inference.opened_model import OpenedModel, load_export, open_weights
 from swarm.inference.serving.completion import default_sampling
 from swarm.inference.serving.result_page import ResultPage
-from swarm.participant.entry.run_folder import resolve_base_folder
-from swarm.train.storage.scorecard import SCORECARD_FILE, ComparedAnswers, ComparedScore, Scorecard, exported_scores
+from swarm.peer.join.run_folder import resolve_base_folder
 from tests.unit.cli.test_runs_command import FIRST, store
 from tests.unit.inference.support import adapted, make_home, make_weights
 from tests.unit.inference.test_generation import Parrot

@@ -19,7 +19,7 @@ from swarm.errors import NetworkError
 from swarm.inference.generation import PromptFormat, ids_to_text
 from swarm.inference.opened_model import OpenedModel
 from swarm.inference.serving.app import MAX_REQUEST_BYTES, make_app
-from tests.unit.inference.export.chat_models import chat_model
+from tests.unit.export.chat_models import chat_model
 from tests.unit.inference.test_generation import Parrot, reads_out
 
 ANSWER, CHAT = "Zo\u00eb says hi.", [{"role": "user", "content": "Hello"}]

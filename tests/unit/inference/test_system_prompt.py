@@ -11,7 +11,7 @@ from swarm.inference.local_model import LocalModel
 from swarm.inference.opened_model import open_model
 from swarm.inference.system_prompt import with_default_system
 from tests.unit.data.chat_support import CHATML, letter_tokenizer
-from tests.unit.inference.export.chat_models import chat_home
+from tests.unit.export.chat_models import chat_home
 
 PROMPT, CHAT = 'Say "hi" {{ 100% }}\n\\ Zo\u00eb', [{"role": "user", "content": "Hello"}]
 NO_SYSTEM = "{% if messages[0].role == 'system' %}{{ raise_exception('no system role') }}{% endif %}" + CHATML

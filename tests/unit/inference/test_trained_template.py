@@ -14,7 +14,7 @@ from swarm.inference.opened_model import open_model
 from swarm.inference.serving.prompts import PromptEncoder
 from swarm.inference.serving.schemas import ChatRequest
 from tests.unit.data.chat_support import CHATML, letter_tokenizer
-from tests.unit.inference.export.chat_models import chat_home
+from tests.unit.export.chat_models import chat_home
 
 CHAT = [{"role": role, "content": text} for role, text in (("user", "A?"), ("assistant", "a"), ("user", "B?"))]
 

@@ -10,9 +10,9 @@ from swarm.averaging.state.global_state import initial_state
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.inference.global_weights import GlobalWeights
+from swarm.launch.model_details import with_model_details
 from swarm.model.model_builder import embed_local_config
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.model_details import with_model_details
+from swarm.train.held_model import build_held_model
 
 IDS = torch.tensor([[5, 9, 300, 17, 4, 80]])
 

@@ -10,8 +10,8 @@ from swarm.data.base.batch import Batch
 from swarm.model.base import cpu_panels, frozen_matrix
 from swarm.model.lora import frozen_tensors
 from swarm.model.objectives.training_loss import predictions_of
-from swarm.train.holding.held_model import CPU, build_held_model
-from swarm.train.holding.plan.planner import plan_holding
+from swarm.train.held_model import CPU, build_held_model
+from swarm.train.memory.planner import plan_holding
 
 pytestmark = pytest.mark.skipif(not cpu_panels.has_panel_kernel(), reason="FBGEMM needs an x86 CPU with AVX2")
 CONFIG = {

@@ -28,7 +28,7 @@ from swarm.model.weights.safetensors_reader import (
     download_weights,
     read_stored,
 )
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.held_model import build_held_model
 from tests.unit.model.parts_support import assert_part_of, run_with, trained
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"

@@ -6,16 +6,16 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.config import run_from_dict
 from swarm.errors import ConfigError
+from swarm.export.plain_weights import PlainWeights
 from swarm.model.compute import split_bf16
-from swarm.model.export.plain_weights import PlainWeights
 from swarm.model.model_builder import build_model
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.weights import drawn_tensor, initial_weights, weight_slices
 from swarm.model.weights.initial_weights import open_initial_weights
 from swarm.model.weights.new_rows import with_new_rows
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, locate_tensors
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.state_weights import state_reader
+from swarm.train.held_model import build_held_model
+from swarm.train.state_weights import state_reader
 
 SIZES = {"hidden_size": 24, "num_attention_heads": 2, "num_hidden_layers": 2, "intermediate_size": 40}
 SIZES |= {"vocab_size": 257, "pad_token_id": 41, "bos_token_id": 1, "eos_token_id": 2, "num_key_value_heads": 2}

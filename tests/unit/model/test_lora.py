@@ -12,8 +12,8 @@ from transformers import AutoModelForCausalLM
 
 from swarm.config import LoraConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError
+from swarm.export.hf_folder import export
 from swarm.model.base.frozen_matrix import values_of
-from swarm.model.export.hf_folder import export
 from swarm.model.fragments import cut, frozen_counts
 from swarm.model.lora import (
     LoraLinear,

@@ -13,13 +13,13 @@ from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import ConfigError
 from swarm.inference.opened_model import open_model
+from swarm.launch.from_model import run_from_model
+from swarm.launch.model_details import previewed_run
 from swarm.model.model_builder import build_model
 from swarm.model.weights.weight_files import INDEX, ONE
-from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.model_details import previewed_run
+from swarm.train.held_model import build_held_model
 from tests.hub_support import small_hub
-from tests.unit.inference.export.chat_models import chat_model, chat_rows
+from tests.unit.export.chat_models import chat_model, chat_rows
 from tests.unit.inference.test_peft_folders import IDS, peft_adapter
 
 FOLDER = Path("model")

@@ -11,14 +11,14 @@ from transformers.integrations.finegrained_fp8 import Fp8Dequantize
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError
-from swarm.inference.run_export import export_adapter, export_run
+from swarm.export.run_export import export_adapter, export_run
 from swarm.model.adapters.peft_folder import find_adapter
 from swarm.model.architecture import architecture
 from swarm.model.model_builder import build_model
 from swarm.model.stage_builder import build_stage
 from swarm.model.weights import quantized_weights
 from swarm.model.weights.initial_weights import open_initial_weights
-from swarm.train.holding.plan.disk_needs import _checkpoint_bytes
+from swarm.train.memory.disk_needs import _checkpoint_bytes
 from tests.unit.model.published_support import logits, run_of, shallow_checkpoint, trained
 
 EXPERTS = "model.layers.1.mlp.experts.down_proj"

@@ -11,8 +11,8 @@ from safetensors.torch import load_file, save_file
 
 from swarm.config import LoraConfig
 from swarm.errors import ConfigError
+from swarm.export.run_export import export_adapter, export_run
 from swarm.inference.opened_model import load_export
-from swarm.inference.run_export import export_adapter, export_run
 from swarm.model import architecture
 from swarm.model.model_builder import build_model
 from swarm.model.objectives.sampling import cache_values

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarm.host.address_key import key_in, with_key, without_key
+from swarm.home.address_key import key_in, with_key, without_key
 from swarm.host.pasted import plain_addresses
 from swarm.network.access.address_keys import MAX_KEYS, AddressKeys
 from swarm.network.access.invitation_word import Invitation, decode_invitation, encode_invitation, invitation_in

@@ -9,7 +9,7 @@ import pytest
 from swarm.cli import invite
 from swarm.config import PeerConfig
 from swarm.config.relay import is_relay_choice
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.nat.own_relay import OwnRelay
 from swarm.network.nat.relay_choice import RELAY_FILE, chosen_relay

@@ -394,7 +394,7 @@ def test_help_imports_nothing_heavy():
 @pytest.mark.slow
 def test_participant_does_not_import_dataset_libraries_or_numba():
     """A second or two of a start, and memory: of a chain only who holds the first fragment draws text."""
-    program = "import sys, swarm.participant.participant\nprint('\\n'.join(sys.modules))"
+    program = "import sys, swarm.peer.model_participant\nprint('\\n'.join(sys.modules))"
     environ = {**os.environ, "PYTHONPATH": "."}
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, env=environ)
     loaded = {name.split(".")[0] for name in done.stdout.split()}

@@ -10,7 +10,7 @@ import pytest
 
 from swarm.cli import pause, stop
 from swarm.errors import SwarmError
-from swarm.host.control_socket import ControlSocket, NotRunning, Suspended, ask_peer
+from swarm.home.control_socket import ControlSocket, NotRunning, Suspended, ask_peer
 from swarm.peer.supervision import every_gpu, peer_waits
 from tests.waiting import wait_until
 

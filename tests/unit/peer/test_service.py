@@ -9,11 +9,11 @@ import pytest
 from swarm.cli import service
 from swarm.config import PeerConfig, load_run
 from swarm.events import Check
-from swarm.host.home import Home
+from swarm.home.home import Home
+from swarm.home.saved_run import save_run
 from swarm.host.own_process import ARGUMENTS_VARIABLE
 from swarm.host.presets import run_file
 from swarm.host.program import guarded
-from swarm.host.saved_run import save_run
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.ui import log_file
 from tests.full_disk import FullDisk

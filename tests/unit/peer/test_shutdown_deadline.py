@@ -7,7 +7,7 @@ import pytest
 
 from swarm.host import operations
 from swarm.peer.supervision import shutdown_deadline
-from swarm.train.loop.boundary import Boundary
+from swarm.train.boundary import Boundary
 
 
 @pytest.fixture

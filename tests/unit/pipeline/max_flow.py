@@ -12,7 +12,7 @@ and quick for ten thousand peers.
 
 import numpy as np
 
-from swarm.placement.throughput import Floats, Stages
+from swarm.pipeline.placement.throughput import Floats, Stages
 
 
 def flow(stages: Stages, work: Floats) -> float:

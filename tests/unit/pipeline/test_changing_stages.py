@@ -1,6 +1,6 @@
 """Stages that change under way, and places that dead origins would keep: nothing lost, nothing counted twice.
 
-The simulated peers do what participant/mover.py does: refuse what is let go of, end it, exchange the stage, take on the
+The simulated peers do what peer/mover.py does: refuse what is let go of, end it, exchange the stage, take on the
 new."""
 
 import asyncio

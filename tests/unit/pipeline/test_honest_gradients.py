@@ -20,7 +20,7 @@ from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest
 from swarm.pipeline.routing import Router, StagePeer
-from swarm.train.holding.held_model import HeldModel, build_held_model
+from swarm.train.held_model import HeldModel, build_held_model
 from swarm.train.optim.adamw import adamw
 
 NUM, LENGTH, HIDDEN, VOCABULARY = 3, 16, 32, 257

@@ -16,12 +16,12 @@ from simulators.simulated_swarm import play
 from swarm.averaging.state.contributor_history import Entry
 from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PhaseConfig, RunConfig, TrainConfig
 from swarm.network.wire.records import PieceLimits
-from swarm.participant.text.training_text import CountedText
-from swarm.train.holding.plan.memory_planner import planner_of
-from swarm.train.holding.plan.microbatches import own_in_flight, steps_ahead
-from swarm.train.loop.stage_steps import AdaptiveSteps
-from swarm.train.loop.trainer import DRAIN_S, Trainer
+from swarm.peer.data.training_text import CountedText
+from swarm.train.memory.memory_planner import planner_of
+from swarm.train.memory.microbatches import own_in_flight, steps_ahead
 from swarm.train.optim.step_size import OwnStep
+from swarm.train.stage_steps import AdaptiveSteps
+from swarm.train.trainer import DRAIN_S, Trainer
 from tests.unit.pipeline import chains
 from tests.unit.pipeline.test_pieces import LENGTH, SHAPE, STAGES, packed
 from tests.unit.pipeline.test_prefix import Looking

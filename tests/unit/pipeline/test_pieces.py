@@ -19,8 +19,8 @@ from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.messages import MicrobatchRequest
 from swarm.pipeline.origin import PieceTuner
 from swarm.pipeline.pieces import cut, in_pipeline_order
-from swarm.train.loop.stage_steps import AdaptiveSteps
 from swarm.train.optim.step_size import OwnStep
+from swarm.train.stage_steps import AdaptiveSteps
 from tests.unit.pipeline import chains
 from tests.unit.pipeline.test_prefix import Looking, play
 from tests.unit.pipeline.toy import HIDDEN, VOCABULARY

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from simulators.placement import stages_within
-from swarm.placement.absences import Absences
-from swarm.placement.placement import (
+from swarm.pipeline.placement.absences import Absences
+from swarm.pipeline.placement.placement import (
     CLAIM_S,
     DECISION_INTERVAL_S,
     HEAL_S,
@@ -26,7 +26,7 @@ from swarm.placement.placement import (
     decide,
     decision_interval_s,
 )
-from swarm.placement.placement_snapshot import (
+from swarm.pipeline.placement.placement_snapshot import (
     NO_STAGE,
     Claim,
     FragmentCosts,

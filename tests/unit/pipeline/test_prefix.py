@@ -11,7 +11,7 @@ from swarm.model.compute.segment_attention import model_inputs, segment_mask, ta
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.messages import Verdict
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.held_model import build_held_model
 from tests.seeds import some
 from tests.unit.pipeline import chains
 from tests.unit.pipeline.chains import A_TARGET, Peer, Visitor, World, finish, largest_error, sums

@@ -8,7 +8,7 @@ import torch
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.compute import StageCompute
-from swarm.train.holding.held_model import HeldModel, build_held_model
+from swarm.train.held_model import HeldModel, build_held_model
 from tests.seeds import some
 
 NUM = 4

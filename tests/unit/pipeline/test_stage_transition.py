@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from simulators.placement import stages_within
-from swarm.placement.placement_snapshot import (
+from swarm.pipeline.placement.placement_snapshot import (
     NO_STAGE,
     SPEED_CAP,
     Claim,
@@ -16,7 +16,7 @@ from swarm.placement.placement_snapshot import (
     StageSpan,
     longest_stages,
 )
-from swarm.placement.stage_transition import next_fragment, stage_to_serve
+from swarm.pipeline.placement.stage_transition import next_fragment, stage_to_serve
 
 EIGHT = FragmentCosts((1.0,) * 8)
 

@@ -4,7 +4,15 @@ import numpy as np
 import pytest
 from scipy.optimize import linprog
 
-from swarm.placement.throughput import NOTHING, Floats, Stages, fair_rates, masks_of, placement_value, stages_of
+from swarm.pipeline.placement.throughput import (
+    NOTHING,
+    Floats,
+    Stages,
+    fair_rates,
+    masks_of,
+    placement_value,
+    stages_of,
+)
 from tests.unit.pipeline.max_flow import flow
 
 

@@ -11,7 +11,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from swarm.config import LoraConfig, ModelConfig, PhaseConfig, RunConfig, SourceConfig, TrainConfig
 from swarm.config.objectives import OBJECTIVE_SPECS
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.train.holding.held_model import HeldModel, build_held_model
+from swarm.train.held_model import HeldModel, build_held_model
 
 END = 256
 LLAMA = {

@@ -14,7 +14,7 @@ from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.data.text.row_formats import find_columns, to_sample
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.lora import merge_adapters
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.held_model import build_held_model
 from swarm.train.step.grpo import GrpoStep, advantage_batch
 from swarm.train.step.training_step import TrainingStep
 from tests.unit.post_training.support import ALPHA, END, RANK, gradients_of, run_of, trained_model

@@ -7,12 +7,12 @@ import torch
 
 from swarm.config import PeerConfig, load_run
 from swarm.errors import ConfigError, SwarmError
+from swarm.evaluation.validation_record import is_better, is_clearly_better
 from swarm.events import Progress, Validation
-from swarm.host.home import Home
-from swarm.new_run import preview
-from swarm.new_run.from_model import run_from_model, write_run_file
-from swarm.train.holding.plan.planner import plan_holding
-from swarm.train.storage.validation_record import is_better, is_clearly_better
+from swarm.home.home import Home
+from swarm.launch import preview
+from swarm.launch.from_model import run_from_model, write_run_file
+from swarm.train.memory.planner import plan_holding
 from swarm.ui.status import UiState, apply_event, detail_lines, sample_lines, status_line, validation_line
 from tests.unit.post_training.support import run_of, save_model, write_rows
 
@@ -44,7 +44,7 @@ def test_pairs_are_learnt_as_preferences_only_with_adapters_and_in_new_runs(aske
         run = run_from_model(dataclasses.replace(asked, **changes))[0]
         assert not run.phases and [source.format for source in run.sources.values()] == ["chat"]
     with monkeypatch.context() as earlier:
-        earlier.setattr("swarm.new_run.post_training.holds_pairs", lambda source: False)
+        earlier.setattr("swarm.launch.post_training.holds_pairs", lambda source: False)
         stored = file_of(asked)
     assert file_of(asked) == stored and not load_run(stored).phases
 

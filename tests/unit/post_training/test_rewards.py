@@ -13,9 +13,9 @@ from swarm.data.rewards.reward import Completion, Reward, RewardError, RewardSou
 from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, SwarmError
-from swarm.host.store.run_store import RunStore
-from swarm.participant.entry.run_folder import join_command_note
-from swarm.participant.post_training import prepare_reward
+from swarm.home.run_store import RunStore
+from swarm.peer.join.run_folder import join_command_note
+from swarm.peer.post_training import prepare_reward
 from tests.unit.post_training.support import run_of, trained_model
 
 ANSWERS = [Completion({"asked": "Q", "answer": "a", "row": {"level": n}}, text, [7]) for n, text in enumerate("ab")]

@@ -3,12 +3,12 @@
 import torch
 
 from swarm.averaging.state.global_state import GlobalState
-from swarm.host.store.run_store import RunStore
+from swarm.checkpoint.checkpoint import Checkpoint, write_checkpoint
+from swarm.checkpoint.state_io import StateReader, write_state
+from swarm.home.run_store import RunStore
 from swarm.store.garbage import open_objects
 from swarm.store.models import Wanted, model_at, newest_model
 from swarm.store.references import Reference, write_spare
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
-from swarm.train.storage.state_file import StateReader, write_state
 
 
 def write_into(folder, checkpoint, *, num_fragments):

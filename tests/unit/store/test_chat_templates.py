@@ -20,16 +20,16 @@ from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.tokenizer import load_tokenizer, open_tokenizer, training_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, has_tokenizer_of, read_tokenizer_files
 from swarm.errors import ConfigError
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 from swarm.inference.opened_model import open_model
+from swarm.mailbox.base_files import missing_uploads, snapshot_name
 from swarm.network.wire.keys import Keypair
-from swarm.participant.entry.run_folder import resolve_base_folder
-from swarm.participant.mailbox.base_files import missing_uploads, snapshot_name
-from swarm.train.holding.kept_model import keep_model, keep_owner_templates
-from swarm.train.holding.model_sharing import MODEL, ModelReceiver, ModelShelf
+from swarm.peer.join.kept_model import keep_model, keep_owner_templates
+from swarm.peer.join.model_sharing import MODEL, ModelReceiver, ModelShelf
+from swarm.peer.join.run_folder import resolve_base_folder
 from tests.hub_support import small_hub
 from tests.unit.data.chat_support import CHATML, letter_tokenizer
-from tests.unit.inference.export.chat_models import chat_home, chat_model
+from tests.unit.export.chat_models import chat_home, chat_model
 from tests.unit.inference.support import make_run
 from tests.unit.store.test_shelves import Swarm
 

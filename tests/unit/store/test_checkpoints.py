@@ -10,15 +10,15 @@ import torch
 
 from swarm.averaging.state.control import NO_CONTROL, Changes
 from swarm.averaging.state.global_state import GlobalState
+from swarm.checkpoint.amendment_file import kept_states
+from swarm.checkpoint.checkpoint import Checkpoint, write_checkpoint
+from swarm.checkpoint.state_io import write_state
 from swarm.errors import DiskFull
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import next_numbered, numbered_folders
+from swarm.home.run_store import RunStore
+from swarm.home.transaction import next_numbered, numbered_folders
 from swarm.store import checkpoints, garbage
 from swarm.store.models import Wanted, newest_model
 from swarm.store.references import MANIFEST, add_reference, describe, fragment_name
-from swarm.train.storage.amendment_file import kept_states
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
-from swarm.train.storage.state_file import write_state
 from tests.unit.store.support import file_of
 
 DAY_S = 86_400.0

@@ -12,10 +12,12 @@ import pytest
 import torch
 
 from swarm.averaging.state.global_state import GlobalState
+from swarm.checkpoint.checkpoint import Checkpoint, keep_best, keep_left_history, write_checkpoint
+from swarm.checkpoint.spare_disk import SpareDisk
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import StateError, SwarmError
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import numbered_folders
+from swarm.home.run_store import RunStore
+from swarm.home.transaction import numbered_folders
 from swarm.store import garbage
 from swarm.store.checkpoints import references
 from swarm.store.models import Wanted, model_at
@@ -24,8 +26,6 @@ from swarm.store.parcel import object_blobs, pack
 from swarm.store.pull import InFile, pull_parcel
 from swarm.store.references import fragment_name, reference_folders, spare_states
 from swarm.store.state_file import is_intact
-from swarm.train.storage.checkpoint import Checkpoint, keep_best, keep_left_history, write_checkpoint
-from swarm.train.storage.spare_disk import SpareDisk
 from tests.unit.store.support import newest_of, object_names
 
 RUN = RunConfig(

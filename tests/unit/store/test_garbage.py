@@ -11,19 +11,19 @@ import torch
 from filelock import FileLock
 
 from swarm.averaging.state.saved_states import SavedStates
+from swarm.checkpoint.state_io import SavedFiles, write_state
 from swarm.config.lora import LoraConfig
 from swarm.config.run import canonical_json
+from swarm.home.run_store import RunStore
+from swarm.home.transaction import numbered_folders
 from swarm.host.spool import DiskSpool
-from swarm.host.store.run_store import RunStore
-from swarm.host.store.transaction import numbered_folders
 from swarm.store import garbage, inputs
 from swarm.store.garbage import ABANDONED_S, open_objects
 from swarm.store.migration import migrate_downloads
 from swarm.store.models import Wanted, model_at
 from swarm.store.objects import Objects, partial_name, state_name
 from swarm.store.parcel import keep_checkpoint
-from swarm.train.holding import base_cache
-from swarm.train.storage.state_file import SavedFiles, write_state
+from swarm.train import base_cache
 from tests.unit.store.support import file_of, flip_bit, newest_of, object_names
 from tests.unit.store.test_faults import (
     RUN,

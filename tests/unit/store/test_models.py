@@ -9,23 +9,23 @@ import shutil
 import pytest
 
 from swarm.averaging.state.control import NO_CONTROL, Amendment, Changes
+from swarm.checkpoint.amendment_file import save_amendment
+from swarm.checkpoint.checkpoint import Checkpoint
 from swarm.cli import runs
 from swarm.config import PeerConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Complete, Progress, Warning
+from swarm.home.home import Home
+from swarm.home.run_store import RunStore
+from swarm.home.saved_run import save_run
 from swarm.host.files import write_together
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run
-from swarm.host.store.run_store import RunStore
 from swarm.inference import global_weights
-from swarm.new_run.start_notes import start_notes, trained_tokens
-from swarm.participant.result.own_result import propose_result
-from swarm.participant.result.stored_weights import StoredWeights
+from swarm.launch.start_notes import start_notes, trained_tokens
+from swarm.peer.result.own_result import propose_result
+from swarm.peer.result.result_file import load_result, save_result
+from swarm.peer.result.stored_weights import StoredWeights
 from swarm.store.models import stored_progress
 from swarm.store.parcel import wants_model
-from swarm.train.storage.amendment_file import save_amendment
-from swarm.train.storage.checkpoint import Checkpoint
-from swarm.train.storage.result_file import load_result, save_result
 from swarm.ui.journal import json_line
 from swarm.ui.stored_run import stored_status
 from tests.unit.averaging.catch_up.test_download import Wire, donor_of, fetch

@@ -18,16 +18,16 @@ from simulators.faults.storage import OpenShelf
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import DiskFull, PeerRefused, StateError, SwarmError
-from swarm.host.store.run_store import RunStore
-from swarm.network.mailbox.store import piece_id
-from swarm.participant.mailbox.run_box import RunBox
-from swarm.participant.mailbox.run_mailbox import RunMailbox
-from swarm.participant.mailbox.snapshot import RunSnapshot, StateProgress
-from swarm.participant.result import delivery
+from swarm.home.run_store import RunStore
+from swarm.mailbox.remote_store import RunCipher
+from swarm.mailbox.run_box import RunBox
+from swarm.mailbox.run_mailbox import RunMailbox
+from swarm.mailbox.snapshot import RunSnapshot, StateProgress
+from swarm.mailbox.store import piece_id
+from swarm.peer.result import delivery
 from swarm.store import garbage
 from swarm.store.chunks import CHUNK_BYTES
 from swarm.store.garbage import open_objects
-from swarm.store.mailbox import RunCipher
 from swarm.store.models import stored_progress
 from swarm.store.parcel import DamagedCheckpoint, adopt, listed_objects, object_blobs, pack
 from tests.unit.store.support import file_of, flip_bit, newest_of, object_names, write_weights

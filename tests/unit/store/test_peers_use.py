@@ -7,20 +7,20 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarm.averaging.catch_up.download import StateShape
-from swarm.averaging.commits.context import Context
+from swarm.averaging.context import Context
 from swarm.averaging.state.global_state import Manifest
 from swarm.averaging.state.saved_states import SavedStates
+from swarm.checkpoint.checkpoint import Checkpoint, write_checkpoint
+from swarm.home.run_store import RunStore
 from swarm.host.spool import DiskSpool
-from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.observer import Observer
-from swarm.participant.collector import Collector
-from swarm.participant.entry.restore import LocalWeights, restore_state
+from swarm.peer.join.restore import LocalWeights, restore_state
+from swarm.peer.result.collector import Collector
 from swarm.store import garbage
 from swarm.store.objects import Objects
 from swarm.store.references import spare_states
-from swarm.train.loop.boundary import Boundary
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.boundary import Boundary
 from tests.unit.averaging.catch_up.test_download import Wire, donor_of, state_of
 from tests.unit.inference.support import make_run, moved
 from tests.unit.store.support import add_spare, newest_of, object_names

@@ -16,16 +16,16 @@ from swarm.data.shared.chunk_store import write_chunk
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.data.text.tokenizer_files import tokenizer_folder
 from swarm.errors import PeerRefused, StateError
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 from swarm.inference.swarm_download import fetch_model
 from swarm.network.wire.keys import Keypair
-from swarm.participant.entry.run_folder import FROM_PEERS, resolve_base_folder
-from swarm.participant.text.text_exchange import TEXT, TextFetcher, TextShelf
+from swarm.peer.join.kept_model import has_base_digest
+from swarm.peer.join.model_sharing import MODEL, ModelReceiver, ModelShelf, tensors_of
+from swarm.peer.join.run_folder import FROM_PEERS, resolve_base_folder
+from swarm.shared_data.text_exchange import TEXT, TextFetcher, TextShelf
 from swarm.store import chunks, garbage, inputs, pull, server
 from swarm.store.server import Server
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.kept_model import has_base_digest
-from swarm.train.holding.model_sharing import MODEL, ModelReceiver, ModelShelf, tensors_of
+from swarm.train.held_model import build_held_model
 from tests.unit.data.shared.support import share_numbered
 from tests.unit.inference.support import adapted, make_run
 from tests.unit.store.support import flip_bit, object_names

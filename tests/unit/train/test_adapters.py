@@ -23,18 +23,18 @@ from swarm.config import (
 )
 from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
+from swarm.launch.run_choice import complete_run, draft_run
 from swarm.model.compute import split_bf16
 from swarm.model.lora import frozen_tensors, merge_adapters
 from swarm.model.model_builder import build_model
 from swarm.model.stage_builder import join_stages
 from swarm.network.wire.keys import Keypair
-from swarm.participant.entry.run_choice import complete_run, draft_run
-from swarm.participant.entry.run_folder import resolve_base_folder
+from swarm.peer.join.run_folder import resolve_base_folder
 from swarm.pipeline.compute import StageCompute
-from swarm.train.holding import fragment_tensors, held_model
-from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
-from swarm.train.holding.plan.memory_modes import MemoryMode
+from swarm.train import fragment_tensors, held_model
+from swarm.train.held_model import HeldModel, build_held_model, load_states
+from swarm.train.memory.memory_modes import MemoryMode
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.training_step import TrainingStep
 from tests.seeds import slow

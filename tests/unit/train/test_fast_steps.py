@@ -12,9 +12,9 @@ from swarm.events import Warning
 from swarm.model.compute import compiled
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.model.recompute import plain_forward
-from swarm.train.holding.held_model import build_held_model
-from swarm.train.holding.plan.memory_modes import MemoryMode
-from swarm.train.loop.serving import stage_compute
+from swarm.train.held_model import build_held_model
+from swarm.train.memory.memory_modes import MemoryMode
+from swarm.train.serving import stage_compute
 from swarm.train.step.training_step import TrainingStep
 
 GPTJ = {

@@ -3,8 +3,8 @@
 import pytest
 
 from swarm.network.wire.records import Spare, Status, Tip
-from swarm.participant.entry.arrive import covers
-from swarm.participant.leave import needs_us, spares_need_us
+from swarm.peer.join.arrive import covers
+from swarm.peer.leave import needs_us, spares_need_us
 
 
 def tip(tokens: int | None) -> Tip | None:

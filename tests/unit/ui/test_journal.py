@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from swarm.events import Bus, Warning
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 from swarm.ui import journal as journal_module
 from swarm.ui.journal import Journal, json_line
 from tests.systems import is_private, posix_only

@@ -15,7 +15,7 @@ import pytest
 import swarm.ui.page as pages
 from swarm.errors import ConfigError
 from swarm.events import Activity, Check, Complete, Progress, Ready, Validation, Warning
-from swarm.host.home import Home
+from swarm.home.home import Home
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status as PeerStatus

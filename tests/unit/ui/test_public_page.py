@@ -11,10 +11,10 @@ import pytest
 from swarm.cli import monitor
 from swarm.config import load_run
 from swarm.errors import ConfigError
+from swarm.evaluation.scorecard import Contributor
 from swarm.host.presets import run_file
 from swarm.network.wire.records import Status, Tip
 from swarm.observer import Seen
-from swarm.train.storage.scorecard import Contributor
 from swarm.ui.curve_start import curve_start
 from swarm.ui.public_page import MAX_SAMPLES, PublicPage, Sample, downsample, prepare_page_path
 from swarm.ui.run_overview import RunOverview

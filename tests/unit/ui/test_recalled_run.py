@@ -10,18 +10,18 @@ import pytest
 
 from swarm.cli import monitor
 from swarm.config import PeerConfig
+from swarm.evaluation.scorecard import ComparedScore, Scorecard
+from swarm.evaluation.validation_record import ValidationRecord, write_validations
 from swarm.events import FORGETTING_TOPIC, Activity, Complete, Left, MemberScore, Progress, Ready, Validation, Warning
-from swarm.host.home import Home
-from swarm.host.run_lookup import record_inputs
-from swarm.host.saved_run import save_run
-from swarm.new_run.chosen_text import choose_data
-from swarm.new_run.run_files import add_run_file, options_of
-from swarm.participant.entry.run_folder import folder_stamp
+from swarm.home.home import Home
+from swarm.home.run_lookup import record_inputs
+from swarm.home.saved_run import save_run
+from swarm.launch.chosen_text import choose_data
+from swarm.launch.run_files import add_run_file, options_of
+from swarm.peer.join.run_folder import folder_stamp
 from swarm.peer.options.meant_run import meant_run
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.resume_command import resume_command
-from swarm.train.storage.scorecard import ComparedScore, Scorecard
-from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import json_line
 from swarm.ui.recalled_run import LastView, RecalledRun

@@ -1,7 +1,7 @@
 """The summary's estimate of the time that friends have saved."""
 
 from swarm.events import Activity, Progress
-from swarm.host.store.run_store import RunStore
+from swarm.home.run_store import RunStore
 from swarm.ui.ending import time_saved_lines
 from swarm.ui.journal import json_line
 

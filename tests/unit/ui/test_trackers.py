@@ -6,8 +6,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from swarm.config import load_run
 from swarm.errors import ConfigError
 from swarm.events import Left, Progress, Validation
+from swarm.home.run_store import RunStore
 from swarm.host.presets import run_file
-from swarm.host.store.run_store import RunStore
 from swarm.ui.trackers import TrackerView, check_trackers, metrics_of, open_tracker
 
 EVENTS = [

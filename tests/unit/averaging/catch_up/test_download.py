@@ -19,25 +19,25 @@ from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.donor import IDLE_S, MAX_SNAPSHOTS, RESUME_S, Donor
 from swarm.averaging.catch_up.download import Download, StateShape, ask_offer, download
 from swarm.averaging.catch_up.transfer import Transfer, repair_file
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.request_windows import RequestWindows
+from swarm.averaging.context import Context
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest, stored_state
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_store import StateStore
+from swarm.checkpoint.checkpoint import Checkpoint, write_checkpoint
+from swarm.checkpoint.state_io import SavedFiles
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
+from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.spool import DiskSpool
-from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.store.garbage import open_objects
 from swarm.store.objects import Objects
 from swarm.store.pull import InFile
-from swarm.train.loop.boundary import Boundary
-from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
-from swarm.train.storage.state_file import SavedFiles
+from swarm.train.boundary import Boundary
 from tests.unit.store.support import file_of, object_names, read_states
 
 NUMEL = 3 * STATE_CHUNK_BYTES // 4 + 100

@@ -6,11 +6,11 @@ from simulators.faults.files import LimitedSpool
 from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.download import StateShape, ask_offer
 from swarm.averaging.catch_up.transfer import Transfer
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.request_windows import CHUNKS_IN_FLIGHT
+from swarm.averaging.context import Context
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.store.objects import Objects
-from swarm.train.loop.boundary import Boundary
+from swarm.train.boundary import Boundary
 from tests.unit.averaging.catch_up.test_download import Wire, donor_of, same_bits, state_of
 
 

@@ -11,7 +11,7 @@ from simulators.week.swarm import HOUR, MINUTE, play
 from swarm.averaging.catch_up import donor
 from swarm.events import Activity
 from swarm.host.hardware.retention import MINIMAL_RETENTION
-from swarm.participant import leave
+from swarm.peer import leave
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,6 @@ from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import (
     Commit,
     Contributor,
@@ -26,6 +25,7 @@ from swarm.averaging.commits.messages import (
     member_message,
     result_message,
 )
+from swarm.averaging.context import Context
 from swarm.averaging.state import policy
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
@@ -37,7 +37,7 @@ from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateE
 from swarm.events import Event, Round
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.train.loop.boundary import Boundary
+from swarm.train.boundary import Boundary
 from tests.unit.averaging.reduce.support import reduce_part
 
 

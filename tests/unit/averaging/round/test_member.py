@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 
-from swarm.averaging.commits import context
+from swarm.averaging import context
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Contributor, Part, PartResult, RoundProposal, result_message
+from swarm.averaging.context import Context
 from swarm.averaging.round import in_parts, member
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.reducer import ContributorTokens
@@ -29,7 +29,7 @@ from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.train.loop.boundary import Boundary
+from swarm.train.boundary import Boundary
 
 RUN, TIP = "run-0123456789ab", Tip(version=0, digest="0" * 64, tokens=0)
 Scenario, BITS = Callable[["World"], Coroutine[Any, Any, None]], 4

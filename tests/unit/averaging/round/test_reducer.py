@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Contributor, Part, PartResult, RoundProposal, make_commit, push_message
+from swarm.averaging.context import Context
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import reducer
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
@@ -27,7 +27,7 @@ from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.events import Event
 from swarm.network.wire.keys import Keypair, verify
-from swarm.train.loop.boundary import Boundary
+from swarm.train.boundary import Boundary
 
 Scenario = Callable[["World"], Coroutine[Any, Any, None]]
 LARGE_STEPS = {"learning_rate": 10.0, "warmup_tokens": 0}

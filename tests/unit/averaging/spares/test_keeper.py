@@ -15,15 +15,15 @@ from swarm.averaging.spares import keeper as spare_keeper
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import GlobalState
+from swarm.checkpoint.spare_disk import SpareDisk
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.events import Warning
+from swarm.home.run_store import RunStore
 from swarm.host.hardware.write_budget import WriteBudget
-from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
 from swarm.store.references import spare_state
-from swarm.train.storage.spare_disk import SpareDisk
 from tests.full_disk import FullDisk
 from tests.unit.averaging.partial import LAYOUTS, alive, check_truth, fragment_of, make_world, tip_in, until
 from tests.unit.averaging.test_changing_fragments import add, remove

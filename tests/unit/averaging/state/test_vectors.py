@@ -16,15 +16,15 @@ from swarm.averaging.state.result_size import block_peaks
 from swarm.averaging.state.state_source import StateSource, WindowCache
 from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.whitening import Whitening
+from swarm.checkpoint import tensor_file
+from swarm.checkpoint.resume_state import PausedState
 from swarm.codec import compress, seekable
 from swarm.codec.quantise import QuantisedVector
 from swarm.codec.seekable import SeekablePart, WirePart, to_seekable
+from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
-from swarm.host.store.run_store import RunStore
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec, TensorSpec
-from swarm.train.storage import tensor_file
-from swarm.train.storage.paused import PausedState
 from tests.unit.averaging.methods import test_recorded_methods as recorded_methods
 
 SHAPES = {"norm": (300,), "tall": (130, 101), "wide": (99, 150)}

@@ -15,10 +15,10 @@ from swarm.config import SourceConfig
 from swarm.data.files import file_filter
 from swarm.data.files.credentials import ALL_FORMS, MORE_TOKENS
 from swarm.data.shared.chunk_store import ChunkStore
-from swarm.data.sources.added_text import write_new_text
 from swarm.data.sources.chunk_writer import write_own_text, write_shared_text
 from swarm.data.sources.file_sections import Section
 from swarm.data.sources.shards import find_shards
+from swarm.shared_data.added_text import write_new_text
 from tests.unit.data.files.test_office import write_docx
 from tests.unit.data.task_sets import run_over, write_jsonl
 

@@ -6,8 +6,8 @@ from collections import Counter, deque
 
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
-from swarm.data.stream.shared_stream import SharedStream, TextRows
 from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.shared_data.shared_stream import SharedStream, TextRows
 from tests.unit.data.task_sets import run_over, write_jsonl
 
 TOKENIZER = byte_tokenizer()

@@ -9,10 +9,10 @@ from swarm.config.access import AccessConfig
 from swarm.data.files.credentials import MORE_TOKENS
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.data.sources import chunk_writer
-from swarm.data.stream.shared_stream import SharedStream
 from swarm.network.wire.keys import Keypair
-from swarm.participant.text import text_exchange
-from swarm.participant.text.text_exchange import HAS_TOKEN, TEXT, TextFetcher, TextShelf
+from swarm.shared_data import text_exchange
+from swarm.shared_data.shared_stream import SharedStream
+from swarm.shared_data.text_exchange import HAS_TOKEN, TEXT, TextFetcher, TextShelf
 from tests.unit.data.shared.support import LENGTH, numbered, rows_of, share
 from tests.unit.data.task_sets import run_over, write_jsonl
 from tests.unit.store.test_shelves import Swarm

@@ -6,7 +6,7 @@ import pytest
 
 from swarm.data.shared.pass_split import KEPT_RANGES, LAST_BELIEVED_SLOT, REPORTED_RANGES, PassSplit, ReadingReport
 from swarm.data.sources import chunk_writer
-from swarm.data.stream.shared_stream import SharedStream
+from swarm.shared_data.shared_stream import SharedStream
 from tests.unit.data.shared.support import Readers, numbers_in, rows_of, share_numbered
 
 

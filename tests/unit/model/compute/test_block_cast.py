@@ -6,7 +6,7 @@ import torch
 from swarm.model.adapters.block_cast import cast_adapters_by_block
 from swarm.model.lora import adapters_off
 from swarm.model.recompute import recompute_blocks
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.held_model import build_held_model
 from tests.gpu.support import BATCH, tiny_run
 
 

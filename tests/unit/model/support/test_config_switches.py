@@ -9,14 +9,14 @@ from transformers import AutoModelForCausalLM
 
 from swarm.cli import export
 from swarm.config import DataConfig, ModelConfig, RunConfig
+from swarm.export import hf_folder
+from swarm.export.export_settings import without_code
 from swarm.inference.opened_model import open_model
 from swarm.model.architecture import architecture, from_values
-from swarm.model.export import hf_folder
-from swarm.model.export.export_settings import without_code
 from swarm.model.model_builder import build_model
 from tests.hub_support import small_hub
 from tests.unit.data.chat_support import letter_tokenizer
-from tests.unit.inference.export.chat_models import SIZES, chat_model
+from tests.unit.export.chat_models import SIZES, chat_model
 from tests.unit.inference.support import make_home, make_weights
 
 SWITCHES = {

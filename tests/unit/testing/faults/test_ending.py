@@ -8,10 +8,10 @@ import pytest
 from simulators.faults.ending import DRAWN_KEYS, RUN_TOKENS, _tips, draw_ending, play_ending
 from simulators.faults.harm import Broken
 from swarm.network.wire.records import Status
-from swarm.participant.result import agreement
-from swarm.participant.result.agreement import Agreement
-from swarm.participant.result.ending import Action, EndingDriver, EndingEffects, EndingView
-from swarm.train.storage.result_file import RunResult
+from swarm.peer.result import agreement
+from swarm.peer.result.agreement import Agreement
+from swarm.peer.result.ending import Action, EndingDriver, EndingEffects, EndingView
+from swarm.peer.result.result_file import RunResult
 
 
 def play_endings(count):

@@ -3,8 +3,8 @@
 import pytest
 
 from simulators.faults.evening import play_evening
-from swarm.averaging.texts import listing, states
-from swarm.participant.text.own_rows import OwnRows
+from swarm.private_data import listing, states
+from swarm.private_data.own_rows import OwnRows
 
 
 @pytest.mark.nightly(after=1)

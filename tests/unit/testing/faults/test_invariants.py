@@ -12,9 +12,9 @@ from simulators.faults.scenario import outcome_of
 from simulators.faults.schedule import Crash, Cut, Schedule
 from swarm.averaging.catch_up import state_sync
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit, RoundProposal
+from swarm.averaging.context import Context
 from swarm.averaging.round import reducer
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener

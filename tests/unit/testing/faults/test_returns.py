@@ -6,7 +6,7 @@ from simulators.faults.returns import ReturnScenario, draw_returns
 from simulators.faults.scenario import outcome_of
 from swarm.averaging.company import Company
 from swarm.averaging.spares.last_holders import LastHolders
-from swarm.participant.control.hang_watch import HangWatch
+from swarm.peer.health.hang_watch import HangWatch
 
 pytestmark = pytest.mark.slow
 

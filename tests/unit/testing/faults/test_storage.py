@@ -7,7 +7,7 @@ import pytest
 from simulators.faults.storage import play_storage
 from swarm.averaging.averager import Averager
 from swarm.averaging.state import state_source
-from swarm.train.storage.autosave import Autosave
+from swarm.checkpoint.autosave import Autosave
 
 pytestmark = pytest.mark.slow
 

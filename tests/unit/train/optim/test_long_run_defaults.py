@@ -4,11 +4,11 @@ import yaml
 
 from swarm.config import PeerConfig, load_run
 from swarm.data.files.local_files import LocalFiles
-from swarm.host.home import Home
-from swarm.host.saved_run import save_run
+from swarm.home.home import Home
+from swarm.home.saved_run import save_run
+from swarm.launch.model_details import run_to_start
+from swarm.launch.run_choice import choose_run
 from swarm.network.wire.keys import Keypair
-from swarm.participant.entry.run_choice import choose_run
-from swarm.train.holding.model_details import run_to_start
 from swarm.train.optim.long_run_defaults import with_file_defaults, with_long_run_defaults
 from tests.swarm.support import write_run
 

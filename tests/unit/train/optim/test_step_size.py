@@ -3,8 +3,8 @@ from dataclasses import replace
 import pytest
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.forecast.needs import costs_of
-from swarm.train.holding.plan.microbatches import forward_sizes, microbatch_sequences
+from swarm.plan.needs import costs_of
+from swarm.train.memory.microbatches import forward_sizes, microbatch_sequences
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.train.optim.step_size import OwnStep
 

@@ -7,8 +7,8 @@ import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig, plugins
 from swarm.errors import ConfigError
-from swarm.train.holding.plan.memory_modes import memory_modes
-from swarm.train.holding.plan.turn_modes import can_take_turns
+from swarm.train.memory.memory_modes import memory_modes
+from swarm.train.memory.turn_modes import can_take_turns
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.optim.torch_optimizer import state_bytes
 from tests.plugins import installed_plugins

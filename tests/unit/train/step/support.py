@@ -10,13 +10,13 @@ from transformers import AttentionInterface
 
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.model.compute import split_bf16
-from swarm.train.holding.held_model import CPU, build_held_model
-from swarm.train.holding.plan.memory_modes import MemoryMode
-from swarm.train.loop.serving import stage_compute
-from swarm.train.loop.stage_steps import steps_class
-from swarm.train.loop.updates import Updates
+from swarm.train.held_model import CPU, build_held_model
+from swarm.train.memory.memory_modes import MemoryMode
 from swarm.train.optim.step_size import OwnStep
+from swarm.train.serving import stage_compute
+from swarm.train.stage_steps import steps_class
 from swarm.train.step.training_step import TrainingStep
+from swarm.train.updates import Updates
 from tests.unit.train.step.cases import RATE, STEPS
 
 

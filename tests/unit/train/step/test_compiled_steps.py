@@ -10,10 +10,10 @@ from transformers import AttentionInterface
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.model.compute import compile_trials, compiled
-from swarm.train.holding.held_model import CPU, build_held_model
-from swarm.train.holding.plan.memory_modes import MemoryMode
-from swarm.train.holding.plan.memory_planner import planner_of
-from swarm.train.loop.fast_paths import may_gain_from_compiling
+from swarm.train.fast_paths import may_gain_from_compiling
+from swarm.train.held_model import CPU, build_held_model
+from swarm.train.memory.memory_modes import MemoryMode
+from swarm.train.memory.memory_planner import planner_of
 from swarm.train.optim import muon
 from swarm.train.step.training_step import TrainingStep
 from tests.unit.train.step import cases, support

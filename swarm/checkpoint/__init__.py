@@ -1,0 +1,1 @@
+"""Checkpoints: what a peer stores of its training, and when."""

@@ -1,1 +1,0 @@
-"""The mailbox of a rendezvous peer, which stores encrypted data for the members of private runs."""

@@ -1,1 +1,0 @@
-"""The training text of a peer: opening it, and sharing it with other peers."""

@@ -1,0 +1,1 @@
+"""The training text of a peer: which one it reads, and whether that fits the run."""

@@ -1,1 +1,0 @@
-"""What a peer does once its training has ended."""

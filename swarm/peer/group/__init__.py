@@ -1,1 +1,0 @@
-"""Standing groups: the owner announces each run, and members follow."""

@@ -1,1 +1,0 @@
-"""What commands need to invite friends to a run, and to change it."""

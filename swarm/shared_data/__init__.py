@@ -1,0 +1,1 @@
+"""Shared text: how the text of a run gets from the peer that starts it to all others."""

@@ -1,0 +1,408 @@
+"""The training thread of a peer, whether it holds the whole model or a stage.
+
+It draws text and takes steps if it holds the whole model, computes the microbatches that reach it, and lets rounds
+write to the weights in between. It waits for a round only if several are overdue (I3), in a `sync` run, or if it
+is alone on a CPU. There a round takes the same cores as a step, so waiting costs little, and makes the run repeatable.
+"""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import itertools
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from swarm.averaging.averager import Averager
+from swarm.data.base.batch import Batch
+from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.data.rewards.rollouts import RolloutSampler
+from swarm.errors import PeerRefused, one_line
+from swarm.events import Warning
+from swarm.host import operations
+from swarm.host.hardware.device import is_out_of_memory
+from swarm.host.hardware.stay_awake import stay_awake
+from swarm.network.network import Network
+from swarm.network.wire.background_tasks import cancel_and_wait
+from swarm.network.wire.records import PieceLimits, TimeShares
+from swarm.pipeline.span import Microbatch
+from swarm.train.boundary import Boundary
+from swarm.train.fast_paths import trials_of
+from swarm.train.held_model import HeldModel
+from swarm.train.memory.memory_planner import HoldingPlan, MemoryPlanner
+from swarm.train.meter import SPEED_WINDOW_S, TrainingMeter
+from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+from swarm.train.serving import PipelineService, start_pipeline_service
+from swarm.train.stage_steps import STANDBY_POLL_S, TURN_POLL_S, OnStep
+from swarm.train.step.grpo import GrpoStep
+from swarm.train.step.training_step import TrainingStep
+
+WAIT_S = 0.01
+"""how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
+DRAIN_S = 15.0
+"""How long a leaving peer waits for other peers' microbatches that are still in flight here"""
+HURRIED_DRAIN_S = 3.0
+"""The same if it may soon be killed. It can save only afterwards, and a container is given 10 s by default"""
+QUIET_S = 1.5
+"""A leaving stage waits until no microbatch has arrived for this long. Other peers may leave at the same time, and
+still need this one for their microbatches in flight"""
+SYNC_POLL_S = 0.05
+NICENESS = 10
+SWITCH_S = 0.001
+USUAL_THREAD_FLOPS, USUAL_STEP_OVERHEAD_S = 40e9, 0.02
+"""A lone peer estimates the time of a step from these, since a measurement would differ from run to run"""
+
+
+class OwnMicrobatches:
+    """Sends a peer's own text down the pipeline while it holds the first stage. It runs on the network's event loop,
+    from its creation until `stop`."""
+
+    def __init__(
+        self,
+        serving: PipelineService,
+        stream: TextStream,
+        *,
+        on_step: OnStep,
+        on_skipped: Callable[[], None],
+        on_error: Callable[[Exception], None],
+    ) -> None:
+        self.origin = serving.new_origin(stream, on_step)
+        self.origin.on_skipped = on_skipped
+        self._is_ending = False
+
+        async def send() -> None:
+            try:
+                with contextlib.suppress(TextClosed):  # the peer leaves, and finishes what is in flight
+                    await serving.steps.originate(self.origin, stream, on_step=on_step, until=lambda: self._is_ending)
+                await self.origin.finish()
+            except Exception as error:
+                on_error(error)
+
+        self._task = asyncio.create_task(send())
+
+    async def stop(self, *, deadline_s: float) -> None:
+        """Send no new microbatches. Those that are not done by the deadline are dropped and not counted."""
+        self._is_ending = True
+        await asyncio.wait([self._task], timeout=deadline_s)
+        await cancel_and_wait([self._task])  # first, or it would send the remaining pieces of its step
+        await self.origin.stop()
+
+
+class Trainer(TrainingMeter):
+    """Runs the training thread.
+
+    `held` has the swarm's newest weights. `stream` is given if it has the first fragment, and `on_step` is called after
+    each step or microbatch of that text. `build_step` describes the other arguments."""
+
+    def __init__(
+        self,
+        held: HeldModel,
+        plan: HoldingPlan,
+        averager: Averager,
+        network: Network,
+        boundary: Boundary,
+        *,
+        device: torch.device,
+        stream: TextStream | None,
+        sampler: RolloutSampler | None = None,
+        cache_home: Path | None = None,
+        on_step: OnStep = lambda loss, tokens: None,
+    ) -> None:
+        super().__init__()
+        self._run = averager.context.run
+        self._averager = averager
+        self._network = network
+        self._stream = stream
+        self._precision = plan.precision
+        self._on_step = on_step
+        self.on_skipped_step: Callable[[], None] = lambda: None
+        """Called instead of `on_step` if the loss or a gradient is not finite"""
+        self.is_whole_model = len(held.fragments) == self._run.fragments
+        self.step = build_step(
+            held,
+            plan,
+            averager,
+            device=device,
+            sampler=sampler,
+            cache_home=cache_home,
+            remaining_tokens=self._remaining_tokens,
+            between=lambda: self.serving.run_pending_work(),
+        )
+        self.may_compile = self.step.compute.trials.may_compile
+        self.serving: PipelineService = network.run(
+            start_pipeline_service(self._run, self.step, averager, network, boundary, plan=plan)
+        )
+        self.serving.compute.gradients.subscribe(self._step_for_pipeline)
+        if device.type == "cpu" and self.is_whole_model and self._run.averaging.method.has_inner_steps:
+            averager.context.lone_token_s = usual_token_s(plan.planner)
+        self._own_microbatches: OwnMicrobatches | None = None
+        self._inference_numbers = itertools.count(int(time.time()))
+        """Far below those of the microbatches that train"""
+        self._worked_at = 0.0
+        self._left_at: float | None = None
+        self._drain_s = DRAIN_S
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run_thread, name="training", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+        if self._stream is not None and not self.is_whole_model:
+            self._network.run(self.start_origin(self._stream))
+
+    def hurry(self) -> None:
+        """Make `stop` wait only briefly for microbatches in flight. Those that it drops are not counted."""
+        self._drain_s = HURRIED_DRAIN_S
+
+    def stop(self) -> None:
+        """Finish the step, and the microbatches in flight unless the run is complete. Waits for the thread. It is safe
+        to call twice."""
+        self._left_at = time.monotonic()
+        self.step.close()
+        if self._thread.is_alive() and self._own_microbatches is not None:
+            deadline_s = 0.0 if self._averager.is_complete() else self._drain_s
+            with contextlib.suppress(Exception):
+                self._network.run(self.stop_origin(deadline_s=deadline_s), timeout_s=2 * self._drain_s)
+        self._stop.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+    @property
+    def tokens(self) -> int:
+        """The tokens that this peer has trained. A peer with a part of the model counts that part of each token."""
+        return self._tokens if self.is_whole_model else round(self.serving.steps.weighted_tokens)
+
+    @property
+    def speed(self) -> float:
+        """Fragments times tokens per second that this peer could compute; 0 if not known yet."""
+        if self.is_whole_model:
+            return self.tokens_per_s * self._run.fragments
+        return self.serving.chain.stage_runner.speed
+
+    @property
+    def piece_limits(self) -> PieceLimits | None:
+        return self.serving.chain.piece_limits
+
+    @property
+    def time_shares(self) -> TimeShares | None:
+        return self.serving.time_account.shares()
+
+    @property
+    def boundary(self) -> Boundary:
+        return self.serving.boundary
+
+    def fragment_optimizers(self) -> dict[int, FragmentOptimizer]:
+        return self.step.fragments.optimizers()
+
+    def make_room(self) -> None:
+        self.step.compute.trials.graphs.make_room()
+
+    def more_progress(self) -> dict[str, Any]:
+        stats = self.step.stats if isinstance(self.step, GrpoStep) else None
+        return stats._asdict() if stats is not None else {}
+
+    # -- on the training thread -------------------------------------------------------------------------------------
+
+    def _train(self) -> None:
+        if self._averager.context.keeps_step():  # for dropout
+            torch.default_generator.manual_seed(self._run.seed + self._averager.estimated_tokens())
+        with contextlib.suppress(TextClosed):
+            while not self._stop.is_set():
+                if self._precision is not None and self._precision.error is not None:
+                    raise self._precision.error  # found in a microbatch, whose error only goes to its sender
+                if self._stream is None or not self.is_whole_model:
+                    self._work_for_others()
+                elif not self._averager.may_train():  # the run has no seat for this peer
+                    self._idle(STANDBY_POLL_S)
+                elif self._averager.context.keeps_step() and self._averager.is_complete():
+                    self._idle(TURN_POLL_S)
+                elif self._averager.must_pause() or not self._averager.take_turn():
+                    self._idle(TURN_POLL_S)
+                else:
+                    self.serving.run_pending_work()
+                    self._train_on(self._stream.next_batch(self.serving.steps.size.rows))
+        if self.is_whole_model or self._left_at is None:
+            self._drain(deadline=time.monotonic() + self._drain_s)
+        else:
+            self._drain(deadline=self._left_at + self._drain_s, quiet_s=QUIET_S)
+
+    def _train_on(self, batch: Batch) -> None:
+        steps, stage = self.serving.steps, self.step.stage
+        if self._precision is not None:
+            self._precision.before_pass(stage, range(stage.end), Microbatch(batch, self.step.loss, batch.tokens))
+        began = time.monotonic()
+        self.is_computing = True
+        result = steps.updates.train(self.step, batch, scale=steps.size.scale)
+        self.is_computing = False
+        if not result.is_finite:
+            self.on_skipped_step()
+            return
+        steps.size.record(time.monotonic() - began)
+        self.count(batch.numel(), for_others=steps.weighted_tokens)
+        self._stepped(result.loss, batch.numel())
+        if self._run.averaging.method.is_lockstep:
+            self._wait_for_round()
+        elif self._averager.context.keeps_step():
+            self._finish_due_rounds()
+
+    def _step_for_pipeline(self) -> None:
+        """A microbatch was confirmed. Take the steps that are due at once, while their gradients are fresh."""
+        steps = self.serving.steps
+        before = steps.weighted_tokens
+        steps.step_due()
+        if steps.weighted_tokens > before and not self.is_whole_model:
+            self.record_total(steps.weighted_tokens)
+
+    def _stepped(self, loss: float, tokens: int) -> None:
+        self.record_loss(loss)
+        self._on_step(loss, tokens)
+
+    def _remaining_tokens(self) -> int:
+        return self._averager.total_tokens() - self._averager.swarm_tokens() if self._left_at is None else 0
+
+    def _wait_for_round(self) -> None:
+        """In a `sync` run the next step starts from the weights that this one leads to. If the round does not finish
+        within `max_round_s`, training continues, and the gradient goes into a later round."""
+        deadline = time.monotonic() + self._run.averaging.max_round_s
+        while any(self._averager.pending()) and not self._stop.is_set() and time.monotonic() < deadline:
+            self._idle(SYNC_POLL_S)
+
+    def _finish_due_rounds(self) -> None:
+        """Wait for the rounds that this step has made due, and continue from their results."""
+        rounds = self._network.submit(self._averager.finish_due_rounds())
+        while not concurrent.futures.wait([rounds], timeout=WAIT_S).done and not self._stop.is_set():
+            self.boundary.run_pending()
+        for ledger in self._averager.ledgers().values():
+            self.boundary.submit(ledger.write_pending_updates)  # that of a large fragment may not be queued yet
+        self.boundary.run_pending()
+
+    def _idle(self, wait_s: float) -> None:
+        """Let rounds write to the weights, and compute the microbatches of other peers."""
+        self.boundary.run_pending(wait_s=wait_s)
+        self.serving.run_pending_work(is_idle=True)
+
+    def _work_for_others(self) -> None:
+        """Let rounds write to the weights, then do one microbatch, if one comes within `WAIT_S`."""
+        self.serving.boundary.run_pending()
+        if self.serving.work.run_next(wait_s=WAIT_S if self._averager.may_train() else STANDBY_POLL_S):
+            self._worked_at = time.monotonic()
+        self.is_computing = time.monotonic() - self._worked_at < SPEED_WINDOW_S
+
+    def _drain(self, *, deadline: float, quiet_s: float = 0.0) -> None:
+        """Work for others until none of their microbatches is here and none has come for `quiet_s`. Those of a complete
+        run would count for nothing."""
+        while (now := time.monotonic()) < deadline and not self._averager.is_complete():
+            if not self.serving.compute.in_flight and now - self._worked_at >= quiet_s:
+                break
+            self._work_for_others()
+
+    def _run_thread(self) -> None:
+        if self.serving.compute.device.type == "cpu":
+            lower_thread_priority()
+        else:  # a GPU idles whenever this thread waits for the CPU or the GIL
+            sys.setswitchinterval(SWITCH_S)
+        try:
+            if (device := self.serving.compute.device).type != "cpu" and device.index:
+                torch.accelerator.set_device_index(device.index)  # each thread begins on GPU 0
+            with stay_awake(), operations.track():
+                self._train()
+                self.serving.steps.step_rest()
+        except BaseException as error:
+            self.error = _explained(error)
+        finally:
+            self.serving.work.close()
+            with operations.track():
+                self.serving.boundary.end_training()
+
+    # -- a stage, on the network's thread ---------------------------------------------------------------------------
+
+    async def start_origin(self, stream: TextStream) -> None:
+        """Begin to make microbatches of this peer's own text, since it now serves the first fragment."""
+        if self._left_at is None:
+            self._own_microbatches = OwnMicrobatches(
+                self.serving, stream, on_step=self._stepped, on_skipped=self.on_skipped_step, on_error=self._fail
+            )
+
+    async def stop_origin(self, *, deadline_s: float) -> None:
+        if self._own_microbatches is not None:
+            await self._own_microbatches.stop(deadline_s=deadline_s)
+            self._own_microbatches = None
+
+    def limit_in_flight(self, planner: MemoryPlanner, held: Collection[int]) -> None:
+        """Take only the microbatches that fit into memory beside these fragments, from now on."""
+        self.serving.limit_in_flight(planner, held, planner.max_in_flight(held))
+        if self._own_microbatches is not None:
+            self._own_microbatches.origin.in_flight_limit.largest = self.serving.chain.max_in_flight
+
+    async def measure_loss(self, batch: Batch) -> float | None:
+        """The pipeline's loss on a batch that is not trained on; None if it is not finite. Raises NetworkError, also
+        while this peer does not serve the first fragment."""
+        if self._left_at is not None:
+            raise PeerRefused("this peer is leaving")
+        answer = await self.serving.chain.infer_own(next(self._inference_numbers), batch)
+        return answer.loss if answer.finite else None
+
+    def _fail(self, error: Exception) -> None:
+        self.error = error
+        self._stop.set()
+
+
+def usual_token_s(planner: MemoryPlanner) -> float:
+    """The time in which a usual CPU trains one token, with this peer's threads."""
+    passes = 2 if planner.work.adapters else 3
+    compute_s = passes * planner.forward_flop / (torch.get_num_threads() * USUAL_THREAD_FLOPS)
+    return compute_s + USUAL_STEP_OVERHEAD_S / planner.run.train.step_tokens
+
+
+def _explained(error: BaseException) -> BaseException:
+    if not is_out_of_memory(error):
+        return error
+    explained = MemoryError(
+        "the device is out of memory in the smallest mode that a running peer can switch to. Close other programs that"
+        f" use it, or plan for less with --max-memory ({one_line(error)[:120]})"
+    )
+    explained.__cause__ = error
+    return explained
+
+
+def lower_thread_priority() -> None:
+    """Lower the priority of the calling thread below that of rounds, network handlers and the user's programs. Training
+    is no slower, and rounds are faster: one of 10 M parameters with four peers on two cores takes 3.1 s instead of 3.7
+    s. Only Linux has priorities for single threads.
+
+    The GIL's switch interval is shortened too, since each small step of a round could wait 5 ms for it."""
+    sys.setswitchinterval(SWITCH_S)
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)
+
+
+def build_step(
+    held: HeldModel,
+    plan: HoldingPlan,
+    averager: Averager,
+    *,
+    device: torch.device,
+    sampler: RolloutSampler | None,
+    cache_home: Path | None,
+    remaining_tokens: Callable[[], int],
+    between: Callable[[], None],
+) -> TrainingStep:
+    """Build the training step of a plan. A run with rewards has a `sampler`. Without a `cache_home`, no fast
+    path is tried."""
+    run = averager.context.run
+    emit = averager.context.emit
+    mode = plan.planner.memory_mode
+    if sampler is not None and not mode.always_compiles:
+        cache_home = None
+    trials = trials_of(plan, held, device, cache_home, remaining_tokens=remaining_tokens, emit=emit)
+    options = mode.step_options(device)
+    options.update(trials=trials, warn=lambda text: emit(Warning(text)))
+    if sampler is not None:
+        return GrpoStep(held.stage, held.fragments, run, sampler, prompts_at_once=plan.prompts_at_once, **options)
+    return TrainingStep(held.stage, held.fragments, run, between=between, **options)
