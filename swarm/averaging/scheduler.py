@@ -24,7 +24,7 @@ from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.lead import LeadLimit
 from swarm.averaging.methods import method_of
 from swarm.averaging.progress import HolderProgress
-from swarm.averaging.seats import admission
+from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy
 from swarm.errors import NetworkError, StateError

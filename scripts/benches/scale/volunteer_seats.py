@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from simulators.week.sizes import SIZES, real_run
 from swarm.averaging.methods import method_of
-from swarm.averaging.seats import admission
+from swarm.averaging.round import admission
 from swarm.averaging.state.roster import Roster, RoundOutcome, next_roster
 from swarm.config import RunConfig
 from swarm.network.wire.keys import Keypair

@@ -27,12 +27,12 @@ from swarm.averaging.commits.messages import (
 from swarm.averaging.context import Context
 from swarm.averaging.decisions import finality
 from swarm.averaging.decisions.shares import MAX_SHARE
+from swarm.averaging.round import admission
 from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.in_parts import ContributionEncoder
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
 from swarm.averaging.round.stragglers import Stragglers
 from swarm.averaging.round.uplinks import RoundUplinks
-from swarm.averaging.seats import admission
 from swarm.averaging.state import policy
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout
