@@ -9,7 +9,7 @@ Each NAME.jinja gets a byte-level tokenizer with the template's own markers as s
     =   tokens and prompts are those of apply_chat_template
     r   repaired: the template itself loses a part, has no stop token, refuses the chat, or continues another prompt;
         or it always adds a header, or <think> tags were put into the template's own form
-    !   wrong: something is not learnt or not given, or the tokens differ without such a reason
+    !   wrong: something is not learned or not given, or the tokens differ without such a reason
 
 Where NAME_training.jinja marks the assistant's turns, as TRL's do, the targets of a question and its answer are
 compared with the mask that TRL's assistant_only_loss uses. The exit code is 1 if anything is wrong.
@@ -21,7 +21,7 @@ docs/data.md lists the common repairs. These are the others:
     always adds the next header                       the answer without it
     takes arguments as text, content as parts,        the chat in that form
       one call per turn, or only certain call ids
-    has a token that spans the end of the prompt      prompt and answer are tokenised separately
+    has a token that spans the end of the prompt      prompt and answer are tokenized separately
     rewrites earlier turns, in a chat of over 32      each answer after 2 to 33 earlier turns
 
 The targets differ from TRL's on purpose for DeepSeek-R1 and Nemotron (TRL omits the opening <think>), for GLM (TRL
@@ -91,11 +91,11 @@ def compare(tokenizer, chat):
         for first, last in answers
     ]
     given = tokenizer.decode(ours[-1][0])
-    learnt = [tokenizer.decode(whole[len(prompt) :]) for prompt, whole in ours]
+    learned = [tokenizer.decode(whole[len(prompt) :]) for prompt, whole in ours]
     words = set(re.findall(r"(?:given|learnt)-\w+", str(chat)))
-    if any(word not in (given if word.startswith("given") else "".join(learnt)) for word in words):
+    if any(word not in (given if word.startswith("given") else "".join(learned)) for word in words):
         return "!"
-    if any("given-" in answer or not re.search(rf"(</s>|{MARKER.pattern})\s*\Z", answer) for answer in learnt):
+    if any("given-" in answer or not re.search(rf"(</s>|{MARKER.pattern})\s*\Z", answer) for answer in learned):
         return "!"
     theirs = [
         tuple(
@@ -111,7 +111,7 @@ def compare(tokenizer, chat):
     has_reason = (
         any(word not in texts[-1][1] for word in words)
         or any(not whole.startswith(prompt) or "{'" in whole for prompt, whole in texts)
-        or any(answer.endswith("</s>") for answer in learnt)
+        or any(answer.endswith("</s>") for answer in learned)
         or apply(tokenizer, [ASKED], add_generation_prompt=True) == apply(tokenizer, [ASKED])
         or (chat is CHATS["tags"] and template.write(chat) == template.write(CHATS["reasoning"]))
         or any(whole.count("</think>") != whole.count("<think>") or whole.count("</think>") > 1 for _, whole in texts)

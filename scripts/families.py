@@ -42,7 +42,7 @@ SUPPORT = {
 }
 """what a family supports, as in families.json -> what is printed; each includes those after it"""
 TRIALS, UNTRIED = ("full", "lora", "chats", "stages", "export"), "untried"
-PUBLISHED_TRIALS = ("whole", "turns", "stages", "peer")
+PUBLISHED_TRIALS = ("whole", "offloaded", "stages", "peer")
 MAX_PARAMETERS = 20_000_000
 SIZES: dict[str, Any] = {
     **dict.fromkeys(("num_hidden_layers", "n_layer", "n_layers", "num_layers"), BLOCKS),

@@ -39,7 +39,7 @@ OPPOSITES = [
         "first-last rich-poor in-out"
     ).split()
 ]
-COLOURS = "red blue green black white pink".split()
+COLORS = "red blue green black white pink".split()
 VOCABULARY = 768
 """of the tokenizer, 256 bytes and the end of a text among them. With a token a word a model of this size learns the
 tasks in minutes; byte by byte it was still guessing after 1.2 M tokens, under every objective"""
@@ -102,9 +102,9 @@ def parity(rng: random.Random) -> Pair:
     return str(number), "odd" if number % 2 else "even"
 
 
-def first_colour(rng: random.Random) -> Pair:
-    colours = rng.sample(COLOURS, 3)
-    return " ".join(colours), colours[0]
+def first_color(rng: random.Random) -> Pair:
+    colors = rng.sample(COLORS, 3)
+    return " ".join(colors), colors[0]
 
 
 def sum_of_three(rng: random.Random) -> Pair:
@@ -116,7 +116,7 @@ P3: dict[str, Callable[[random.Random], Pair]] = {"kind": kind, "review": review
 INSTRUCTIONS: dict[str, tuple[str, Callable[[random.Random], Pair]]] = {
     "task001_review_sentiment": ("Say whether the review is positive or negative.", verdict),
     "task002_number_parity": ("Say whether the number is odd or even.", parity),
-    "task003_first_colour": ("Say the first of the colours.", first_colour),
+    "task003_first_colour": ("Say the first of the colours.", first_color),
 }
 
 
@@ -172,7 +172,7 @@ def _text(seed: int, num_bytes: int) -> list[dict[str, Any]]:
 
 
 def _write_tokenizer(folder: Path, seed: int, examples: int) -> None:
-    """Learnt from the tasks alone: they are the same on every machine, and so must a run's tokenizer be."""
+    """Learned from the tasks alone: they are the same on every machine, and so must a run's tokenizer be."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
     from transformers import PreTrainedTokenizerFast
 

@@ -114,9 +114,9 @@ class PublishedTrials:
     def whole(self) -> None:
         self._compare_step(MemoryMode())
 
-    def turns(self) -> None:
+    def offloaded(self) -> None:
         assert self.run.fragments == 2, "the start has found that it cannot be cut"
-        self._compare_step(MemoryMode(takes_turns=True))
+        self._compare_step(MemoryMode(offloads_layers=True))
 
     def stages(self) -> None:
         """Two stages that are read separately, and compute as they do for a microbatch from the network."""
@@ -149,7 +149,7 @@ class PublishedTrials:
         layers = range(step.stage.num_blocks)
         values = IDS[:1]
         with torch.no_grad():
-            for span in [range(layer, layer + 1) for layer in layers] if mode.takes_turns else [layers]:
+            for span in [range(layer, layer + 1) for layer in layers] if mode.offloads_layers else [layers]:
                 values = step.stage(values, start=span.start, end=span.stop)
         self._compare(values, loss, gradients)
 

@@ -31,7 +31,7 @@ from swarm.host.program import default_home
 from swarm.network.access.membership import NO_KEY
 from swarm.network.discovery import join
 from swarm.network.discovery.peer_count import PeerCount
-from swarm.network.discovery.record_tree import MAX_NEIGHBOURS
+from swarm.network.discovery.record_tree import MAX_NEIGHBORS
 from swarm.network.nat.relay_choice import chosen_relay
 from swarm.network.network import Network
 from swarm.network.wire.background_tasks import cancel_and_wait
@@ -51,7 +51,7 @@ RESUMED_SHARE = 0.9
 """While a swarm trains, a download continues with an earlier state that has this share of the newest one's tokens"""
 LAYER_SOURCES = 3
 RECOUNT_S, RECOUNT_LARGE_S = 15.0, 60.0
-"""pauses between two counts of the DHT's records, in a swarm with one neighbourhood and in a larger one"""
+"""pauses between two counts of the DHT's records, in a swarm with one neighborhood and in a larger one"""
 
 
 @dataclass(frozen=True)
@@ -175,12 +175,12 @@ class Observer:
             return SwarmSize(len(directory.alive()), error=None)
         if count.error:
             return SwarmSize(count.peers, count.error)
-        gone = directory.gone() if count.peers <= MAX_NEIGHBOURS else set()  # it cannot keep up with more peers
+        gone = directory.gone() if count.peers <= MAX_NEIGHBORS else set()  # it cannot keep up with more peers
         return SwarmSize(len((count.peer_ids - gone) | directory.alive().keys()))
 
     async def _count_records(self) -> None:
         self._count = count = await self._network.dht.count_peers(self.run.run_id)
-        is_large = count is not None and count.peers > MAX_NEIGHBOURS
+        is_large = count is not None and count.peers > MAX_NEIGHBORS
         self._recount_at = time.monotonic() + (RECOUNT_LARGE_S if is_large else RECOUNT_S)
 
     def credit(self) -> Credit:

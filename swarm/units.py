@@ -1,4 +1,4 @@
-"""Parses and formats bytes, durations, counts and addresses, and sanitises untrusted text.
+"""Parses and formats bytes, durations, counts and addresses, and sanitizes untrusted text.
 
 Units are decimal (1 MB = 1,000,000 bytes), as for network links and disks; KiB, MiB and GiB are also accepted. Pure
 functions, standard library only.

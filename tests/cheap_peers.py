@@ -28,7 +28,7 @@ def cheap_peers():
     def start_paced(trainer):
         averager = trainer._averager
         if averager.total_tokens() >= ENDLESS_TOKENS:
-            averager.take_turn = paced(averager.take_turn)
+            averager.claim_step = paced(averager.claim_step)
         start(trainer)
 
     with (
@@ -38,17 +38,17 @@ def cheap_peers():
         yield
 
 
-def paced(take_turn):
+def paced(claim_step):
     last_step_at = -math.inf
 
-    def take_paced_turn():
+    def claim_paced_step():
         nonlocal last_step_at
-        if time.monotonic() < last_step_at + STEP_S or not take_turn():
+        if time.monotonic() < last_step_at + STEP_S or not claim_step():
             return False
         last_step_at = time.monotonic()
         return True
 
-    return take_paced_turn
+    return claim_paced_step
 
 
 def cheap_peer(arguments):

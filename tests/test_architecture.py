@@ -365,7 +365,7 @@ def test_only_the_store_names_the_files_of_a_run():
 
 
 def test_simulated_code_has_neither_a_clock_nor_randomness_of_its_own():
-    """Otherwise a seed would not fix the outcome of a simulation. Use the loop's time and `Context.chance`."""
+    """Otherwise a seed would not fix the outcome of a simulation. Use the loop's time and `RoundContext.chance`."""
     folders = [ROOT / "swarm" / name for name in ("averaging", "testing/faults", "testing/large", "testing/week")]
     leak = re.compile(r"^(?:lazy )?(?:import|from) (?:time|datetime)\b|\brandom\.(?:[a-z]+\(|Random\(\))", re.MULTILINE)
     texts = {path: text for path, text in PACKAGE.items() if any(map(path.is_relative_to, folders))}

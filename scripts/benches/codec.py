@@ -62,20 +62,20 @@ def samples(num_blocks: int) -> tuple[torch.Tensor, torch.Tensor]:
 
 def ours(bits: int, normal: torch.Tensor, heavy: torch.Tensor, *, repeats: int) -> dict[str, Any]:
     def round_trip(values: torch.Tensor) -> torch.Tensor:
-        return decode(quantise.quantise_values(values, 0, bits), len(values) // quantise.BLOCK_VALUES)
+        return decode(quantise.quantize_values(values, 0, bits), len(values) // quantise.BLOCK_VALUES)
 
     def decode(data: bytes, num_blocks: int) -> torch.Tensor:
-        return quantise.dequantise_values(data, num_blocks, 0, bits, device=normal.device)
+        return quantise.dequantize_values(data, num_blocks, 0, bits, device=normal.device)
 
-    data = quantise.quantise_values(normal, 0, bits)
+    data = quantise.quantize_values(normal, 0, bits)
     num_blocks = len(normal) // quantise.BLOCK_VALUES
-    if not torch.equal(decode(data, num_blocks).cpu(), quantise.dequantise_values(data, num_blocks, 0, bits)):
+    if not torch.equal(decode(data, num_blocks).cpu(), quantise.dequantize_values(data, num_blocks, 0, bits)):
         raise AssertionError("values are read differently on this device (I1)")
     own = normal.cpu()  # rounds have their values in main memory
     squeezed = compress.compress_values(own, 0, bits)
     return {
         "codec": {1: "1 bit", 32: "fp32"}.get(bits, f"{bits} bits"),
-        "encode": speed(lambda: quantise.quantise_values(normal, 0, bits), normal, repeats),
+        "encode": speed(lambda: quantise.quantize_values(normal, 0, bits), normal, repeats),
         "decode": speed(lambda: decode(data, num_blocks), normal, repeats),
         "round_encode": speed(lambda: compress.compress_values(own, 0, bits), own, repeats),
         "round_decode": speed(lambda: compress.decompress_values(squeezed, num_blocks, 0, bits), own, repeats),

@@ -115,7 +115,7 @@ class Trainer(peer.Peer):
         await asyncio.sleep(-self._swarm.now_s)  # the first peers begin together
         while self._swarm.progress < self._plan.leaves_at:
             must_wait = averager.is_complete() or averager.awaits_round() or not averager.may_train()
-            self.training = not must_wait and averager.take_turn()
+            self.training = not must_wait and averager.claim_step()
             await (self._inner_step() if self.training else asyncio.sleep(POLL_S))
         self.training = False
         averager.leaving = True

@@ -13,7 +13,7 @@ def wrap_passes(wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> Non
     passes = wrap(lambda step, batch: run(step, batch, lambda complete: None))
 
     def run_in_two_halves(step: TrainingStep, batch: Any, update: Any) -> Any:
-        assert step.turns is None, "only a resident peer can be paced"
+        assert step.offloading is None, "only a resident peer can be paced"
         result = passes(step, batch)
         if result.is_finite:
             update(step.fragments.keys())

@@ -17,7 +17,7 @@ from swarm.config import AccessConfig, DataConfig, ModelConfig, RunConfig, Train
 from swarm.events import Validation
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.peer.result.agreement import MAX_STRANGER_S, Agreement
+from swarm.peer.result.agreement import MAX_STRANGER_S, ResultAgreement
 from swarm.peer.result.ending import LAST_ACTIONS, Action, EndingDriver, EndingEffects, EndingView
 from swarm.peer.result.result_file import RunResult
 
@@ -63,9 +63,9 @@ class EndingPeer(EndingEffects):
         self._began = self._swarm.now
         self.progress_at = self._swarm.now
 
-    def agreement(self) -> Agreement:
+    def agreement(self) -> ResultAgreement:
         swarm = self._swarm
-        return Agreement(
+        return ResultAgreement(
             swarm.ending.run,
             self.id,
             self.result,
@@ -114,7 +114,7 @@ class EndingPeer(EndingEffects):
                 if other.is_stored:
                     self.offers[other.id] = other.result
 
-    def _fetch(self, agreement: Agreement) -> None:
+    def _fetch(self, agreement: ResultAgreement) -> None:
         own = {*self.result.final, *self.result.best}
         for result in agreement.candidates():
             lacking = [(i, tip) for tips in (result.final, result.best) for i, tip in enumerate(tips) if tip not in own]

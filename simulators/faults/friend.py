@@ -106,7 +106,7 @@ class Friend(Peer):
         await super()._train_forever()
 
     def _step(self, rng: random.Random) -> None:
-        if not self.computer.is_later_stage and self.averager.take_turn():
+        if not self.computer.is_later_stage and self.averager.claim_step():
             self.topic_steps[self.topic if self._pacer.reads_own() else SHARED_TEXT] += 1
             self._train(0)
             self._pacer.count(STEP_TOKENS)

@@ -1,4 +1,4 @@
-"""Checks the invariants of a whole swarm from outside, by recording what every process has learnt, offered and applied.
+"""Checks the invariants of a whole swarm from outside, by recording what each process has learned, offered and applied.
 
 With them the invariants can be checked exactly, at each commit and at the end (docs/architecture.md):
 
@@ -7,7 +7,7 @@ With them the invariants can be checked exactly, at each commit and at the end (
         of each process:  trained = in commits of the history that leads to its tip + pending + discarded,  in tokens,
         and in weights until it first discards; no token counts twice
         a commit's tokens are those that its contributors offered to that very proposal, and its result, where nothing
-        is quantised, is their average
+        is quantized, is their average
         no peer leaves a long history for one with fewer tokens unless more peers have worked on that, it is finished
         or it is rolled back, and a peer keeps on its disk every history that it leaves
 
@@ -28,7 +28,7 @@ from simulators.faults.harm import Age, Broken, HarmChecker, check_move
 from simulators.faults.loop import START_S
 from simulators.faults.peer import STEP, Peer
 from swarm.averaging.commits import history
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.long_forks import SHORT_FORK_VERSIONS
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce import robust
@@ -159,7 +159,7 @@ class InvariantChecker:
         ledger.discard_parts = noted_discarded  # type: ignore[method-assign]
         ledger._absorb = noted_absorbed  # type: ignore[method-assign]
 
-    def _watch_steps(self, peer: Peer, applier: Applier) -> None:
+    def _watch_steps(self, peer: Peer, applier: CommitApplier) -> None:
         """Record a commit as soon as its state exists, since that may be saved before the commit enters a history."""
         take = applier._step
 
@@ -177,7 +177,7 @@ class InvariantChecker:
 
         applier._step = noted  # type: ignore[method-assign]
 
-    def _watch_commits(self, peer: Peer, applier: Applier) -> None:
+    def _watch_commits(self, peer: Peer, applier: CommitApplier) -> None:
         on_applied = applier._on_applied
 
         def noted(commit: Commit, base: GlobalState) -> None:
@@ -187,7 +187,7 @@ class InvariantChecker:
 
         applier._on_applied = noted
 
-    def _watch_moves(self, peer: Peer, applier: Applier) -> None:
+    def _watch_moves(self, peer: Peer, applier: CommitApplier) -> None:
         move_to = applier._move_to
 
         def noted(state: GlobalState, found: history.Reconciliation) -> int:
@@ -200,7 +200,7 @@ class InvariantChecker:
 
         applier._move_to = noted  # type: ignore[method-assign]
 
-    def _watch_discards(self, peer: Peer, applier: Applier) -> None:
+    def _watch_discards(self, peer: Peer, applier: CommitApplier) -> None:
         ledger, fragment = applier.ledger, applier.fragment
         discard, discard_stale, trained = ledger.discard_drift, ledger.discard_stale_work, ledger.trained
         is_rollback = False
@@ -234,7 +234,7 @@ class InvariantChecker:
         ledger.discard_drift, ledger.trained = noted_discard, noted_tokens  # type: ignore[method-assign]
         ledger.discard_stale_work = noted_stale  # type: ignore[method-assign]
 
-    def _check_discard(self, peer: Peer, applier: Applier) -> None:
+    def _check_discard(self, peer: Peer, applier: CommitApplier) -> None:
         """A peer that downloads a state may not know how old its work is there, and then discards it."""
         tokens = applier.ledger.pending_tokens
         age = self.harm.age_of(peer.account, applier.ledger.state, tokens)
@@ -274,7 +274,7 @@ class InvariantChecker:
         if self._workers(ours) and theirs and not self._workers(theirs) and not is_backed:
             raise Broken(f"{name} leaves its history for one on which only liars have worked")
         mine = [self.offers[commit.proposal.id, peer.id] for commit in ours if peer.id in commit.contributions]
-        # of a contribution that was used in part, that part of its quantised values returns to the drift
+        # of a contribution that was used in part, that part of its quantized values returns to the drift
         peer.has_estimated_drift |= any(offer.held_back is not None for offer in mine)
         remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
         # beyond the commits that peers remember, such a fork looks like having fallen behind
@@ -306,7 +306,7 @@ class InvariantChecker:
             path[digest], digest = step.commit, step.base
         return path
 
-    def _applied(self, peer: Peer, applier: Applier, commit: Commit) -> None:
+    def _applied(self, peer: Peer, applier: CommitApplier, commit: Commit) -> None:
         state = applier.ledger.state
         self.say(
             peer,
@@ -377,7 +377,7 @@ class InvariantChecker:
                 f"I2: {peer.process.name} has trained {trained} tokens; {committed} are in its history at version "
                 f"{ledger.state.version}, {ledger.pending_tokens} pending"
             )
-        is_whitened = peer.around.run.averaging.pace.follows_peers  # then what is sent is not what was learnt
+        is_whitened = peer.around.run.averaging.pace.follows_peers  # then what is sent is not what was learned
         is_discarded = (peer.account, fragment) in self.discarded_at
         if weights and forgone is None and not (peer.has_estimated_drift or is_whitened or is_discarded):
             self._check_weights(peer, fragment, step)
@@ -392,7 +392,7 @@ class InvariantChecker:
                 raise Broken(f"I2: {offer.process} has taken more off its drift than version {version} has used")
 
     def _check_weights(self, peer: Peer, fragment: int, step: Step | None) -> None:
-        """What was learnt = what commits have said of it + what the next contribution would say."""
+        """What was learned = what commits have said of it + what the next contribution would say."""
         held = peer.averager._fragments[fragment]
         wanted = held.ledger.unfinished().drift[:]
         for proposal_id in step.proposals.get(peer.account, ()) if step is not None else ():
@@ -400,11 +400,11 @@ class InvariantChecker:
             wanted += offer.contribution.all_values()[:]
             if offer.held_back is not None:
                 wanted -= offer.held_back
-        learnt = peer.learnt[fragment]
-        off = float((wanted - learnt).abs().max())
+        learned = peer.learned[fragment]
+        off = float((wanted - learned).abs().max())
         if off > CLOSE:
             raise Broken(
-                f"I2: {peer.process.name} has learnt {float(learnt[0]):.3f} of the first weight; its commits and its "
+                f"I2: {peer.process.name} has learnt {float(learned[0]):.3f} of the first weight; its commits and its "
                 f"drift have {float(wanted[0]):.3f}, and are off by up to {off:.3f} elsewhere"
             )
 

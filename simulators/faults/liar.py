@@ -18,9 +18,9 @@ from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.commits.apply import CLAIM_LIMIT
 from swarm.averaging.commits.messages import (
     Contributor,
-    Invitation,
     Part,
     PartResult,
+    RoundInvitation,
     RoundProposal,
     make_commit,
     member_message,
@@ -153,7 +153,7 @@ class Liar(Endpoint):
     async def _open_and_fall_silent(self, index: int, tip: Tip) -> None:
         proposal = self._proposal(index, tip, [self.id, *self._heard], PUSH_S)
         for peer_id in list(self._heard):
-            await self.notify(peer_id, "open", Invitation(proposal=proposal).model_dump(), deadline_s=1.0)
+            await self.notify(peer_id, "open", RoundInvitation(proposal=proposal).model_dump(), deadline_s=1.0)
 
 
 def _made_up_state(index: int, numel: int) -> GlobalState:

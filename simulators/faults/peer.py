@@ -20,7 +20,7 @@ from simulators.faults.network import Link, Network
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.company import CompanyRecord
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.last_holders import Holder
 from swarm.averaging.state.contribution import UnfinishedWork
 from swarm.averaging.state.control import Amendment
@@ -130,10 +130,10 @@ class Peer(Endpoint):
         self.trained_in = dict.fromkeys(holds, 0)
         """tokens of that account, by fragment"""
         self.has_estimated_drift = False
-        """its drift is right only up to a quantisation error, as after a pause in the middle of a round"""
+        """its drift is right only up to a quantization error, as after a pause in the middle of a round"""
         self.steps = dict.fromkeys(holds, 0)
         self.learns = {index: self._learns(index) for index in holds}
-        self.learnt = {index: torch.zeros_like(step, dtype=torch.float64) for index, step in self.learns.items()}
+        self.learned = {index: torch.zeros_like(step, dtype=torch.float64) for index, step in self.learns.items()}
         """What its steps have changed. In fp32, equal steps round the same way each time, which adds up"""
         self._status_listeners: list[Callable[[str, Status], None]] = []
         self._end_listeners: list[Callable[[str], None]] = []
@@ -152,7 +152,7 @@ class Peer(Endpoint):
 
     def _learns(self, fragment: int) -> torch.Tensor:
         """What this process subtracts from the weights in each inner step, fp32 [numel]. It is constant and unique to
-        the process, so the checker knows exactly what was learnt."""
+        the process, so the checker knows exactly what was learned."""
         generator = torch.Generator().manual_seed(self.around.rng.getrandbits(62))
         layout = self.around.layouts[fragment]
         return layout.flatten(
@@ -171,7 +171,7 @@ class Peer(Endpoint):
             for index, layout in layouts.items()
             for name, values in layout.views(self._weights[index])
         }
-        context = Context(
+        context = RoundContext(
             around.run,
             self.key,
             self,
@@ -202,7 +202,7 @@ class Peer(Endpoint):
 
     def _resume(self, before: Peer, unfinished: dict[int, UnfinishedWork]) -> None:
         self.account, self.learns = before.account, before.learns
-        self.trained_in, self.steps, self.learnt = before.trained_in, before.steps, before.learnt
+        self.trained_in, self.steps, self.learned = before.trained_in, before.steps, before.learned
         self.has_estimated_drift = before.has_estimated_drift or any(w.open_contributions for w in unfinished.values())
         for index, ledger in self.averager.ledgers().items():
             ledger.resume(unfinished[index])
@@ -257,7 +257,7 @@ class Peer(Endpoint):
     def _train(self, fragment: int) -> None:
         before = self._weights[fragment].clone()
         self._weights[fragment].sub_(self.learns[fragment])
-        self.learnt[fragment] += before - self._weights[fragment]
+        self.learned[fragment] += before - self._weights[fragment]
         self.trained_in[fragment] += self._tokens
         self.steps[fragment] += 1
         self.averager.trained_fragment(fragment, self._tokens)
@@ -284,9 +284,9 @@ class Peer(Endpoint):
             self.disk.states |= {state.fragment: _saved(state) for state in states}
             self.disk.checkpoints.append(dict(self.disk.states))
             self.disk.commits |= self.averager.commits(states)
-            if self.averager.synchroniser.unsaved:
+            if self.averager.synchronizer.unsaved:
                 versions = {state.fragment: state.version for state in states}
-                self.process.begin(self.averager.synchroniser.on_checkpoint(versions))
+                self.process.begin(self.averager.synchronizer.on_checkpoint(versions))
 
     def save_for_pause(self) -> None:
         self.save()

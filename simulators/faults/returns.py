@@ -1,6 +1,6 @@
 """Schedules in which people stop, kill and resume their peers in any order, and passes hang.
 
-The peers decide with the product's `Company`, `LastHolders` and `HangWatch`, and describe their waits with its
+The peers decide with the product's `LastActivePeers`, `LastHolders` and `HangWatch`, and describe their waits with its
 `waiting_activity`. Besides the usual invariants, these hold:
 
 - While training stands still, every running peer names a person who is the cause.
@@ -23,7 +23,7 @@ from simulators.faults.loop import StepLoop
 from simulators.faults.peer import Peer
 from simulators.faults.scenario import Outcome, Scenario
 from simulators.faults.schedule import Crash, Fault, Hang, Join, Resume, Schedule, Stop
-from swarm.averaging.company import THE_OWNER, Company
+from swarm.averaging.company import THE_OWNER, LastActivePeers
 from swarm.host.hardware.retention import Retention
 from swarm.model.specs import FragmentSpec
 from swarm.network.discovery.peer_directory import PeerDirectory
@@ -115,7 +115,7 @@ class ReturningPeer(Peer):
         """How much longer its next pass takes"""
         self.stepped_at = -math.inf
         self.pass_began_at: float | None = None
-        self.company: Company | None = None
+        self.company: LastActivePeers | None = None
         if disk.paused is not None and not any(work.tokens for work in disk.paused[1].values()):
             disk.paused = None  # so that the tokens of this process are counted apart
         specs = [FragmentSpec(index, (index, index + 1), ()) for index in range(self.around.run.fragments)]
@@ -124,19 +124,19 @@ class ReturningPeer(Peer):
         self.watch = HangWatch(self.averager, self.events.append)
 
     def _begin_serving(self) -> None:
-        self.company = Company(self.averager, self.disk.company, lambda peer_id: False)
+        self.company = LastActivePeers(self.averager, self.disk.company, lambda peer_id: False)
         self._poll_company(self.company)
         self._spawn(self.poll_forever(self.company))
         super()._begin_serving()
 
-    async def poll_forever(self, company: Company) -> None:
+    async def poll_forever(self, company: LastActivePeers) -> None:
         while True:
             await asyncio.sleep(COMPANY_POLL_S)
             self._poll_company(company)
             computing = Computing(self.steps[self.holds[0]], self.pass_began_at is not None, self.stepped_at > 0)
             self.watch.poll(self.around.loop.time(), computing)
 
-    def _poll_company(self, company: Company) -> None:
+    def _poll_company(self, company: LastActivePeers) -> None:
         """As peer/join/company_keeper.py does with real files."""
         company.poll(self.around.loop.time(), is_leaving=self.averager.leaving)
         if self.goes_alone and company.absent:

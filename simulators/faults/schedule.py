@@ -176,7 +176,7 @@ class Schedule:
 
     @property
     def is_exact(self) -> bool:
-        """Results are plain averages of unquantised values, so the checker can say to the bit what they must be."""
+        """Results are plain averages of unquantized values, so the checker can say to the bit what they must be."""
         return self.bits == 32 and not self.adaptive and not any(isinstance(one, Infiltrate) for one in self.faults)
 
     @property

@@ -61,7 +61,7 @@ class SlowSpool(DiskSpool):
         return work()
 
 
-class OpenShelf(delivery.DeliveryShelf):
+class OpenObjectSource(delivery.DeliveryObjectSource):
     """Delivers one run to anybody."""
 
     def __init__(self, store: RunStore, run: RunConfig) -> None:
@@ -97,7 +97,7 @@ class Story:
         self._around = Environment(loop, network, RUN, LAYOUTS, starts, self._rng, self._processes.append)
         self._spool = SlowSpool(self._store.catch_up)
         self._disk = Disk(spool=cast(Any, self._spool))
-        self._shelf = OpenShelf(self._store, RUN)
+        self._object_source = OpenObjectSource(self._store, RUN)
         self._pieces_until_break = 0
         self._newest_offered: list[GlobalState] = []
         if self._rng.random() < 0.3:
@@ -192,7 +192,7 @@ class Story:
             if self._pieces_until_break < 0:
                 self._pieces_until_break = self._rng.choice([-100, 5, 30]) if self._pieces_until_break == -1 else -100
                 raise PeerGone("the link has closed")
-        answer: tuple[object, bytes] = await getattr(self._shelf, method)(mock.Mock(waiting_bytes=0), header)
+        answer: tuple[object, bytes] = await getattr(self._object_source, method)(mock.Mock(waiting_bytes=0), header)
         return answer
 
     async def _save_newest(self) -> list[GlobalState]:

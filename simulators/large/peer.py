@@ -23,14 +23,14 @@ HEARTBEAT_BYTES = 200
 STEP_TOKENS = 100
 
 
-class Neighbourhood(Protocol):
+class Neighborhood(Protocol):
     """What a directory would find out through the DHT and by gossip."""
 
     size: int
 
     def address_of(self, peer_id: str) -> str: ...
 
-    def neighbours(self, peer: SeatPeer) -> list[str]:
+    def neighbors(self, peer: SeatPeer) -> list[str]:
         """The peers with which this one exchanges heartbeats besides those that it needs."""
 
     def status_of_record(self, peer_id: str) -> Status | None:
@@ -46,7 +46,7 @@ class SeatPeer(Peer):
         around: Environment,
         key: Keypair,
         disk: Disk,
-        swarm: Neighbourhood,
+        swarm: Neighborhood,
         *,
         name: str,
         holds: tuple[int, ...],
@@ -138,7 +138,7 @@ class SeatPeer(Peer):
                 del self.heard[peer_id]
             needed = self.disk.known if self._needed is None else self.disk.known.intersection(self._needed)
             status = self.status()
-            for peer_id in sorted(needed.union(self._swarm.neighbours(self))):
+            for peer_id in sorted(needed.union(self._swarm.neighbors(self))):
                 if peer_id not in self.heard or now - self.heard[peer_id][1] >= BEAT_S:
                     self._beat(peer_id, status, wants_answer=True)
             await asyncio.sleep(HEARTBEAT_S * self.around.rng.uniform(0.8, 1.2))
@@ -214,7 +214,7 @@ class SeatPeer(Peer):
         super().serve(asker, call, method, header, body, answer if call is None else answer_through_uplink)
 
     def serve_record(self) -> None:
-        """A waiting neighbour fetches this peer's notice."""
+        """A waiting neighbor fetches this peer's notice."""
         self._delay_s(len(self.watch.encoded_notice()))
 
 

@@ -1,4 +1,4 @@
-"""Thousands of waiting peers as rows of a table: who their neighbours are, and which notice each one has.
+"""Thousands of waiting peers as rows of a table: who their neighbors are, and which notice each one has.
 
 A row spreads notices as `RosterWatch` does, believes them by `RosterView.believes`, and draws its ticket from the real
 roster. The swarm replaces a row by a `SeatPeer` as soon as its ticket wins. Lying rows offer a forged notice.
@@ -11,7 +11,7 @@ from swarm.averaging.seats.view import RosterNotice, RosterView, view_of_notice
 from swarm.averaging.state.roster import lot
 from swarm.config import RunConfig
 
-CHOSEN_NEIGHBOURS = 16
+CHOSEN_NEIGHBORS = 16
 """by each peer, as in the directory; it is chosen by as many"""
 KEPT_DRAWS = 4
 
@@ -21,8 +21,8 @@ class Surplus:
         """`ids`: of all peers, real ones included, by row."""
         self._run, self.ids, self.lies = run, ids, torch.tensor(lies)
         self._generator = torch.Generator().manual_seed(seed)
-        chosen = [torch.randperm(len(ids), generator=self._generator) for _ in range(CHOSEN_NEIGHBOURS)]
-        self.neighbours = torch.stack([*chosen, *(order.argsort() for order in chosen)], dim=1)
+        chosen = [torch.randperm(len(ids), generator=self._generator) for _ in range(CHOSEN_NEIGHBORS)]
+        self.neighbors = torch.stack([*chosen, *(order.argsort() for order in chosen)], dim=1)
         self.versions = torch.zeros(len(ids), dtype=torch.int64)
         """of the notice that each row has"""
         self._earlier_versions = self.versions.clone()
@@ -47,21 +47,21 @@ class Surplus:
             lots[row] = lot(seed, peer_id)
 
     def spread(self) -> list[int]:
-        """Advance by `NOTICE_PAUSE_S`: each row draws a neighbour and fetches its notice if that is newer. Returns the
+        """Advance by `NOTICE_PAUSE_S`: each row draws a neighbor and fetches its notice if that is newer. Returns the
         real rows that were asked, once for each request."""
         # heartbeats are half as frequent, so half of the statuses are older
         is_fresh = torch.rand(len(self.ids), generator=self._generator) < 0.5
         announced = torch.where(is_fresh, self.versions, self._earlier_versions.minimum(self.versions))
-        offered, self._earlier_versions = torch.where(self.lies, 0, announced)[self.neighbours], self.versions.clone()
+        offered, self._earlier_versions = torch.where(self.lies, 0, announced)[self.neighbors], self.versions.clone()
         is_preferred = (self.versions == 0).unsqueeze(1) & (offered > 0)  # a newcomer asks at once
         choice = (is_preferred + torch.rand(offered.shape, generator=self._generator)).argmax(dim=1, keepdim=True)
-        sources = self.neighbours.gather(1, choice).squeeze(1)
+        sources = self.neighbors.gather(1, choice).squeeze(1)
         asks, newest = (offered.gather(1, choice).squeeze(1) > self.versions) & ~self.is_real, self.versions[sources]
         for old, new in sorted(set(zip(self.versions[asks].tolist(), newest[asks].tolist(), strict=True))):
             rows = asks & (self.versions == old) & (newest == new)
             if not old or self._notices[old][1].believes(self._notices[new][0], 0.0):
                 self.versions[rows] = new
-            else:  # a real peer would now poll its neighbours, and take what most of them have
+            else:  # a real peer would now poll its neighbors, and take what most of them have
                 self.num_disbelieved += int(rows.sum())
                 self.versions[rows] = 0
         return [int(row) for row in sources[asks & self.is_real[sources]]]

@@ -200,8 +200,8 @@ class LargeSwarm:
         row = self._rows.get(peer_id, 0)
         return f"/ip4/10.{row // 256 % 256}.{row % 256}.1/tcp/1"
 
-    def neighbours(self, peer: SeatPeer) -> list[str]:
-        rows = self.surplus.neighbours[self._rows[peer.id]].tolist()
+    def neighbors(self, peer: SeatPeer) -> list[str]:
+        rows = self.surplus.neighbors[self._rows[peer.id]].tolist()
         return [self.keys[row].peer_id for row in rows if self.keys[row].peer_id != peer.id]
 
     def status_of_record(self, peer_id: str) -> Status | None:

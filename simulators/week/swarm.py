@@ -22,7 +22,7 @@ from simulators.faults.shortcuts import shortcuts
 from simulators.faults.uplink import Downlink, Uplink
 from simulators.week.sizes import RealRun, scaled
 from swarm.averaging import scheduler
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.decisions.common_versions import MOST_INTERVALS
 from swarm.averaging.state import outer_step
@@ -291,11 +291,11 @@ class HomeSwarm:
 
 def _charged_arithmetic(real: RealRun) -> AbstractContextManager[object]:
     """Before each outer step, wait for as long as the forecast says that a real round computes without sending."""
-    make_state = Applier._make_state
+    make_state = CommitApplier._make_state
     lines = LineTopology((Line("a"), Line("b")))
     keep = real.retention
 
-    async def make_state_slowly(applier: Applier, base: GlobalState, commit: Commit, *others: Any) -> GlobalState:
+    async def make_state_slowly(applier: CommitApplier, base: GlobalState, commit: Commit, *others: Any) -> GlobalState:
         is_member = applier.context.keypair.peer_id in commit.contributions
         replays = keep.replays if is_member else 1
         cost = round_time(
@@ -308,7 +308,7 @@ def _charged_arithmetic(real: RealRun) -> AbstractContextManager[object]:
         await asyncio.sleep(cost.arithmetic_s)
         return await make_state(applier, base, commit, *others)
 
-    return mock.patch.object(Applier, "_make_state", make_state_slowly)
+    return mock.patch.object(CommitApplier, "_make_state", make_state_slowly)
 
 
 def play[T](story: Callable[[HomeSwarm], Awaitable[T]], real: RealRun, *, seed: int = 0, join: str = "invite") -> T:

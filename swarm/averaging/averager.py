@@ -15,14 +15,14 @@ from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.catch_up.departure import KeepHistory
 from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.latecomers import Latecomers
-from swarm.averaging.catch_up.state_sync import Synchroniser
+from swarm.averaging.catch_up.state_sync import Synchronizer
 from swarm.averaging.catch_up.tips import SwarmTokenCounter
 from swarm.averaging.commits import result_fetcher
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.decisions.common_versions import CommonVersions
-from swarm.averaging.follow import Follower
+from swarm.averaging.follow import CommitFollower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.handlers import RequestHandlers
 from swarm.averaging.lead import stalled_stages
@@ -55,7 +55,7 @@ UNTRUSTED = (
 class Averager(RunView):
     def __init__(
         self,
-        context: Context,
+        context: RoundContext,
         layouts: Mapping[int, FragmentLayout],
         states: Mapping[int, GlobalState],
         parameters: Mapping[str, torch.nn.Parameter],
@@ -87,7 +87,7 @@ class Averager(RunView):
         """whether training pauses because checkpoints keep failing, and no other peer could keep the work"""
         self.is_stuck = False
         """whether a pass stands still (peer/health/hang_watch.py)"""
-        self.take_turn: Callable[[], bool] = lambda: True
+        self.claim_step: Callable[[], bool] = lambda: True
         """chooses the text of this peer's next step; False while it must wait for other texts (texts/pacer.py)"""
         self._fragments: dict[int, FragmentAverager] = {}
         self._token_counter = SwarmTokenCounter(context.run.fragments)
@@ -97,13 +97,13 @@ class Averager(RunView):
         self._phase_tokens = 0
         self._stalled_stages: set[str] = set()
         self._tick_task: asyncio.Task[None] | None = None
-        sync = self.synchroniser = Synchroniser(
+        sync = self.synchronizer = Synchronizer(
             context, lambda: [fragment.applier for fragment in self._fragments.values()], keep_left_history
         )
         self.rebuilt: list[int] = []
         """fragments that were lost, and that this peer has recreated"""
         self._latecomers = Latecomers()
-        follower = self._follower = Follower(context, sync, self._latecomers)
+        follower = self._follower = CommitFollower(context, sync, self._latecomers)
         self.standby = Standby(
             context,
             lambda: [fragment.roster_watch for fragment in self._ready()],
@@ -156,13 +156,13 @@ class Averager(RunView):
     async def sync_all(self) -> int:
         """Bring every held fragment to the swarm's newest tip; returns how many were downloaded. Raises StateError if a
         newer tip exists and no peer can give it."""
-        self.synchroniser.backlog.is_joining = not self.is_serving
+        self.synchronizer.backlog.is_joining = not self.is_serving
         appliers = [fragment.applier for fragment in self._fragments.values()]
         stored = sum(one.results.log.num_commits_after(one.ledger.state.version) for one in appliers)
         with operations.track("repeating the rounds since the checkpoint" if stored else "", stored, "rounds"):
             return sum(await asyncio.gather(*map(self._sync, appliers)))
 
-    async def _sync(self, applier: Applier) -> bool:
+    async def _sync(self, applier: CommitApplier) -> bool:
         """Take this peer's own spare copy, rebuild the fragment, or download it. Returns whether it was downloaded."""
         if self.spares is not None and (own := await self.spares.load(applier.fragment, applier.ledger.state.tokens)):
             await applier.adopt(own)
@@ -171,29 +171,29 @@ class Averager(RunView):
         if self._rebuilder is not None and await self._rebuilder.rebuild(applier):
             self.rebuilt.append(applier.fragment)
             return False
-        return await self.synchroniser.sync_fragment(applier)
+        return await self.synchronizer.sync_fragment(applier)
 
     def _is_left_with_strangers(self, index: int) -> bool:
-        return not self._tips_elsewhere(index) and self.synchroniser.sources.has_only_unknown_holders(index)
+        return not self._tips_elsewhere(index) and self.synchronizer.sources.has_only_unknown_holders(index)
 
-    async def _take_unanimous_copy(self, applier: Applier) -> None:
+    async def _take_unanimous_copy(self, applier: CommitApplier) -> None:
         """Take a fragment as a keeper of spare copies would. The stages of an open run are strangers to each other, and
         the peer through which this one has joined may be the one that is gone."""
         own = applier.ledger.state
-        copy = await self.synchroniser.fetch(StateShape.of(own), better_than=own if applier.start_is_valid else None)
+        copy = await self.synchronizer.fetch(StateShape.of(own), better_than=own if applier.start_is_valid else None)
         if copy is not None:
             await applier.adopt(copy)
 
     def can_add(self, index: int) -> bool:
         """Whether this peer can begin to hold the fragment. False if this peer would take the fragment from none of its
         holders, or if the swarm waits for one."""
-        is_refused = self._tips_elsewhere(index) and self.synchroniser.sources.has_only_unknown_holders(index)
+        is_refused = self._tips_elsewhere(index) and self.synchronizer.sources.has_only_unknown_holders(index)
         return not is_refused and index not in self.last_holders.awaited
 
     def start(self) -> None:
         """Begin to open rounds and to take part in others'."""
         self.is_serving = True
-        self.synchroniser.backlog.is_joining = False
+        self.synchronizer.backlog.is_joining = False
         self.standby.poll()
         self.context.directory.subscribe(on_status=self._on_status)
         for fragment in self._fragments.values():
@@ -290,13 +290,13 @@ class Averager(RunView):
 
     def lacks_intact_copy(self) -> bool:
         """Whether the files of a state are damaged, and no other peer can restore it."""
-        return any(state.has_damaged_files and not self.synchroniser.may_restore(state) for state in self.states())
+        return any(state.has_damaged_files and not self.synchronizer.may_restore(state) for state in self.states())
 
     def swarm_tokens(self) -> int:
         """Tokens in committed rounds, of the fragment that has fewest. Other holders report the fragments that this
         peer lacks."""
         own = {state.fragment: state.tokens for state in self.states()}
-        return max(self._token_counter.swarm_tokens(own), self.standby.tokens)  # waiting neighbours have old states
+        return max(self._token_counter.swarm_tokens(own), self.standby.tokens)  # waiting neighbors have old states
 
     def may_train(self) -> bool:
         """Whether this peer may train. False while the run has no seat for this peer, or while it waits for its
@@ -305,7 +305,7 @@ class Averager(RunView):
 
     def awaited_state(self) -> str:
         """What this peer waits for if its work would be lost or do harm, and otherwise an empty string."""
-        backlog = self.synchroniser.backlog
+        backlog = self.synchronizer.backlog
         if self.is_stuck:
             return "a pass that stands still"
         if self.last_holders.must_pause:
@@ -483,8 +483,8 @@ class Averager(RunView):
         del self._fragments[index]
         self._size_buffers()
         await fragment.delete_files()
-        self.synchroniser.unsaved.pop(index, None)
-        await self.synchroniser.discard_download(StateShape.of(fragment.ledger.state))
+        self.synchronizer.unsaved.pop(index, None)
+        await self.synchronizer.discard_download(StateShape.of(fragment.ledger.state))
         self._token_counter.on_released(index, fragment.ledger.state.tokens)
         self._refresh_counts()
         self._tell_all()
@@ -521,7 +521,7 @@ class Averager(RunView):
     # -- what happens -----------------------------------------------------------------------------------------------
 
     def _end_round(self, fragment: FragmentAverager, commit: Commit, base: GlobalState) -> None:
-        """End the rounds of a version and prepare the next, once `Applier._apply` has applied its commit to `base`."""
+        """End the rounds of a version and prepare the next, once its commit has been applied to `base`."""
         rounds, proposal, state = fragment.rounds, commit.proposal, fragment.ledger.state
         fragment.pin_if_split(commit, base)
         fragment.tidy_snapshots()
@@ -546,7 +546,7 @@ class Averager(RunView):
         contributors = {one.peer_id: one.tokens for one in state.contributor_history}
         self.context.colleagues.add_contributors(self.context.run, contributors)
         self._latecomers.restart_served_count(fragment.index)
-        has_company = len(commit.signers) > 1 and not self.synchroniser.backlog.behind()
+        has_company = len(commit.signers) > 1 and not self.synchronizer.backlog.behind()
         now = asyncio.get_running_loop().time()
         self.common_versions.choose_due_states(self.states(), now, has_company=has_company)
         self._scheduler.schedule_next_round(fragment, commit, now)
@@ -570,7 +570,7 @@ class Averager(RunView):
     def _refresh_counts(self) -> None:
         self._refreshed_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
         self.amendment_exchange.poll()
-        self._lacks_trust = any(map(self.synchroniser.sources.lacks_trusted_holder, self._followed_states()))
+        self._lacks_trust = any(map(self.synchronizer.sources.lacks_trusted_holder, self._followed_states()))
         for fragment in self._ready():
             fragment.tidy_snapshots()
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)

@@ -47,7 +47,7 @@ class CompanyRecord:
     """Whether the stored record is damaged or was emptied. Anyone who has trained in the run may then be further"""
 
 
-class Company:
+class LastActivePeers:
     """Tracks the peers that could go on without this one. It runs on the network's event loop.
 
     Create it once the averager has its states, and before it starts."""
@@ -239,7 +239,7 @@ class Company:
             for peer_id, status in trainers.items()
             if not status.is_returning and (peer_id in known or self._context.run.is_private)
         ]
-        is_fetching = any(map(self._averager.synchroniser.is_switching_history, self._averager.held()))
+        is_fetching = any(map(self._averager.synchronizer.is_switching_history, self._averager.held()))
         absent_holders = {peer_id: name for peer_id, name in holders.items() if peer_id in absent and not is_fetching}
         self.absent = strangers or absent_holders or ({} if coming else absent)
         self._wait_for(self.absent.values() or coming or unready)
@@ -258,7 +258,7 @@ class Company:
 
     def _strangers_ahead(self, trainers: Mapping[str, Status]) -> Names:
         """In an open run, a newcomer may have taken this peer's layers over."""
-        sources = self._averager.synchroniser.sources
+        sources = self._averager.synchronizer.sources
         return {
             peer_id: status.name
             for state in self._averager.states()

@@ -26,8 +26,8 @@ from swarm.averaging.network import Directory, Messenger
 from swarm.averaging.state.contribution import OpenContribution
 from swarm.averaging.state.roster import Roster, is_owner
 from swarm.averaging.state.saved_states import SavedStates
+from swarm.averaging.state.slow_uploads import SlowUploads
 from swarm.averaging.state.state_store import StateStore
-from swarm.averaging.state.turns import SlowUploads
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.events import Event, Warning
@@ -63,7 +63,7 @@ class AtBoundary(Protocol):
 
 
 @dataclass
-class Context:
+class RoundContext:
     run: RunConfig
     keypair: Keypair
     endpoint: Messenger

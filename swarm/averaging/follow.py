@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from swarm.averaging.catch_up.latecomers import Latecomers
-from swarm.averaging.catch_up.state_sync import Synchroniser
-from swarm.averaging.context import Context
+from swarm.averaging.catch_up.state_sync import Synchronizer
+from swarm.averaging.context import RoundContext
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.state import policy
 from swarm.errors import NetworkError, PeerRefused, StateError
@@ -55,10 +55,10 @@ class _CatchUpState:
     excluded: dict[str, _Exclusion] = field(default_factory=dict)
 
 
-class Follower:
-    def __init__(self, context: Context, synchroniser: Synchroniser, latecomers: Latecomers) -> None:
+class CommitFollower:
+    def __init__(self, context: RoundContext, synchronizer: Synchronizer, latecomers: Latecomers) -> None:
         self._latecomers = latecomers
-        self._context, self._synchroniser = context, synchroniser
+        self._context, self._synchronizer = context, synchronizer
         self._catch_up_states: WeakKeyDictionary[FragmentAverager, _CatchUpState] = WeakKeyDictionary()
 
     def on_tip(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
@@ -106,9 +106,9 @@ class Follower:
         """Whether this peer is moving to a history that outranks its own. It then opens no rounds, since they would
         extend a history that it is about to leave."""
         if fragment.applier.is_damaged:
-            tips = self._synchroniser.sources.believed_tips(fragment.index)
+            tips = self._synchronizer.sources.believed_tips(fragment.index)
             return any(tip.tokens >= fragment.ledger.state.tokens for tip in tips.values())
-        return self._synchroniser.is_switching_history(fragment.index)
+        return self._synchronizer.is_switching_history(fragment.index)
 
     def serves_friend(self, fragment: FragmentAverager) -> bool:
         """Whether a peer that the run trusts is catching up with this one's help."""
@@ -130,13 +130,13 @@ class Follower:
         """A damaged fragment has no rounds in which a peer could become known, so those of other fragments count."""
         if peer_id in fragment.applier.known:
             return True
-        return fragment.applier.is_damaged and peer_id in self._synchroniser.sources.believed_tips(fragment.index)
+        return fragment.applier.is_damaged and peer_id in self._synchronizer.sources.believed_tips(fragment.index)
 
     def _is_news(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> bool:
         """Whether this peer may have to move to this tip, and has not refused it just now."""
         applier, until = fragment.applier, self._catch_up_state(fragment).refused_until.get((peer_id, tip.digest), 0.0)
         was_refused = asyncio.get_running_loop().time() < until
-        if self._synchroniser.is_downloading_from(applier, [peer_id]):
+        if self._synchronizer.is_downloading_from(applier, [peer_id]):
             return False
         is_behind = self._latecomers.is_behind(peer_id, fragment.index)
         if is_behind and (applier.is_large or tip.tokens < fragment.ledger.state.tokens):
@@ -177,7 +177,7 @@ class Follower:
         clock, record = asyncio.get_running_loop().time, self._catch_up_state(fragment)
         began = clock()
         try:
-            return not fragment.applier.is_damaged and await self._synchroniser.replayer.replay(
+            return not fragment.applier.is_damaged and await self._synchronizer.replayer.replay(
                 fragment.applier, peer_id
             )
         except PeerRefused:
@@ -195,11 +195,11 @@ class Follower:
         if is_known not in downloading and (is_known or not self._is_occupied(fragment)):
             downloading.add(is_known)
             try:
-                await self._synchroniser.download(fragment.applier, source=peer_id)
+                await self._synchronizer.download(fragment.applier, source=peer_id)
             finally:
                 downloading.discard(is_known)
         return fragment.ledger.state.digest != before
 
     def _is_occupied(self, fragment: FragmentAverager) -> bool:
         """Whether the fragment needs a known peer's state, or is getting one. Strangers then have to wait."""
-        return fragment.applier.is_damaged or self._synchroniser.backlog.is_long(fragment.index)
+        return fragment.applier.is_damaged or self._synchronizer.backlog.is_long(fragment.index)

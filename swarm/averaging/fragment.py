@@ -9,9 +9,9 @@ import torch
 
 from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.replayer import is_large
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.round.protocol import FragmentRounds
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.state import outer_step
@@ -61,7 +61,7 @@ class FragmentAverager:
 
     def __init__(
         self,
-        context: Context,
+        context: RoundContext,
         index: int,
         layout: FragmentLayout,
         state: GlobalState,
@@ -80,7 +80,7 @@ class FragmentAverager:
             work = GradientAccumulator(layout, parameters, before_write, keeps_error=keeps_error)
         self.index, self._amendments = index, context.amendments
         self.ledger = Ledger(state, work, context.retention, partial(outer_step.merge_base, context.run, layout))
-        self.applier = Applier(
+        self.applier = CommitApplier(
             context,
             fragment=index,
             layout=layout,

@@ -13,8 +13,8 @@ from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.latecomers import CatchUpNotice, Latecomers
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.history import CommitHistory
-from swarm.averaging.commits.messages import Commit, Invitation, RoundProposal
-from swarm.averaging.context import Context
+from swarm.averaging.commits.messages import Commit, RoundInvitation, RoundProposal
+from swarm.averaging.context import RoundContext
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.round.deadlines import MIN_REPLY_S
 from swarm.averaging.spares.serving import StoredStates
@@ -26,7 +26,7 @@ from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Contact
-from swarm.store.server import STATE, Server, Shelf
+from swarm.store.server import STATE, ObjectSource, Server
 
 CATCH_UP_S = 5.0
 """time for an invited peer to catch up before the round proceeds without it"""
@@ -43,7 +43,7 @@ RESULTS = CallRate(1000.0, burst=1000)
 """a peer that is behind fetches the results of many small rounds at once"""
 
 
-class RequestHandlers(Shelf):
+class RequestHandlers(ObjectSource):
     """Answers other peers' requests to the averager.
 
     `fragments` are those held, by their index in the run; they may change. `is_serving` returns whether this peer has
@@ -51,7 +51,7 @@ class RequestHandlers(Shelf):
 
     def __init__(
         self,
-        context: Context,
+        context: RoundContext,
         fragments: Mapping[int, FragmentAverager],
         is_serving: Callable[[], bool],
         spares: Callable[[], StoredStates | None],
@@ -128,7 +128,7 @@ class RequestHandlers(Shelf):
         return spares.history(header["fragment"]) if spares is not None else self._fragment(header).applier.history
 
     async def _on_open(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        invitation = records.parse(Invitation, header)
+        invitation = records.parse(RoundInvitation, header)
         proposal = invitation.proposal
         fragment = self._fragment({"fragment": proposal.fragment})
         proposal.check(fragment.applier.layout.num_blocks)
@@ -148,7 +148,7 @@ class RequestHandlers(Shelf):
             header = {"fragment": proposal.fragment, "id": proposal.id}
             await self._context.notify(proposal.opener, "coming", header, b"", COMING_S)
 
-    async def _take_part(self, fragment: FragmentAverager, invitation: Invitation, link: Link) -> dict[str, Any]:
+    async def _take_part(self, fragment: FragmentAverager, invitation: RoundInvitation, link: Link) -> dict[str, Any]:
         proposal, directory, opener = invitation.proposal, self._context.directory, link.peer_id
         if opener not in directory.alive():  # in a crowd no peer knows all others, and only holders may open rounds
             directory.add_gossip([Contact(peer_id=opener, maddrs=[])], source=opener)

@@ -23,7 +23,7 @@ MAX_UNUSED_ROUNDS = 16
 
 
 @dataclass
-class _Entry:
+class _HolderProgress:
     version: int
     digest: str
     pending: float
@@ -46,7 +46,7 @@ class HolderProgress:
 
     def __init__(self, *, tokens_per_round: int) -> None:
         self._tokens_per_round = tokens_per_round
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[str, _HolderProgress] = {}
 
     def on_status(
         self, peer_id: str, *, version: int, digest: str, pending: int, tokens_per_s: float, leaving: bool, now: float
@@ -57,7 +57,7 @@ class HolderProgress:
         if known is None:
             self._entries = {key: old for key, old in self._entries.items() if now - old.heard_at < FORGET_HOLDER_S}
         believed, unused = (known.believed, known.unused) if known is not None else (math.inf, 0)
-        self._entries[peer_id] = _Entry(version, digest, pending, tokens_per_s, now, leaving, believed, unused)
+        self._entries[peer_id] = _HolderProgress(version, digest, pending, tokens_per_s, now, leaving, believed, unused)
 
     def deduct_contributions(self, commit: Commit, digest: str, *, now: float) -> None:
         """Move the members of the round to its version, and take what they gave off their pending tokens."""
@@ -70,7 +70,7 @@ class HolderProgress:
                 doubtful = gave and left > MOST_LEFT * gave and left >= self._tokens_per_round
                 unused = 0 if peer_id in commit.used else entry.unused + bool(gave)
                 believed = 1 if unused >= MAX_UNUSED_ROUNDS else gave if doubtful else math.inf
-                self._entries[peer_id] = _Entry(
+                self._entries[peer_id] = _HolderProgress(
                     proposal.version, digest, left, entry.tokens_per_s, now, entry.leaving, believed, unused
                 )
 
@@ -96,7 +96,7 @@ class HolderProgress:
         self._entries.pop(peer_id, None)
 
 
-def _estimate(entry: _Entry, now: float) -> float:
+def _estimate(entry: _HolderProgress, now: float) -> float:
     if entry.leaving:
         return entry.pending  # it has stopped training
     return entry.pending + entry.tokens_per_s * min(max(0.0, now - entry.heard_at), MAX_EXTRAPOLATION_S)

@@ -3,7 +3,7 @@
 from typing import Protocol
 
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.decisions import finality
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
@@ -13,7 +13,7 @@ from swarm.network.wire.records import Tip
 class RunView(Protocol):
     """What a participant shows of its run, during training and after it. `Averager` describes the abstract methods."""
 
-    context: Context
+    context: RoundContext
     amendment_exchange: AmendmentExchange
     is_serving: bool
 

@@ -16,10 +16,10 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.decisions import staleness
-from swarm.averaging.decisions.opening import FEWEST_RESTED_ROUNDS, Decision, View, decide
-from swarm.averaging.follow import Follower
+from swarm.averaging.decisions.opening import FEWEST_RESTED_ROUNDS, OpeningDecision, OpeningView, decide
+from swarm.averaging.follow import CommitFollower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.lead import LeadLimit
 from swarm.averaging.methods import method_of
@@ -83,9 +83,9 @@ class RoundScheduler:
 
     def __init__(
         self,
-        context: Context,
+        context: RoundContext,
         fragments: Mapping[int, FragmentAverager],
-        follower: Follower,
+        follower: CommitFollower,
         standby: Standby,
         *,
         is_leaving: Callable[[], bool],
@@ -170,7 +170,7 @@ class RoundScheduler:
         openers, statuses = set(), self._context.directory.alive()
         for fragment in [fragment for fragment in self._fragments.values() if fragment.lifecycle.takes_part]:
             peers, _ = self.holders(fragment, statuses)
-            openers.add(self._turns(fragment, self._leaders(peers, statuses))[0])
+            openers.add(self._opening_order(fragment, self._leaders(peers, statuses))[0])
         return openers
 
     def holders(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> tuple[list[str], list[str]]:
@@ -276,7 +276,7 @@ class RoundScheduler:
         reaches = {self._me: directory.reach} | {peer_id: statuses[peer_id].reach for peer_id in holders}
         return policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
 
-    def _turns(self, fragment: FragmentAverager, leaders: list[str]) -> list[str]:
+    def _opening_order(self, fragment: FragmentAverager, leaders: list[str]) -> list[str]:
         """The order in which these peers may open the next round. Known contributors come first, so that many idle
         strangers cannot delay a round. Among them, stragglers come last."""
         order = admission.opener_order(fragment.ledger.state, leaders)
@@ -313,9 +313,9 @@ class RoundScheduler:
         if schedule.due_since is None:
             schedule.due_since = now
         leaders = self._leaders(due.holders, statuses)
-        view = View(
+        view = OpeningView(
             due_s=now - schedule.due_since,
-            place=self._turns(fragment, leaders).index(self._me) if self._me in leaders else None,
+            place=self._opening_order(fragment, leaders).index(self._me) if self._me in leaders else None,
             is_queued=is_queued,
             crowd_factor=crowd_factor,
             usual_round_s=statistics.median(schedule.recent_round_s or [1.0]),
@@ -324,7 +324,7 @@ class RoundScheduler:
             may_follow_rollback=self.may_follow_rollback(fragment),
             has_just_failed=now < schedule.retry_at,
         )
-        if decide(view) is not Decision.OPEN:
+        if decide(view) is not OpeningDecision.OPEN:
             return
         schedule.is_opening = True
         schedule.opened_at = now
@@ -386,8 +386,8 @@ class RoundScheduler:
 
     def _waits_for_line(self, fragment: FragmentAverager) -> bool:
         """Whether the next round waits for the bytes of other fragments, even if it cannot spare the line."""
-        takes_turns = self._context.run.averaging.method.takes_turns
-        return takes_turns and self._context.queue.is_line_limited and not self._is_ending(fragment)
+        staggers_rounds = self._context.run.averaging.method.staggers_rounds
+        return staggers_rounds and self._context.queue.is_line_limited and not self._is_ending(fragment)
 
     def _can_spare_line(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
         """Whether the next round can wait for the line. A peer that leaves cannot, nor can a run with few rounds."""

@@ -4,7 +4,7 @@ A checkpoint is a reference (store/references.py) to the fragments that a peer h
 other fragments reads those that it still holds, and gets the rest from other peers.
 
 It holds the global state, which all peers agree on, and this peer's position in its text. A peer that leaves skips and
-repeats no text: what it has learnt is in a round or saved with its drift (paused.py). After a crash, text that was
+repeats no text: what it has learned is in a round or saved with its drift (paused.py). After a crash, text that was
 drawn before the checkpoint and is in no commit is skipped, because the drift of a running peer is only
 in memory. Text that was drawn after the checkpoint is drawn again, even where a commit has it. The swarm still
 counts every token once, because tokens are counted by commits, and a contribution is in exactly one.

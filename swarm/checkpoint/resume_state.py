@@ -30,7 +30,7 @@ from swarm.averaging.state.contribution import OpenContribution, UnfinishedWork
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.checkpoint import tensor_file
-from swarm.codec.quantise import QuantisedVector
+from swarm.codec.quantise import QuantizedVector
 from swarm.errors import HomeError
 from swarm.home.run_store import RunStore
 from swarm.host import operations
@@ -46,15 +46,15 @@ class Snapshot(NamedTuple):
     works: dict[int, UnfinishedWork]
 
 
-class _Pending(BaseModel):
+class _PendingWork(BaseModel):
     tokens: NonNegativeInt
     open_contributions: tuple[OpenContribution, ...]
 
 
-class _Fragment(_Pending):
+class _Fragment(_PendingWork):
     base: str
     """The digest of the state at which the drift was saved"""
-    later: dict[str, _Pending] = {}
+    later: dict[str, _PendingWork] = {}
     """What is pending at newer states, by their digests"""
     drift_sha256: str = ""
     """Empty up to format 9, which has the drift in the optimizer's file"""
@@ -199,9 +199,9 @@ class PausedState:
                 remove_file(self._folder / MANIFEST)
             remove_folder(self._folder)
 
-    def _pending(self, index: int, work: UnfinishedWork) -> _Pending:
+    def _pending(self, index: int, work: UnfinishedWork) -> _PendingWork:
         contributions = dict.fromkeys([*work.open_contributions, *self._sent.get(index, ())])
-        return _Pending(tokens=work.tokens, open_contributions=tuple(contributions))
+        return _PendingWork(tokens=work.tokens, open_contributions=tuple(contributions))
 
     def _save_drift(self, index: int, work: UnfinishedWork) -> None:
         """The commits of other peers' work do not change a drift, so it is written only if its tokens have changed."""
@@ -241,7 +241,7 @@ class PausedState:
             data, dtype, (numel,) = saved["drift"]
             drift = vectors.stored(data, 0, numel, dtype)
             if "feedback" in saved:  # a stored quantization error belongs to the drift
-                error = vectors.dequantised(QuantisedVector(numel, saved["feedback"].data))
+                error = vectors.dequantized(QuantizedVector(numel, saved["feedback"].data))
                 drift = vectors.difference(drift, vectors.scaled(error, -1.0))
             pending = entry.later.get(digest, entry)
             tokens = min(pending.tokens, entry.tokens)
@@ -265,13 +265,13 @@ class PausedState:
         return self._folder / f"fragment-{index:03d}.safetensors"
 
 
-def _verified_tensors(path: Path, sha256: str) -> dict[str, tensor_file.StoredTensor]:
+def _verified_tensors(path: Path, sha256: str) -> dict[str, tensor_file.TensorInFile]:
     if tensor_file.sha256(path) != sha256:
         raise SafetensorError("it does not match its hash")
     return tensor_file.stored_tensors(path)
 
 
-def _copy_state(file: Mapping[str, tensor_file.StoredTensor], state: list[torch.Tensor]) -> bool:
+def _copy_state(file: Mapping[str, tensor_file.TensorInFile], state: list[torch.Tensor]) -> bool:
     """Copy an optimizer's tensors from an open file. False: they have other shapes or types, and nothing was copied."""
     names, found = [f"optimizer-{number}" for number in range(len(state))], file.keys()
     if set(names) != {name for name in found if name.startswith("optimizer-")}:

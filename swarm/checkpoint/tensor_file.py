@@ -46,7 +46,7 @@ def write_hashed(path: Path, tensors: Mapping[str, Vector], *, lazy_dtype: torch
     return digest.hexdigest()
 
 
-class StoredTensor(NamedTuple):
+class TensorInFile(NamedTuple):
     data: LazyBytes
     dtype: torch.dtype
     shape: tuple[int, ...]
@@ -61,7 +61,7 @@ class StoredTensor(NamedTuple):
             target.copy_(flat.view_as(target))
 
 
-def stored_tensors(path: Path) -> dict[str, StoredTensor]:
+def stored_tensors(path: Path) -> dict[str, TensorInFile]:
     """The tensors of a verified file from `write_tensors`, without reading them. Raises OSError."""
     blob = open_blob(path)
 
@@ -69,7 +69,7 @@ def stored_tensors(path: Path) -> dict[str, StoredTensor]:
         return LazyBytes(len(span), lambda size, offset: blob.read(size, span.start + offset))
 
     return {
-        name: StoredTensor(bytes_at(entry.span), torch_dtype(entry), entry.shape)
+        name: TensorInFile(bytes_at(entry.span), torch_dtype(entry), entry.shape)
         for name, entry in read_header(path).tensors.items()
     }
 

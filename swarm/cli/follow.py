@@ -30,7 +30,7 @@ lazy from swarm.groups.follower import follow
 lazy from swarm.groups.following import (
     FOLLOWING_FILE,
     Consent,
-    Following,
+    GroupMembership,
     check_follow_options,
     load_following,
     save_following,
@@ -68,7 +68,7 @@ def follow_group(invitation: list[str], options: list[str], *, once: bool = Fals
     return follow(config, following, once=once)
 
 
-def prepare(invitation: list[str], options: list[str], *, once: bool = False) -> tuple[PeerConfig, Following]:
+def prepare(invitation: list[str], options: list[str], *, once: bool = False) -> tuple[PeerConfig, GroupMembership]:
     """Accept the invitation, merge the options with the remembered ones, and store both. Raises SwarmError."""
     own, words = _own_parser().parse_known_args(options)
     config = with_absolute_paths(parse_peer_config(words, os.environ, command="follow"))
@@ -96,7 +96,7 @@ def prepare(invitation: list[str], options: list[str], *, once: bool = False) ->
     return dataclasses.replace(config, **remembered, use_hub_login=consent.use_hub_login), following
 
 
-def _accept(invited: PeerConfig, home: Home, stored: Following | None) -> Following:
+def _accept(invited: PeerConfig, home: Home, stored: GroupMembership | None) -> GroupMembership:
     """What was allowed to one owner is not allowed to another."""
     me, now = Keypair(home.key_bytes()).peer_id, time.time()
     try:
@@ -111,7 +111,7 @@ def _accept(invited: PeerConfig, home: Home, stored: Following | None) -> Follow
         ticket.check_dates(now)
     except BadMessage as error:
         raise ConfigError("cannot follow with this invitation", why=error.summary, do=error.do) from None
-    new = Following(
+    new = GroupMembership(
         ticket=encode(ticket.grant(Keypair(secret), "peer", me, date=now)),
         boards=invited.initial_peers,
         relay=relay_in(invited.initial_peers),

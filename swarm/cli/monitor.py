@@ -35,7 +35,7 @@ lazy from swarm.network.wire.records import Status
 lazy from swarm.observer import Observer, Seen, SwarmSize
 lazy from swarm.ui.bottleneck import describe_bottleneck
 lazy from swarm.ui.contributors import contributor_rows
-lazy from swarm.ui.peer_summary import format_peer_count, mean_reported_loss, summarise_peer
+lazy from swarm.ui.peer_summary import format_peer_count, mean_reported_loss, summarize_peer
 lazy from swarm.ui.public_page import PublicPage, prepare_page_path
 lazy from swarm.ui.run_overview import POLL_S, OverviewReader, RunOverview
 lazy from swarm.ui.status import fold_fields
@@ -191,7 +191,7 @@ def summary(
         "peer_list": [
             {
                 "peer_id": peer.peer_id,
-                **summarise_peer(peer.status),
+                **summarize_peer(peer.status),
                 "tokens": peer.status.tokens,
                 "time_shares": peer.status.time_shares.model_dump() if peer.status.time_shares else None,
                 "release": peer.status.release or None,

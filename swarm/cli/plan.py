@@ -23,7 +23,7 @@ from swarm.config import ModelConfig, RunConfig, load_run
 from swarm.errors import ConfigError
 from swarm.host.presets import run_file
 from swarm.host.program import CommandParser, guarded, print_wrapped
-from swarm.plan.hardware import GIB, UTILISATION, HardwareSpec, hardware_spec
+from swarm.plan.hardware import GIB, UTILIZATION, HardwareSpec, hardware_spec
 from swarm.plan.report import DAY_S, format_plan
 from swarm.units import format_bytes, parse_bytes, parse_count
 lazy from swarm.averaging.state import outer_step
@@ -162,7 +162,7 @@ def machines_of(options: argparse.Namespace) -> list[tuple[MachineMemory, Hardwa
 
     def one(machine: MachineMemory, gpu: str | None) -> tuple[MachineMemory, HardwareSpec]:
         return machine, hardware_spec(
-            gpu, gpu_bytes=machine.gpu_bytes, flops=flops, utilisation=options.utilisation, watts=options.watts
+            gpu, gpu_bytes=machine.gpu_bytes, flops=flops, utilization=options.utilisation, watts=options.watts
         )
 
     if options.gpu and not options.memory:
@@ -394,9 +394,9 @@ def make_parser() -> argparse.ArgumentParser:
     add(
         "--utilisation",
         type=float,
-        default=UTILISATION,
+        default=UTILIZATION,
         metavar="U",
-        help=f"share of its peak rate that a GPU reaches in training ({UTILISATION})",
+        help=f"share of its peak rate that a GPU reaches in training ({UTILIZATION})",
     )
     add("--cores", type=float, default=1.0, help="CPU cores that a peer has for its rounds (1)")
     add("--watts", type=float, help="power that a machine draws (default: the GPU's limit and 100 W)")

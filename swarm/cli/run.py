@@ -30,7 +30,7 @@ from swarm.home.control_socket import text_states
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.host.program import CommandParser, add_join_timeout, can_ask, confirm, guarded, print_wrapped, runnable
-from swarm.store.parcel import keep_checkpoint
+from swarm.store.model_bundle import keep_checkpoint
 from swarm.units import format_count, format_time_left, parse_count, parse_number
 lazy from swarm.averaging.decisions.finality import total_tokens
 lazy from swarm.averaging.state.control import NO_CHANGES, AddedText, Changes
@@ -54,7 +54,7 @@ lazy from swarm.private_data.text_limits import describe_texts, limit_text
 lazy from swarm.shared_data.added_text import NewText
 lazy from swarm.shared_data.text_addition import TextAddition
 lazy from swarm.shared_data.text_origin import describe_readers, describe_shared_files
-lazy from swarm.store.parcel import export_command
+lazy from swarm.store.model_bundle import export_command
 
 MAX_AMENDED_TOKENS = 10**15
 TEXT_ACTIONS = ("texts", "without")

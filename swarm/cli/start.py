@@ -148,7 +148,7 @@ def _ask_about_labels(config: PeerConfig) -> PeerConfig:
         return config
     for earlier in started:
         resumed = dataclasses.replace(config, text_field=earlier.text_field, prompt_field=earlier.prompt_field)
-        # a stored run may have learnt a column for which the reader gives no hint
+        # a stored run may have learned a column for which the reader gives no hint
         is_offered = earlier.text_field == table.answer if table.answer else repr(earlier.text_field) in table.remarks
         said_yes = is_offered and str(earlier.prompt_field).lower() == "text"
         said_no = (earlier.text_field, earlier.prompt_field) == (table.prompt, None)

@@ -1,7 +1,7 @@
-"""The values of an averaging round on the wire: quantised (codec/quantise.py), then compressed with zstandard.
+"""The values of an averaging round on the wire: quantized (codec/quantise.py), then compressed with zstandard.
 
-Most of the quantised integers are small. Level 1 of zstandard gives these short codes and does little else: 2 bits per
-value become 1.7 and 4 become 3.5, at 7 GB/s of fp32 per core, while quantising runs at 1.4. Scales, fine blocks and
+Most of the quantized integers are small. Level 1 of zstandard gives these short codes and does little else: 2 bits per
+value become 1.7 and 4 become 3.5, at 7 GB/s of fp32 per core, while quantizing runs at 1.4. Scales, fine blocks and
 coarse blocks are compressed as separate zstandard blocks, with the two bytes of the scales apart, so that each has
 codes that fit.
 
@@ -26,20 +26,20 @@ USUAL_FINE_BITS = {1: 3.0, 2: 3.0, 3: 3.0, 4: 5.5, 8: 5.5}
 
 def compress_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """The bytes to send for fp32 `values` [num_blocks * 256]."""
-    data = quantise.quantise_values(values, num_fine, bits)
+    data = quantise.quantize_values(values, num_fine, bits)
     return to_wire(data, values.numel() // BLOCK_VALUES, num_fine, bits)
 
 
 def compress_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
-    """The bytes to send. `values` become their quantisation error."""
-    data = quantise.quantise_and_subtract(values, num_fine, bits)
+    """The bytes to send. `values` become their quantization error."""
+    data = quantise.quantize_and_subtract(values, num_fine, bits)
     return to_wire(data, values.numel() // BLOCK_VALUES, num_fine, bits)
 
 
 def decompress_values(data: bytes, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
     """Decompress a part. fp32 [num_blocks * 256]. Raises BadMessage if `data` does not hold that many blocks or has
     impossible values."""
-    return quantise.dequantise_values(from_wire(data, num_blocks, num_fine, bits), num_blocks, num_fine, bits)
+    return quantise.dequantize_values(from_wire(data, num_blocks, num_fine, bits), num_blocks, num_fine, bits)
 
 
 def max_size(num_fine: int, num_coarse: int, bits: int) -> int:

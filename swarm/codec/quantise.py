@@ -1,4 +1,4 @@
-"""Quantises values for the wire, in averaging and in the pipeline: 1 to 4 or 8 bits per value in blocks of 256 with an
+"""Quantizes values for the wire, in averaging and in the pipeline: 1 to 4 or 8 bits per value in blocks of 256 with an
 fp16 scale each, or plain fp32.
 
     encoded part = unit (fp32) | scale of each block (fp16, times unit) | fine blocks, 8 bits | the rest (packing.py)
@@ -20,7 +20,7 @@ only the changed bfloat16 weights (PULSELoCo) is no smaller.
 Decoding uses the same elementary operations everywhere, one conversion from int to float and one rounded
 multiplication, so all peers get the same bits (I1).
 
-On a GPU the values are quantised and packed there, and only bytes are copied to main memory. `scripts/bench.py codec`
+On a GPU the values are quantized and packed there, and only bytes are copied to main memory. `scripts/bench.py codec`
 measures the speed.
 """
 
@@ -82,12 +82,12 @@ MAX_MAGNITUDE = 1e30
 """limit on a unit and on an fp32 value, so that sums of received values stay finite"""
 SHORT_SCALES = (1, 2, 3)
 """with these bits, scales are rounded to 2 binary places. Then one of their two bytes is zero, and an error of up to an
-eighth hardly matters with this few quantisation levels"""
+eighth hardly matters with this few quantization levels"""
 UNIT_BYTES = 4
 SCALE_BYTES = 2
 
 
-class NotFinite(PeerRefused):
+class ValuesNotFinite(PeerRefused):
     """Values cannot be encoded because one of them is NaN, infinite or far too large."""
 
 
@@ -99,7 +99,7 @@ def encoded_bytes(num_fine: int, num_coarse: int, bits: int) -> int:
     return UNIT_BYTES + (num_fine + num_coarse) * SCALE_BYTES + num_fine * BLOCK_VALUES + num_coarse * coarse
 
 
-def quantise_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
+def quantize_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """Encode fp32 `values` [num_blocks * 256] on their device. The first `num_fine` blocks keep 8 bits.
 
     Raises NotFinite if a value is not finite or far too large: this peer has nothing to contribute then, and the
@@ -108,8 +108,8 @@ def quantise_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     return _encode(values.contiguous(), num_fine, bits, subtracts=False)
 
 
-def quantise_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
-    """Encode contiguous `values`, and replace them by what the receiver will miss: their quantisation error."""
+def quantize_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
+    """Encode contiguous `values`, and replace them by what the receiver will miss: their quantization error."""
     data = _encode(values, num_fine, bits, subtracts=True)
     if bits == 32:
         values.zero_()
@@ -126,7 +126,7 @@ def check_encoded(data: bytes, num_blocks: int, num_fine: int, bits: int) -> Non
         raise BadMessage("an encoded part with values that are not finite")
 
 
-def dequantise_values(
+def dequantize_values(
     data: bytes, num_blocks: int, num_fine: int, bits: int, *, device: torch.device = CPU_DEVICE
 ) -> torch.Tensor:
     """The fp32 values [num_blocks * 256] of an encoded part, decoded on `device`. Raises as `check_encoded` does."""
@@ -144,8 +144,8 @@ def dequantise_values(
     return values.view(-1)
 
 
-def dequantise_range(data: Blob, scales: torch.Tensor, start: int, end: int, num_fine: int, bits: int) -> torch.Tensor:
-    """The values [start, end) of `dequantise_values`, which must be whole blocks, for fewer than 32 bits. It reads only
+def dequantize_range(data: Blob, scales: torch.Tensor, start: int, end: int, num_fine: int, bits: int) -> torch.Tensor:
+    """The values [start, end) of `dequantize_values`, which must be whole blocks, for fewer than 32 bits. It reads only
     their bytes. `scales`: `decode_scales` of the part."""
     first = start // BLOCK_VALUES
     last = end // BLOCK_VALUES
@@ -174,9 +174,9 @@ def _offset_of(block: int, num_blocks: int, num_fine: int, bits: int) -> int:
 
 
 def encoded_peaks(data: bytes, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
-    """The largest magnitude in each block of `dequantise_values`, without decoding the values. Raises as that does."""
+    """The largest magnitude in each block of `dequantize_values`, without decoding the values. Raises as that does."""
     if bits == 32:
-        return dequantise_values(data, num_blocks, num_fine, bits).view(-1, BLOCK_VALUES).abs_().amax(dim=1)
+        return dequantize_values(data, num_blocks, num_fine, bits).view(-1, BLOCK_VALUES).abs_().amax(dim=1)
     _check_size(data, num_blocks, num_fine, bits)
     peaks = decode_scales(data, num_blocks).abs_()
     body = memoryview(data)[UNIT_BYTES + num_blocks * SCALE_BYTES :]
@@ -204,8 +204,8 @@ def decode_scales(data: Blob, num_blocks: int) -> torch.Tensor:
 
 
 @dataclass(frozen=True)
-class QuantisedVector:
-    """A flat fp32 vector that is kept in memory in one byte per value: the quantisation error of one round, until the
+class QuantizedVector:
+    """A flat fp32 vector that is kept in memory in one byte per value: the quantization error of one round, until the
     next round adds it to what is sent (error feedback). All blocks are 8-bit; the error of a value is at most a 254th
     of the largest value in its block."""
 
@@ -214,20 +214,20 @@ class QuantisedVector:
     data: Blob = field(repr=False)
 
     @classmethod
-    def of(cls, values: torch.Tensor) -> QuantisedVector:
-        """Quantise values to 8 bits. `values`: fp32 [numel]. Raises NotFinite if one is not finite."""
-        return cls(values.numel(), quantise_values(values, 0, 8))
+    def of(cls, values: torch.Tensor) -> QuantizedVector:
+        """Quantize values to 8 bits. `values`: fp32 [numel]. Raises NotFinite if one is not finite."""
+        return cls(values.numel(), quantize_values(values, 0, 8))
 
     def read(self) -> torch.Tensor:
         """Decode the values. fp32 [numel]"""
-        return dequantise_values(self.data[:], self.numel // BLOCK_VALUES, 0, 8)
+        return dequantize_values(self.data[:], self.numel // BLOCK_VALUES, 0, 8)
 
 
 def _encode(values: torch.Tensor, num_fine: int, bits: int, *, subtracts: bool) -> bytes:
     blocks = values.detach().view(-1, BLOCK_VALUES)
     if bits == 32:
         if len(blocks) and not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
-            raise NotFinite("values that are not finite cannot be averaged")
+            raise ValuesNotFinite("values that are not finite cannot be averaged")
         return values.cpu().numpy().tobytes()
     header, scales = _scales(blocks, num_fine, bits)
     body = torch.empty(encoded_bytes(num_fine, len(blocks) - num_fine, bits) - len(header), dtype=torch.uint8)
@@ -254,7 +254,7 @@ def _scales(blocks: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torc
             torch.copysign(spread, largest, out=scales[span])
     unit = float(scales.abs().max()) if len(blocks) else 0.0
     if not unit < MAX_MAGNITUDE:  # true for NaN too
-        raise NotFinite("values that are not finite cannot be averaged")
+        raise ValuesNotFinite("values that are not finite cannot be averaged")
     relative = (scales / unit if unit else torch.zeros_like(scales)).to(torch.float16)
     if bits in SHORT_SCALES:
         relative.view(torch.int16).add_(128).bitwise_and_(-256)

@@ -49,7 +49,7 @@ class Codec(ABC):
     def pack(self, values: torch.Tensor, shape: PartShape) -> bytes:
         """The bytes of a contribution. Raises NotFinite."""
         if not _is_bounded(values):
-            raise quantise.NotFinite("values that are not finite cannot be averaged")
+            raise quantise.ValuesNotFinite("values that are not finite cannot be averaged")
         return self.encode(values, shape)
 
     def pack_average(self, values: torch.Tensor, shape: PartShape) -> bytes:

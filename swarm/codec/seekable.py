@@ -46,13 +46,13 @@ class PartShape(NamedTuple):
     bits: int
 
     @property
-    def quantised_bytes(self) -> int:
+    def quantized_bytes(self) -> int:
         return quantise.encoded_bytes(self.num_fine, self.num_blocks - self.num_fine, self.bits)
 
 
 class EncodedPart:
-    def __init__(self, quantised: Blob, shape: PartShape) -> None:
-        self.quantised = quantised
+    def __init__(self, quantized: Blob, shape: PartShape) -> None:
+        self.quantized = quantized
         self.shape = shape
         self._scales: torch.Tensor | None = None
 
@@ -61,20 +61,20 @@ class EncodedPart:
 
     def stored(self, keep: Callable[[Blob], Blob]) -> EncodedPart:
         """A copy of the part whose bytes are where `keep` puts them."""
-        return EncodedPart(keep(self.quantised), self.shape)
+        return EncodedPart(keep(self.quantized), self.shape)
 
     def decode(self, start: int, end: int) -> torch.Tensor:
         """The values [start, end), which must be whole blocks. Raises BadMessage."""
         num_blocks, num_fine, bits = self.shape
         if bits == 32:
-            return quantise.dequantise_values(self.quantised[4 * start : 4 * end], (end - start) // BLOCK_VALUES, 0, 32)
+            return quantise.dequantize_values(self.quantized[4 * start : 4 * end], (end - start) // BLOCK_VALUES, 0, 32)
         if self._scales is None:
-            self._scales = quantise.decode_scales(self.quantised, num_blocks)
-        return quantise.dequantise_range(self.quantised, self._scales, start, end, num_fine, bits)
+            self._scales = quantise.decode_scales(self.quantized, num_blocks)
+        return quantise.dequantize_range(self.quantized, self._scales, start, end, num_fine, bits)
 
     def peaks(self) -> torch.Tensor:
-        """The largest magnitude in each block; see `quantise.encoded_peaks`."""
-        return quantise.encoded_peaks(self.quantised[:], *self.shape)
+        """The largest magnitude in each block; see `quantize.encoded_peaks`."""
+        return quantise.encoded_peaks(self.quantized[:], *self.shape)
 
 
 class WirePart(NamedTuple):
@@ -83,13 +83,13 @@ class WirePart(NamedTuple):
 
     def open(self) -> EncodedPart:
         """Decompress the part. Raises BadMessage if it has another size."""
-        if self.shape.bits == 32 and len(self.wire) == self.shape.quantised_bytes:  # it is not compressed
+        if self.shape.bits == 32 and len(self.wire) == self.shape.quantized_bytes:  # it is not compressed
             return EncodedPart(self.wire, self.shape)
         return EncodedPart(compress.from_wire(self.wire[:], *self.shape), self.shape)
 
     def check(self) -> None:
         """Raise BadMessage unless all of the part can be decoded."""
-        quantise.check_encoded(self.open().quantised[:], *self.shape)
+        quantise.check_encoded(self.open().quantized[:], *self.shape)
 
 
 class CodedPart(NamedTuple):
@@ -119,7 +119,7 @@ class SeekablePart:
         self._name = name
         try:
             self.shape = PartShape(*_HEADER.unpack(blob[: _HEADER.size]))
-            count = -(-self.shape.quantised_bytes // FRAME_BYTES) + 1
+            count = -(-self.shape.quantized_bytes // FRAME_BYTES) + 1
             self._offsets = np.frombuffer(blob[_HEADER.size : _HEADER.size + 4 * count], np.uint32, count)
         except struct.error, KeyError, ValueError:
             raise self._damaged() from None
@@ -141,19 +141,19 @@ class SeekablePart:
             low = first // BLOCK_VALUES
             high = last // BLOCK_VALUES
             shape = PartShape(high - low, max(0, min(high, self.shape.num_fine) - low), self.shape.bits)
-            excerpt = EncodedPart(quantise.excerpt(self._quantised(), low, high, *self.shape), shape)
+            excerpt = EncodedPart(quantise.excerpt(self._quantized(), low, high, *self.shape), shape)
         self._ahead = first, last, None if end == last else excerpt
         return excerpt.decode(start - first, end - first)
 
     def peaks(self) -> torch.Tensor:
-        return quantise.encoded_peaks(self._quantised()[:], *self.shape)
+        return quantise.encoded_peaks(self._quantized()[:], *self.shape)
 
     def to_wire(self) -> bytes:
         """The original bytes, unless a version of zstandard that compresses differently has made them."""
-        return compress.to_wire(self._quantised()[:], *self.shape)
+        return compress.to_wire(self._quantized()[:], *self.shape)
 
-    def _quantised(self) -> LazyBytes:
-        return LazyBytes(self.shape.quantised_bytes, self._read)
+    def _quantized(self) -> LazyBytes:
+        return LazyBytes(self.shape.quantized_bytes, self._read)
 
     def _read(self, size: int, offset: int) -> bytes:
         return self._unit if (size, offset) == (len(self._unit), 0) else self._decompress(size, offset)

@@ -28,7 +28,7 @@ class AveragingMethod:
     """each step waits for a round of every fragment, so peers also keep the fragments that they start with"""
     is_long: bool = False
     """it reads far more text than the model can memorize, with a weight decay that suits the run's length"""
-    takes_turns: bool = False
+    staggers_rounds: bool = False
     """fragments are small, so their rounds are staggered on a limiting uplink, even in a run with few rounds"""
     wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
     """allowed values of `pipeline.activation_bits` -> the preferred bits of (activations, gradients)"""
@@ -55,7 +55,7 @@ DILOCO = AveragingMethod("DiLoCo", "swarm.averaging.methods.diloco:DiLoCo")
 FINE_TUNE = AveragingMethod("fine-tune", "swarm.averaging.methods.fine_tune:FineTune")
 LONG_RUN = AveragingMethod("long run", "swarm.averaging.methods.long_run:LongRun", is_long=True)
 LOOKAHEAD = AveragingMethod(
-    "long run with lookahead", "swarm.averaging.methods.lookahead:Lookahead", is_long=True, takes_turns=True
+    "long run with lookahead", "swarm.averaging.methods.lookahead:Lookahead", is_long=True, staggers_rounds=True
 )
 SYNC = AveragingMethod(
     "data parallelism",

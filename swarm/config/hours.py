@@ -47,7 +47,7 @@ def parse_hours(text: str) -> Hours:
 
 
 def minute_of_day() -> int:
-    """The local time in minutes after midnight. The time zone is read again, since a laptop may have travelled."""
+    """The local time in minutes after midnight. The time zone is read again, since a laptop may have traveled."""
     if hasattr(time, "tzset"):  # Windows has no tzset, and needs none
         time.tzset()
     now = time.localtime()

@@ -30,7 +30,7 @@ class LoraConfig:
     starts the run fills in `rank` divided by the number of experts that a token uses"""
     tokens: list[int] | None = None
     """Ids of tokens whose rows in the embedding and the head are trained too. Default: the peer that
-    starts the run fills in the markers and added tokens that the run uses and the model has never learnt"""
+    starts the run fills in the markers and added tokens that the run uses and the model has never learned"""
     token_ranges: list[tuple[int, int]] | None = None
     """The same as ranges `[first, end]` that exclude their end, for many tokens"""
 

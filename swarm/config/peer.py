@@ -229,7 +229,7 @@ class PeerConfig:
     """find peers in your local network by multicast DNS: on, off, or auto, which is on in a terminal and in a service,
     except in a container"""
     share_model: bool = option(False, MODEL)
-    """send a gated model to the friends you invite, if its licence allows that"""
+    """send a gated model to the friends you invite, if its license allows that"""
     text_timeout_s: float | None = option(None, RUN, positive("SECONDS", 10**9))
     """stop after waiting this long for a member whose text the run needs, and who has announced no pause (default:
     no limit on a terminal or in a service, otherwise 600)"""

@@ -9,7 +9,7 @@ from swarm.config import SourceConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.shards import find_eval_shards, find_shards
-from swarm.data.text.chat_rows import is_learnt
+from swarm.data.text.chat_rows import is_learned
 from swarm.errors import SwarmError
 from swarm.evaluation.dataset import Row
 
@@ -54,4 +54,4 @@ def _split(row: Row) -> tuple[str, str]:
     if "messages" not in row:
         return row.get("task") or row["prompt"], row.get("completion") or row.get("answer", "")
     *asked, last = row["messages"]
-    return repr([one["content"] for one in asked]), last["content"] if is_learnt(last) else ""
+    return repr([one["content"] for one in asked]), last["content"] if is_learned(last) else ""

@@ -1,7 +1,7 @@
 """Measures how well a model classifies from a few examples, on tasks that no run trains.
 
 That is the aim of GPT-JT's recipe, and held-out rows cannot show it: a model can improve on the trained tasks while it
-stops using the examples in its prompt. The sentences of few_shot_tasks.json were written and labelled for swarm by a
+stops using the examples in its prompt. The sentences of few_shot_tasks.json were written and labeled for swarm by a
 language model, so they need no download and are in no user's data.
 """
 
@@ -18,7 +18,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch, Segment
 from swarm.data.text.general_text import is_pretrained
-from swarm.data.text.tokenizer import tokenise_answers
+from swarm.data.text.tokenizer import tokenize_answers
 from swarm.evaluation.comparison import compared_score
 from swarm.evaluation.dataset import Dataset, Example
 from swarm.evaluation.generation import context_length
@@ -37,7 +37,7 @@ WORSE_AT_UNSEEN_TASKS = (
 )
 
 
-class Candidate(NamedTuple):
+class LabeledQuestion(NamedTuple):
     """A question with one of the labels, as token ids."""
 
     prompt: list[int]
@@ -90,7 +90,7 @@ def with_few_shot_score(card: Scorecard, original: list[float | None], trained: 
     return card
 
 
-def _prompts(tokenizer: PreTrainedTokenizerBase, leading_ids: tuple[int, ...]) -> Iterator[list[Candidate]]:
+def _prompts(tokenizer: PreTrainedTokenizerBase, leading_ids: tuple[int, ...]) -> Iterator[list[LabeledQuestion]]:
     """For each set of solved examples, its questions with each label. The tasks alternate, so that the prompts for
     which there is time are a fair sample."""
     tasks = json.loads(resources.files(__package__).joinpath("few_shot_tasks.json").read_bytes()).values()
@@ -100,19 +100,19 @@ def _prompts(tokenizer: PreTrainedTokenizerBase, leading_ids: tuple[int, ...]) -
             first = number % NUM_LABELS  # a small model prefers the label of a certain place
             labels = labels[first:] + labels[:first]
             shown = "".join(f"Query: {task[label][number - 1]}\nLabel: {label}\n\n" for label in labels)
-            answers = tokenise_answers([(shown, f" {label}") for label in labels], tokenizer)
+            answers = tokenize_answers([(shown, f" {label}") for label in labels], tokenizer)
             questions = [text_to_ids(tokenizer, f"{shown}Query: {task[label][number]}\nLabel:") for label in labels]
-            yield [Candidate([*leading_ids, *ids], answer.tolist()) for ids in questions for answer in answers]
+            yield [LabeledQuestion([*leading_ids, *ids], answer.tolist()) for ids in questions for answer in answers]
 
 
-def _row(candidate: Candidate, is_bidirectional: bool) -> Batch:
+def _row(candidate: LabeledQuestion, is_bidirectional: bool) -> Batch:
     if not is_bidirectional:
         return _forked_row([candidate])
     ids = candidate.prompt + candidate.label
     return Batch(torch.tensor([ids]), (((len(candidate.prompt), len(ids)),),))
 
 
-def _forked_row(candidates: list[Candidate]) -> Batch:
+def _forked_row(candidates: list[LabeledQuestion]) -> Batch:
     """One row in which each candidate shares its beginning with the one before it. The labels are the targets."""
     ids = candidates[0].prompt[:1]
     segments: list[Segment] = [(0, 1)]

@@ -14,7 +14,7 @@ from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream import held_out_data as held_out_data
-from swarm.data.stream.concatenated_stream import held_out_windows, join_tokens, tokenise_parts
+from swarm.data.stream.concatenated_stream import held_out_windows, join_tokens, tokenize_parts
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import text_bytes
 from swarm.errors import ConfigError
@@ -103,7 +103,7 @@ def held_out_tokens(
     source = SampleSource("data", run.named_sources()["data"], cache=cache, files=files)
     held = held_out_data.sample_held_out(source, chars=max_chars)
     parts = ((found.sample.text, found.is_first) for found in held)
-    return join_tokens(tokenise_parts(parts, tokenizer, source.source))
+    return join_tokens(tokenize_parts(parts, tokenizer, source.source))
 
 
 def losses(

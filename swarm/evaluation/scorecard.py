@@ -21,13 +21,13 @@ Text = Annotated[str, Field(max_length=MAX_TEXT_CHARS)]
 Count = Annotated[int, Field(ge=0, le=2**63)]
 
 
-class _Record(BaseModel):
+class _ScorecardRecord(BaseModel):
     """Like the messages of network/wire/records.py, which cannot be imported without torch."""
 
     model_config = ConfigDict(extra="ignore", strict=True, allow_inf_nan=False, frozen=True)
 
 
-class ComparedScore(_Record):
+class ComparedScore(_ScorecardRecord):
     name: Text
     before: float | None = None
     """None if the original model was not measured"""
@@ -38,7 +38,7 @@ class ComparedScore(_Record):
     verdict: ScoreVerdict = ""
 
 
-class ComparedAnswers(_Record):
+class ComparedAnswers(_ScorecardRecord):
     prompt: Text
     expected: Text = ""
     before: Text | None = None
@@ -47,7 +47,7 @@ class ComparedAnswers(_Record):
     """Whether the prompt is a message, and not a text to continue"""
 
 
-class Contributor(_Record):
+class ContributorShare(_ScorecardRecord):
     peer_id: Text | None
     """None stands for all others"""
     name: Text
@@ -55,7 +55,7 @@ class Contributor(_Record):
     share: Annotated[float, Field(ge=0, le=1)]
 
 
-class Scorecard(_Record):
+class Scorecard(_ScorecardRecord):
     tokens: Count = 0
     """Tokens that the measured weights were trained on"""
     digests: Annotated[list[Text], Field(max_length=MAX_FRAGMENTS)] = []
@@ -73,7 +73,7 @@ class Scorecard(_Record):
     """From all scores (verdict.py). Empty without the original's scores"""
     samples: Annotated[list[ComparedAnswers], Field(max_length=MAX_SAMPLES)] = []
     warnings: Annotated[list[Text], Field(max_length=16)] = []
-    contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)] = []
+    contributors: Annotated[list[ContributorShare], Field(max_length=MAX_CONTRIBUTORS)] = []
 
     @property
     def shown_scores(self) -> list[ComparedScore]:

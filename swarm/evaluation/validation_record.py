@@ -59,7 +59,7 @@ class ValidationRecord:
     curve: tuple[Validation, ...] = ()
     """results from `first` to `newest`"""
     misses_added_text: bool = False
-    """the owner has added text, of which none is held out. The best result may then be from before it was learnt"""
+    """the owner has added text, of which none is held out. The best result may then be from before it was learned"""
 
     def to_json(self) -> str:
         return json.dumps(dataclasses.asdict(self))

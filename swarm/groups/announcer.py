@@ -27,7 +27,7 @@ from swarm.peer.invitations.access_file import save_changes
 from swarm.peer.invitations.invitation import invite_line
 from swarm.peer.invitations.inviting import needs_own_text
 from swarm.peer.participant_views import StateHolder
-from swarm.peer.result.delivery import DeliveryShelf, collect_earlier_runs
+from swarm.peer.result.delivery import DeliveryObjectSource, collect_earlier_runs
 from swarm.store.objects import DELIVERY
 from swarm.units import DURATIONS, printable
 
@@ -52,8 +52,10 @@ def announcing(peer: StateHolder, home: Home, config: PeerConfig, emit: Callable
     network = peer.network
     marker = peer.entry.store.no_group
     if run.access is None or run.access.owner != network.peer_id:
-        shelf = DeliveryShelf(home, peer.write_checkpoint, lambda: held.states() if (held := peer.averager) else [])
-        peer.entry.server.share(DELIVERY, shelf)
+        object_source = DeliveryObjectSource(
+            home, peer.write_checkpoint, lambda: held.states() if (held := peer.averager) else []
+        )
+        peer.entry.server.share(DELIVERY, object_source)
         yield
         return
     if config.no_group:

@@ -62,7 +62,7 @@ class Roll(Strict):
 
 
 @dataclass
-class _Group:
+class _PostedGroup:
     version: str = field(default_factory=lambda: secrets.token_hex(8))
     cards: dict[str, tuple[Card, float, str]] = field(default_factory=dict)
     """member -> its card, when it last asked, and its problem; the most recent one last"""
@@ -74,7 +74,7 @@ class Board:
 
     def __init__(self, *, only_owner: str | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self._only_owner, self._clock = only_owner, clock
-        self._groups: dict[str, _Group] = {}
+        self._groups: dict[str, _PostedGroup] = {}
 
     def serve(self, endpoint: Endpoint) -> None:
         """Answer the board's requests on `endpoint`, which must speak `GROUP_PROTOCOL`."""
@@ -102,10 +102,10 @@ class Board:
         problems = {member: problem for member in online if (problem := group.cards[member][2])}
         return Roll(version=group.version, online=online, cards=cards, problems=problems)
 
-    def _group(self, owner: str) -> _Group:
+    def _group(self, owner: str) -> _PostedGroup:
         if self._only_owner not in (None, owner):
             raise PeerRefused("this peer does not serve that group")
-        group = self._groups.pop(owner, None) or _Group()
+        group = self._groups.pop(owner, None) or _PostedGroup()
         if len(self._groups) >= MAX_GROUPS:
             del self._groups[next(iter(self._groups))]
         self._groups[owner] = group

@@ -20,7 +20,7 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NotAdmitted
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, Warning
 from swarm.groups.following import (
-    Following,
+    GroupMembership,
     describe_consent,
     exceeded_limit,
     hub_cache_bytes,
@@ -63,7 +63,7 @@ FINISH_S = 300.0
 """time for the peer to end by itself after the owner has closed the run, not counting the ending while it advances"""
 
 
-def follow(config: PeerConfig, following: Following, *, once: bool = False) -> int:
+def follow(config: PeerConfig, following: GroupMembership, *, once: bool = False) -> int:
     """Take part in the owner's runs until a stop is requested, and return the exit code. `once`: only in one run,
     and `following` is not stored. Only on the main thread. Raises SwarmError."""
     stop, bus = Stop(), Bus()
@@ -71,15 +71,15 @@ def follow(config: PeerConfig, following: Following, *, once: bool = False) -> i
     screen = make_ui("json" if config.ui == "json" else "plain", sys.stdout, verbose=config.verbose)
     with contextlib.closing(screen):
         bus.listen(screen)
-        asyncio.run(Follower(with_mdns_choice(config), following, stop, bus.emit, once=once).run())
+        asyncio.run(GroupMember(with_mdns_choice(config), following, stop, bus.emit, once=once).run())
         if stop.asked:
             bus.emit(Left(TOLD_TO_STOP))
     return 0
 
 
-class Follower:
+class GroupMember:
     def __init__(
-        self, config: PeerConfig, following: Following, stop: Stop, emit: Callable[[Event], None], *, once: bool
+        self, config: PeerConfig, following: GroupMembership, stop: Stop, emit: Callable[[Event], None], *, once: bool
     ) -> None:
         self._config, self._following, self._stop, self._emit, self._once = config, following, stop, emit, once
         self._home = Path(config.home)
@@ -87,7 +87,7 @@ class Follower:
         self._refusal = ""
         self._not_before, self._failures = time.monotonic() + FIRST_LETTER_S, 0
         self._skipped = ""
-        """like `Following.done`, but forgotten at a restart, after which the options may be different"""
+        """like `GroupMembership.done`, but forgotten at a restart, after which the options may be different"""
         with Home.open(self._home) as home:
             keypair = Keypair(home.key_bytes())
             name = home.remembered_name(config.name) or friendly_name(keypair.peer_id)

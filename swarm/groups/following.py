@@ -44,7 +44,7 @@ class Consent(Strict):
     """fields of `PeerConfig`"""
 
 
-class Following(Strict):
+class GroupMembership(Strict):
     ticket: str
     """for the group"""
     boards: list[Maddr]
@@ -59,12 +59,12 @@ class Following(Strict):
     """the one in the invitation; a letter cannot replace it"""
 
 
-def load_following(home: Path) -> Following | None:
+def load_following(home: Path) -> GroupMembership | None:
     """Read which owner this home folder follows, if any. Raises HomeError."""
-    return read_stored(home / FOLLOWING_FILE, Following, do="delete it, and follow again with your invitation")
+    return read_stored(home / FOLLOWING_FILE, GroupMembership, do="delete it, and follow again with your invitation")
 
 
-def save_following(home: Path, following: Following) -> None:
+def save_following(home: Path, following: GroupMembership) -> None:
     atomic_write(home / FOLLOWING_FILE, following.model_dump_json(indent=1).encode())
 
 

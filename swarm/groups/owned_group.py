@@ -23,7 +23,7 @@ GROUP_FOLDER = "group"
 REMOVED_FROM_GROUP = "its owner has removed you from the group"
 
 
-class Roster(Strict):
+class GroupRoster(Strict):
     cards: dict[PeerIdText, Card] = {}
     """of everyone who was ever admitted"""
     number: Serial = 0
@@ -31,7 +31,7 @@ class Roster(Strict):
     run_id: str = ""
     """that they name; empty if that is unknown"""
 
-    def with_new_letters(self, run_id: str) -> Roster:
+    def with_new_letters(self, run_id: str) -> GroupRoster:
         return self.model_copy(update={"number": max(self.number + 1, time.time_ns() // 10**6), "run_id": run_id})
 
 
@@ -65,11 +65,11 @@ class OwnedGroup:
         root = Ticket(run_id=GROUP_ID, owner=owner.peer_id)
         return encode(root.grant(owner, "member", Keypair(secret).peer_id, date=until, uses=uses), secret)
 
-    def roster(self) -> Roster:
+    def roster(self) -> GroupRoster:
         do = "delete it; members are admitted again when they are online"
-        return read_stored(self.folder / "members.json", Roster, do=do) or Roster()
+        return read_stored(self.folder / "members.json", GroupRoster, do=do) or GroupRoster()
 
-    def save_roster(self, roster: Roster) -> None:
+    def save_roster(self, roster: GroupRoster) -> None:
         atomic_write(self.folder / "members.json", roster.model_dump_json().encode())
 
     def removed(self) -> list[str]:
@@ -98,7 +98,7 @@ class OwnedGroup:
             raise HomeError(f"cannot read {self.folder / name}", why=one_line(error)) from None
 
 
-def refusal_of(ticket: Ticket, roster: Roster, removed: Iterable[str]) -> str:
+def refusal_of(ticket: Ticket, roster: GroupRoster, removed: Iterable[str]) -> str:
     """Why the holder of this verified ticket is not a member; empty if it is one, or may become one."""
     invitation, gone = ticket.grants[0], set(removed)
     if ticket.holder in gone:

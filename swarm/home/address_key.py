@@ -2,7 +2,7 @@
 
     /ip4/203.0.113.7/tcp/31337/key/32_HEX_DIGITS/p2p/12D3KooW...
 
-It stands before the peer id, so that an address still ends with that. It is removed before an address is dialled,
+It stands before the peer id, so that an address still ends with that. It is removed before an address is dialed,
 stored in the address book or sent to a peer.
 """
 

@@ -63,11 +63,11 @@ class ControlSocket(socketserver.ThreadingTCPServer):
             if not can_hold_socket(home):
                 self.request_secret = secrets.token_bytes(SECRET_BYTES)
                 self.answer_secret = secrets.token_bytes(SECRET_BYTES)
-                super().__init__((LOOPBACK, 0), _Request)
+                super().__init__((LOOPBACK, 0), _ControlHandler)
             else:
                 self.address_family = socket.AF_UNIX
                 with _short_path(home) as path:
-                    super().__init__(cast(Any, path), _Request)
+                    super().__init__(cast(Any, path), _ControlHandler)
         except (OSError, HomeError) as error:
             raise HomeError("swarm status, pause and finish cannot reach this peer", why=one_line(error)) from None
         threading.Thread(target=self.serve_forever, args=(0.1,), name="control", daemon=True).start()
@@ -87,7 +87,7 @@ class ControlSocket(socketserver.ThreadingTCPServer):
         remove_file(self._file)
 
 
-class _Request(socketserver.StreamRequestHandler):
+class _ControlHandler(socketserver.StreamRequestHandler):
     server: ControlSocket
     timeout = COMMAND_S
 

@@ -18,7 +18,7 @@ UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, Overf
 """What reading and parsing a damaged file can raise"""
 
 
-class Recovery(enum.Enum):
+class IfDamaged(enum.Enum):
     """How a peer continues when an entry is damaged."""
 
     IGNORE = "Treated as missing"
@@ -40,7 +40,7 @@ class StoredFile:
     """A declared file in the folder of one run."""
 
     path: Path
-    if_damaged: Recovery | Refuse
+    if_damaged: IfDamaged | Refuse
 
     def exists(self) -> bool:
         return self.path.is_file()
@@ -94,26 +94,26 @@ class HasFolder(Protocol):
 
 
 @dataclass(frozen=True)
-class Entry:
+class StoreEntry:
     """The declaration of a name in a run's folder."""
 
     name: str
     content: str
     """For the table of stored files"""
-    if_damaged: Recovery | Refuse
+    if_damaged: IfDamaged | Refuse
 
     def _path_in(self, store: HasFolder) -> Path:
         finish_pending(store.folder)  # so that nobody sees the half of an adoption whose process was killed
         return store.folder / self.name
 
 
-class File(Entry):
+class File(StoreEntry):
     def __get__(self, store: HasFolder | None, owner: object = None) -> StoredFile:
         """On the class, the path is the bare name."""
         return StoredFile(self._path_in(store) if store else Path(self.name), self.if_damaged)
 
 
-class Folder(Entry):
+class Folder(StoreEntry):
     def __get__(self, store: HasFolder | None, owner: object = None) -> Path:
         """On the class, the path is the bare name."""
         return self._path_in(store) if store else Path(self.name)

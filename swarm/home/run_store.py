@@ -9,14 +9,14 @@ from typing import Any
 
 from swarm.config import RunConfig
 from swarm.errors import HomeError
-from swarm.home.entries import Entry, File, Folder, Recovery, Refuse
+from swarm.home.entries import File, Folder, IfDamaged, Refuse, StoreEntry
 from swarm.home.transaction import LOCK_FILE, PENDING_FOLDER, numbered_folders
 
 RUNS_FOLDER = "runs"
-IGNORE = Recovery.IGNORE
-SKIP = Recovery.SKIP
-REBUILD = Recovery.REBUILD
-NOT_READ = Recovery.NOT_READ
+IGNORE = IfDamaged.IGNORE
+SKIP = IfDamaged.SKIP
+REBUILD = IfDamaged.REBUILD
+NOT_READ = IfDamaged.NOT_READ
 
 
 @dataclass(frozen=True)
@@ -210,7 +210,7 @@ class RunStore:
     company = File(
         "company.json",
         "The peers that may have trained on without this one, and each fragment's last holder",
-        Recovery.WAIT,
+        IfDamaged.WAIT,
     )
     newcomers = Folder("newcomers", "An empty file for each peer that a full disk has kept out of `company.json`", SKIP)
     pauses = File("pauses.json", "The newest announced pause of each peer", IGNORE)
@@ -238,8 +238,8 @@ class RunStore:
         return self.folder.parent.parent
 
     @classmethod
-    def entries(cls) -> list[Entry]:
-        return [entry for entry in vars(cls).values() if isinstance(entry, Entry)]
+    def entries(cls) -> list[StoreEntry]:
+        return [entry for entry in vars(cls).values() if isinstance(entry, StoreEntry)]
 
     @classmethod
     def of(cls, home: Path, run_id: str) -> RunStore:

@@ -59,7 +59,7 @@ class HelpFormatter(argparse.HelpFormatter):
 
 
 class CommandParser(argparse.ArgumentParser):
-    """The parser of one command. It suggests the intended option for a misspelt one."""
+    """The parser of one command. It suggests the intended option for a misspelled one."""
 
     def __init__(self, command: str, description: str | None) -> None:
         super().__init__(prog=f"swarm {command}", description=description, formatter_class=HelpFormatter)

@@ -1,4 +1,4 @@
-"""A run's system prompt at inference. A model that was trained with one needs it to answer as it has learnt."""
+"""A run's system prompt at inference. A model that was trained with one needs it to answer as it has learned."""
 
 import contextlib
 import copy

@@ -58,7 +58,7 @@ def check_run_file(config: PeerConfig) -> int:
 
 
 def warn_of_little_text(num_bytes: int) -> str:
-    """Return a warning if the files are too small for a model to generalise from."""
+    """Return a warning if the files are too small for a model to generalize from."""
     if not 0 < num_bytes < LITTLE_TEXT_BYTES:
         return ""
     return (

@@ -1,4 +1,4 @@
-"""Decides whether a table with a `text` column and a label is a corpus or a labelling task.
+"""Decides whether a table with a `text` column and a label is a corpus or a labeling task.
 
 `swarm start` asks on a terminal. Any other start learns a column that is named like a label, and is refused if the
 name leaves that open.
@@ -22,7 +22,7 @@ lazy from swarm.data.base.sample import Sample
 lazy from swarm.data.files.named_splits import ABOUT_THE_DATA
 lazy from swarm.data.sources.file_samples import ROW_READERS, read_samples
 lazy from swarm.data.sources.shards import find_shards
-lazy from swarm.data.text.cell_values import Note, normalise_key
+lazy from swarm.data.text.cell_values import Note, normalize_key
 lazy from swarm.data.text.row_formats import ANSWER_COLUMNS, LABEL_HINT
 lazy from swarm.launch.hub_data import pinned
 
@@ -51,7 +51,7 @@ def with_label_column(config: PeerConfig, text: ChosenText, say: Callable[[str],
     if not answer:
         return config
     only_text = f"To learn only the text, add --text-field {shlex.quote(prompt)}"
-    if normalise_key(answer) not in ANSWER_COLUMNS:
+    if normalize_key(answer) not in ANSWER_COLUMNS:
         raise ConfigError(
             f"the column {answer!r} may hold the answers to {prompt!r}",
             why="the rows are short, and its name does not say whether it is to be learnt",
@@ -82,7 +82,7 @@ def probe_table(config: PeerConfig, text: ChosenText) -> Table:
     said = " ".join(dict.fromkeys(remarks))
     hint = LABEL_HINT.search(said)
     has_documents = statistics.median(lengths or [0]) > DOCUMENT_CHARS
-    if hint is None or (has_documents and normalise_key(hint["answer"]) not in LABEL_NAMES):
+    if hint is None or (has_documents and normalize_key(hint["answer"]) not in LABEL_NAMES):
         return Table(said)
     return Table(said, hint["prompt"], hint["answer"])
 

@@ -24,7 +24,7 @@ from swarm.data.rewards.rollouts import Rollout
 from swarm.data.sources.found_format import holds_pairs, with_found_formats
 from swarm.data.sources.text_size import USUAL_SHARE, typical_samples
 from swarm.data.stream.readable_samples import format_answers
-from swarm.data.text.tokenizer import tokenise_texts
+from swarm.data.text.tokenizer import tokenize_texts
 from swarm.errors import ConfigError
 from swarm.model.compute.segment_attention import IGNORED, targets_of
 
@@ -95,7 +95,7 @@ def with_prompt_rows(
 def _worked_answer_tokens(records: list[dict[str, Any]], answers: list[int], tokenizer: Any) -> int:
     """How long the data's own solutions are, which may be in another column than the final answers."""
     cells = (record["row"].get(name) for record in records for name in WORKED_COLUMNS)
-    solutions = tokenise_texts([cell for cell in cells if isinstance(cell, str)], tokenizer)
+    solutions = tokenize_texts([cell for cell in cells if isinstance(cell, str)], tokenizer)
     return max(_usual_longest(answers), _usual_longest([*map(len, solutions)] or [0]))
 
 

@@ -4,7 +4,7 @@
     run-files/letters.inputs.json  the options and the amount of text that it was written for
 
 A command finds its file by these inputs, so it resumes the same run whatever settings a later version would choose.
-A file without stored inputs is recognised by its content.
+A file without stored inputs is recognized by its content.
 """
 
 import contextlib
@@ -94,7 +94,7 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
     values = {key: getattr(config, key) for key in _DECIDING}
     values["set"] = sorted(config.set)
     tasks = choose_tasks(config).items()
-    values["tasks"] = [f"{name}={_normalised(files.pattern) if files else 'none'}" for name, files in tasks]
+    values["tasks"] = [f"{name}={_normalized(files.pattern) if files else 'none'}" for name, files in tasks]
     model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
     if is_new_model(config.model):
         model = config.model
@@ -105,8 +105,8 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
         reward = RewardSource.read(config.reward)
         values["reward"] = f"{reward.name} {reward.digest}".strip()
     if config.eval_data is not None:
-        values["eval_data"] = _normalised(os.path.abspath(os.path.expanduser(config.eval_data)))
-    return dataclasses.replace(RunOptions(**values), model=_normalised(model), data=_normalised(text.pattern))
+        values["eval_data"] = _normalized(os.path.abspath(os.path.expanduser(config.eval_data)))
+    return dataclasses.replace(RunOptions(**values), model=_normalized(model), data=_normalized(text.pattern))
 
 
 def list_run_files(home: Path, name: str) -> list[RunFile]:
@@ -169,9 +169,9 @@ def file_for(files: list[RunFile], options: RunOptions, home: Path) -> RunFile |
 def _describes(run: RunConfig, options: RunOptions) -> bool:
     """Whether a run config has the model, the text and the kind of training that the options ask for."""
     sources = run.named_sources()
-    files = [_normalised(pattern) for source in sources.values() for pattern in source.files]
+    files = [_normalized(pattern) for source in sources.values() for pattern in source.files]
     return (
-        _normalised(run.model.source or "") == options.model
+        _normalized(run.model.source or "") == options.model
         and files == [options.data]
         and (run.model.lora is not None) == options.lora
         and ("chats" in sources) == options.chat
@@ -185,8 +185,8 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
     )
 
 
-def _normalised(name: str) -> str:
-    """Normalise a path so that it does not depend on the working directory. A hub id is unchanged."""
+def _normalized(name: str) -> str:
+    """Normalize a path so that it does not depend on the working directory. A hub id is unchanged."""
     is_absolute = name.startswith(("/", "~")) or os.path.isabs(name)
     return with_tilde(os.path.normpath(os.path.expanduser(name))) if is_absolute else name
 
@@ -205,7 +205,7 @@ def _as_of_today(stored: RunOptions, home: Path) -> RunOptions:
     """The options that the same command would have now, after an update or a move of the home folder."""
 
     def moved(path: str) -> str:
-        return _normalised(in_home(path, home))
+        return _normalized(in_home(path, home))
 
     model, eval_data = moved(with_todays_digest(stored.model)), stored.eval_data and moved(stored.eval_data)
     return dataclasses.replace(stored, model=model, data=moved(stored.data), eval_data=eval_data)

@@ -82,7 +82,7 @@ FEWEST_SEQUENCES = 32
 CHATS_PER_SEQUENCE = 2
 """A row fits the longest chat this many times, which keeps padding low"""
 USUAL_STEPS, FEWEST_STEPS, LARGEST_STEP_TOKENS = 800, 20, 8192
-"""The batch size grows only once a run has the usual number of steps, since many small steps parallelise better than a
+"""The batch size grows only once a run has the usual number of steps, since many small steps parallelize better than a
 few large ones"""
 WARMUP_SHARE, INNER_RAMP_STEPS = 0.03, 5
 FULL_WARMUP_STEPS, LONGEST_WARMUP_SHARE = 20, 0.25
@@ -91,7 +91,7 @@ steps would damage the model before any validation could show it"""
 FP32_BASE_PARAMETERS = 200_000_000
 """A smaller base that is not stored in bfloat16 is kept in fp32"""
 BASE_MEMORY_SHARE = 0.5
-"""A base is quantised to nf4 if in bfloat16 it would take more than this share of the memory"""
+"""A base is quantized to nf4 if in bfloat16 it would take more than this share of the memory"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
 SMALL_FRAGMENT_PARAMETERS = 15_000_000
 """At 20 Mbit/s, the bytes of a smaller fragment take little longer than the messages around them"""
@@ -323,7 +323,7 @@ def choose_fragments(layers: int, parameters: int) -> int:
 def with_small_fragments(run: RunConfig) -> RunConfig:
     """The run with more fragments, if its method gains from them. If fragments take turns on the line, a result is late
     by its own fragment's share of a round."""
-    if not run.averaging.method.takes_turns:
+    if not run.averaging.method.staggers_rounds:
         return run
     layers = architecture(run).get_text_config().num_hidden_layers
     count = min(layers, MOST_SMALL_FRAGMENTS, costs_of(run).parameters // SMALL_FRAGMENT_PARAMETERS)

@@ -61,7 +61,7 @@ def covering_ranges(tokens: list[int]) -> list[tuple[int, int]]:
 
 
 def _untrained_tokens(run: RunConfig, folder: str | None, files: LocalFiles) -> list[int]:
-    """The tokens that the run uses and that its base has never learnt."""
+    """The tokens that the run uses and that its base has never learned."""
     source = folder or run.model.source
     config = architecture(replace(run, model=replace(run.model, new_rows=0)))
     if source is None:

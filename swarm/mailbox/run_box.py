@@ -15,7 +15,7 @@ from swarm.mailbox.store import MAX_INDEX_BYTES, MAX_PIECES
 from swarm.network.access.membership import Membership
 from swarm.network.wire.keys import Keypair
 from swarm.store.garbage import require_room
-from swarm.store.parcel import MAX_PARCEL_BYTES, DamagedCheckpoint
+from swarm.store.model_bundle import MAX_BUNDLE_BYTES, DamagedCheckpoint
 from swarm.store.pull import Incoming, InFile
 from swarm.store.transfer import LARGE_BYTES, Patience
 
@@ -84,7 +84,7 @@ class RunBox(RemoteFiles):
 
 
 class DepositedObjects:
-    """A `ParcelSource`."""
+    """A `ModelBundleSource`."""
 
     holder = "mailbox"
     activity = DOWNLOADING
@@ -94,9 +94,9 @@ class DepositedObjects:
         self._files = files
         self.sizes: Mapping[str, int] = {name: file.size for name, file in files.items()}
 
-    async def read_parcel(self) -> dict[str, bytes]:
+    async def read_bundle(self) -> dict[str, bytes]:
         small = {name: file for name, file in self._files.items() if not name.endswith(".safetensors")}
-        if sum(file.size for file in small.values()) > MAX_PARCEL_BYTES:
+        if sum(file.size for file in small.values()) > MAX_BUNDLE_BYTES:
             raise DamagedCheckpoint("its checkpoint is too large")
         patience = Patience()
         return {name: await self._box.read(file, patience) for name, file in small.items()}

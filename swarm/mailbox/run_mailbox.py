@@ -35,11 +35,10 @@ from swarm.mailbox.snapshot import MAX_SNAPSHOT_FILES, SNAPSHOT_FILE_NAME, RunSn
 from swarm.network.network import Network
 from swarm.peer.data.own_text import has_private_scores, shares_scores
 from swarm.store.inputs import text_folder
-from swarm.store.models import Wanted, newest_model, stored_progress
-from swarm.store.parcel import (
+from swarm.store.model_bundle import (
     BEST,
+    BUNDLE_GROUPS,
     NOTES,
-    PARCEL_GROUPS,
     DamagedCheckpoint,
     export_command,
     note_name,
@@ -47,7 +46,8 @@ from swarm.store.parcel import (
     pack,
     wants_model,
 )
-from swarm.store.pull import pull_parcel
+from swarm.store.models import Wanted, newest_model, stored_progress
+from swarm.store.pull import pull_bundle
 from swarm.units import format_bytes, format_count, printable
 
 MAILBOX_POLL_S = 10.0
@@ -287,7 +287,7 @@ class RunMailbox:
         source = DepositedObjects(self._box, files)
         with_scores = not has_private_scores(run, self._store)
         try:
-            adopted = await pull_parcel(self._store, run, await source.read_parcel(), source, with_scores=with_scores)
+            adopted = await pull_bundle(self._store, run, await source.read_bundle(), source, with_scores=with_scores)
         except DamagedCheckpoint:
             self._damaged = files
             raise
@@ -375,10 +375,10 @@ class RunMailbox:
         is_own = is_last and old is not None and old.signer == self._network.peer_id
         if own.checkpoint is not None and (is_ahead or (is_own and own_progress == progress)):
             with_scores = shares_scores(run, self._store)
-            parcel = await asyncio.to_thread(pack, self._store, run, own.checkpoint, with_scores=with_scores)
-            blobs |= parcel | await asyncio.to_thread(object_blobs, self._store, parcel)
+            bundle = await asyncio.to_thread(pack, self._store, run, own.checkpoint, with_scores=with_scores)
+            blobs |= bundle | await asyncio.to_thread(object_blobs, self._store, bundle)
             progress = own_progress
-            files = {name: file for name, file in files.items() if name.partition("/")[0] not in PARCEL_GROUPS}
+            files = {name: file for name, file in files.items() if name.partition("/")[0] not in BUNDLE_GROUPS}
         stored = await asyncio.to_thread(stored_progress, self._store, run)
         if stored.is_stopped or stored.is_complete:  # the next run may need the room
             files = {name: file for name, file in files.items() if not name.startswith(base_files.BASE_GROUP)}
@@ -446,7 +446,7 @@ def _has_rows(name: str) -> bool:
 
 
 def _state_files(files: Mapping[str, SealedFile]) -> dict[str, SealedFile]:
-    return {name: file for name, file in files.items() if name.partition("/")[0] in PARCEL_GROUPS}
+    return {name: file for name, file in files.items() if name.partition("/")[0] in BUNDLE_GROUPS}
 
 
 def _reason(error: SwarmError | OSError) -> str:

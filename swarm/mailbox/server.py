@@ -53,7 +53,7 @@ BoxGeneration = Annotated[int, Field(ge=0, lt=2**53)]
 log = logging.getLogger(__name__)
 
 
-class _Open(Strict):
+class _OpenRequest(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
     generation: BoxGeneration
     """whose index the caller has"""
@@ -102,7 +102,7 @@ class MailboxServer:
         self._background.spawn(self._expire_forever())
 
     async def _on_open(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        asked, store = parse(_Open, header), self._store
+        asked, store = parse(_OpenRequest, header), self._store
         ticket = decode(asked.ticket)[0]
         if ticket.chain not in PEERS or ticket.holder != link.peer_id:
             raise PeerRefused("that is not the ticket of this peer")

@@ -1,6 +1,6 @@
 """The index of a mailbox: which files it holds, signed by the member who wrote it, and encrypted like the files.
 
-    checkpoint/*, best/*, notes/*   a parcel (store/parcel.py) and the objects that it lists
+    checkpoint/*, best/*, notes/*   a bundle (store/model_bundle.py) and the objects that it lists
     model/*                         a model from a folder (base_files.py)
     text/*                          the shared text
 

@@ -60,7 +60,7 @@ def checkpoint_config(run: RunConfig, *, dequantizes: str = "") -> PreTrainedCon
     `dequantizes`: a further quantization method that the caller can undo.
 
     Raises ConfigError for a folder or hub id that does not exist, an unknown model_type, impossible sizes, and models
-    that are quantised, not causal language models, or need code from the hub; NetworkError if the hub is unreachable.
+    that are quantized, not causal language models, or need code from the hub; NetworkError if the hub is unreachable.
     """
     if run.loop is not None:
         raise own_loop_error(run.run_id)
@@ -175,7 +175,7 @@ def read_config(folder: Path) -> dict[str, Any]:
     """The config.json of a folder in Hugging Face layout. Raises ConfigError if it has no model_type."""
     path = folder / "config.json"
     try:
-        # Mamba's configs have Infinity. A run config is strict JSON, so it is spelt as transformers now writes it
+        # Mamba's configs have Infinity. A run config is strict JSON, so it is spelled as transformers now writes it
         values = json.loads(path.read_text(encoding="utf-8"), parse_constant=lambda word: {"__float__": word})
     except OSError as error:
         raise ConfigError(

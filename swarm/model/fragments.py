@@ -227,7 +227,7 @@ def _weight_and_bias_names(model: PreTrainedModel, layer: nn.Module) -> set[str]
 
 def _embedding_names(model: PreTrainedModel) -> set[str]:
     """Parameters of embedding tables. A row is trained by few tokens, so its update is small compared with the rows
-    that share its quantisation scale, and 4 bits would lose it."""
+    that share its quantization scale, and 4 bits would lose it."""
     lm_head = model.get_output_embeddings()  # type: ignore[no-untyped-call]
     return {
         f"{prefix}.{name}"

@@ -69,14 +69,14 @@ def build_model(run: RunConfig, *, weights_from: str | None = None) -> PreTraine
     Weights: from `weights_from` (a folder in Hugging Face layout with the run's architecture), else from
     `model.source`, else random from `run.seed` (torch's own random state does not change).
     Raises ConfigError for a folder or hub id that cannot be read, an unknown model_type, a model that is not causal,
-    quantised weights, and weights that are missing or of another shape; NetworkError if the hub is unreachable.
+    quantized weights, and weights that are missing or of another shape; NetworkError if the hub is unreachable.
     """
     source = weights_from or run.model.source
     config = architecture(run)
     published = checkpoint_config(run)
     revision = None if weights_from else run.model.revision
     if source is None:
-        model = _initialise(config, run.seed)
+        model = _initialize(config, run.seed)
     elif published.model_type != config.model_type or quantization_method(published):
         model = _read(source, config, revision=revision, new_rows=run.model.new_rows)
     else:
@@ -120,7 +120,7 @@ def _add_rows(model: Any, count: int) -> None:
                 tensor.copy_(with_new_rows(tensor[:-count], count))
 
 
-def _initialise(config: PreTrainedConfig, seed: int) -> PreTrainedModel:
+def _initialize(config: PreTrainedConfig, seed: int) -> PreTrainedModel:
     model, tied = skeleton_from_config(copy.deepcopy(config))
     filled = allocate(model)
     init_weights(model, seed)

@@ -207,7 +207,7 @@ class _AddsNothing(nn.Module):
 def _around(model: PreTrainedModel, prefix: str) -> tuple[list[str], list[str]]:
     """Names of the modules outside the blocks that change values: (those that run before them, those that run after).
 
-    Tables that are not learnt, such as rotary ones, are in neither, since every stage keeps them."""
+    Tables that are not learned, such as rotary ones, are in neither, since every stage keeps them."""
     before: list[str] = []
     after: list[str] = []
     seen_blocks = False

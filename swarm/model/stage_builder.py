@@ -108,7 +108,7 @@ def _draw(whole: Skeleton, held: set[str], seed: int) -> None:
 
 
 def complete_tensors(whole: Skeleton, names: set[str], seed: int) -> list[str]:
-    """Allocate and set those of these tensors that have no values yet: random weights, and tables that are not learnt.
+    """Allocate and set those of these tensors that have no values yet: random weights, and tables that are not learned.
     Returns the names of those that only the family's constructor sets."""
     new = allocate(whole.model, names)
     init_weights(whole.model, seed)

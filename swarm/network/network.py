@@ -60,7 +60,7 @@ STEP_S = 5.0
 log = logging.getLogger(__name__)
 
 
-class _Part(Protocol):
+class _Stoppable(Protocol):
     async def stop(self) -> None: ...
 
 
@@ -104,7 +104,7 @@ class Network:
         """How long the daemon has not answered, without the time in which this process was asleep"""
         self._emit = emit
         self._listen: list[str] = []
-        self._parts: list[_Part] = []
+        self._parts: list[_Stoppable] = []
         """what has been created so far; they stop in the reverse order"""
         self._mapping: PortMapping | None = None
         self._daemon: Daemon | None = None
@@ -215,7 +215,7 @@ class Network:
         await _ask_daemon(endpoint.start())
         return endpoint
 
-    def _own[P: _Part](self, part: P) -> P:
+    def _own[P: _Stoppable](self, part: P) -> P:
         self._parts.append(part)
         return part
 

@@ -1,4 +1,4 @@
-"""Leaving without a loss: what this peer has learnt goes into rounds, other peers get the states that they lack, and
+"""Leaving without a loss: what this peer has learned goes into rounds, other peers get the states that they lack, and
 peers that leave together end with the same weights."""
 
 import asyncio

@@ -41,8 +41,8 @@ from swarm.peer.data.peer_text import PeerText
 from swarm.peer.data.text_consent import allows_stages, apply_consent
 from swarm.peer.data.training_text import LazyText
 from swarm.peer.health.device_watch import DeviceWatch
-from swarm.peer.health.recovery import Recovery
-from swarm.peer.join.model_sharing import MODEL, ModelShelf, tensors_of
+from swarm.peer.health.recovery import LossRecovery
+from swarm.peer.join.model_sharing import MODEL, ModelObjectSource, tensors_of
 from swarm.peer.join.restore import LocalWeights
 from swarm.peer.join.run_folder import RunChoice, noted_files
 from swarm.peer.participant import BaseParticipant
@@ -50,14 +50,14 @@ from swarm.peer.phase import PeerPhase
 from swarm.peer.result.answering import Answerer, compute_for_answers
 from swarm.peer.result.collector import Collector, is_needed_owner
 from swarm.peer.roles import (
+    CaughtUp,
     Collecting,
     Connecting,
-    Following,
+    FollowingRounds,
     Holding,
     Inputs,
     Joining,
     Providing,
-    Ready,
     Role,
     ServingResult,
     Training,
@@ -99,7 +99,7 @@ class Participant(BaseParticipant):
         self.offers_text = False
         """Whether it declares its text without training, because it has joined a complete run"""
         self._training_tasks: list[concurrent.futures.Future[None]] = []
-        self._recovery: Recovery | None = None
+        self._recovery: LossRecovery | None = None
         self._device_watch: DeviceWatch | None = None
         self._on_step = on_step
         self._all_threads = torch.get_num_threads()
@@ -233,16 +233,16 @@ class Participant(BaseParticipant):
     def _provide(self, role: Providing, builder: PartBuilder) -> None:
         self.role = role
         entry = self.entry
-        shelf = ModelShelf(
+        object_source = ModelObjectSource(
             entry.run,
             self.tensors,
             base=entry.base_folder,
             store=entry.store,
             cache=builder.base_cache,
         )
-        entry.server.share(MODEL, shelf)
+        entry.server.share(MODEL, object_source)
         if entry.run.shares_base and entry.run.model.source is None:
-            self._bases = SpareBases(entry, self.network, self.home.path, shelf, self.status)
+            self._bases = SpareBases(entry, self.network, self.home.path, object_source, self.status)
 
     def _plan(self, builder: PartBuilder, choice: RunChoice, device: torch.device, role: Joining) -> HoldingPlan | None:
         try:
@@ -298,7 +298,7 @@ class Participant(BaseParticipant):
         precision.check_first_stage(held.stage, self.entry.base_folder)
         plan = dataclasses.replace(plan, precision=precision)
         stream = LazyText(lambda: text.open(position, is_whole_model=is_whole, longest_row=plan.longest_row))
-        self.role = Ready(role.inputs, plan, role.held_tensors, stream, held, builder)
+        self.role = CaughtUp(role.inputs, plan, role.held_tensors, stream, held, builder)
         if held.fragments[0].index == 0:
             stream.open()  # now, so that a mistake in the run's data ends the join
 
@@ -317,8 +317,8 @@ class Participant(BaseParticipant):
             if self._bases is not None:
                 self._training_tasks.append(self.network.submit(self._bases.keep_forever(self.averager)))
             if not self.run.averaging.method.is_exact:
-                self._recovery = Recovery(self.averager, self.entry.folder, role.inputs.text.own_key())
-        if isinstance(role, Ready):
+                self._recovery = LossRecovery(self.averager, self.entry.folder, role.inputs.text.own_key())
+        if isinstance(role, CaughtUp):
             trainer, training = self._prepare_training(role)
             self.role = training
             if self.averager is not None:
@@ -357,7 +357,7 @@ class Participant(BaseParticipant):
         if self.trainer is not None:
             self.trainer.waiting = activity
 
-    def _prepare_training(self, role: Ready) -> tuple[Trainer, Training]:
+    def _prepare_training(self, role: CaughtUp) -> tuple[Trainer, Training]:
         run = self.run
         averager = self.averager
         assert averager is not None
@@ -386,7 +386,7 @@ class Participant(BaseParticipant):
         return trainer, Training(role.inputs, role.plan, mover.tensors, role.stream, mover)
 
     def _stepped(self, loss: float, tokens: int) -> None:
-        assert isinstance(self.role, Following)
+        assert isinstance(self.role, FollowingRounds)
         self.role.inputs.text.on_step(tokens)
         if self._recovery is not None:
             self._recovery.on_loss(loss)
@@ -449,10 +449,10 @@ class Participant(BaseParticipant):
             self.role.inputs.text.report_changes()
 
     def _writes_checkpoints(self) -> bool:
-        return isinstance(self.role, Following)
+        return isinstance(self.role, FollowingRounds)
 
     def _data_position(self) -> dict[str, Any]:
-        return self.role.stream.position() if isinstance(self.role, Following) else {}
+        return self.role.stream.position() if isinstance(self.role, FollowingRounds) else {}
 
     def leave_reason(self) -> str | None:
         """Why this peer should leave now, if at all. Raises SwarmError if training has failed."""
@@ -506,7 +506,7 @@ class Participant(BaseParticipant):
     def _stop_training(self) -> None:
         for work in self._training_tasks:
             work.cancel()
-        if isinstance(self.role, Following):
+        if isinstance(self.role, FollowingRounds):
             self.role.stream.close()  # the training thread may be waiting for text
         if self.trainer is not None:
             self.trainer.stop()

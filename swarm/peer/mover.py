@@ -4,7 +4,7 @@ In pipeline/placement/, placement.py decides which fragments the peer should hol
 order it loads them and which ones it serves meanwhile. The mover carries that out, one fragment at a time:
 
     load       build the fragment, download its state from another peer, take part in its rounds, then serve it
-    drop       refuse new microbatches, finish those under way, put what was learnt into a round, free the memory
+    drop       refuse new microbatches, finish those under way, put what was learned into a round, free the memory
 
 Old fragments are dropped after the new ones are served, or earlier where there is too little memory for both. A
 newcomer is a peer that moves away from a single fragment. A peer that dies while it moves loses no more than any other
@@ -389,7 +389,7 @@ class Mover:
         return next(index for index in itertools.count() if index not in served)
 
     async def _drop(self, index: int) -> None:
-        """Stop serving a fragment, put what was learnt into a round, and free its memory."""
+        """Stop serving a fragment, put what was learned into a round, and free its memory."""
         context, left = self._context, self._fragments.keys() - {index}
         await self._serve(stage_to_serve(*self._snapshot_and_self(), left))
         await context.averager.context.at_boundary(lambda: context.serving.steps.step_rest(index))

@@ -23,7 +23,7 @@ from typing import Any
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.catch_up.tips import attested_tokens
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.layout import fragment_layout
@@ -242,9 +242,9 @@ class BaseParticipant(ABC):
         """Without training, a function runs at once. For a large fragment, that would stall the event loop."""
         return await asyncio.wrap_future(await asyncio.to_thread(self.boundary.submit, function))
 
-    def context(self, retention: Retention = FULL_RETENTION) -> Context:
+    def context(self, retention: Retention = FULL_RETENTION) -> RoundContext:
         links, trusted = (self.network.endpoint, self.network.directory), self.entry.trusted
-        return Context(
+        return RoundContext(
             self.run, self.keypair, *links, self.boundary, self.bus.emit, retention, trusted, server=self.entry.server
         )
 
@@ -457,8 +457,8 @@ class BaseParticipant(ABC):
         else:
             with self.boundary.postponed():
                 self._saver.write_everything(averager, self.trainer.fragment_optimizers())
-        if averager.synchroniser.unsaved:
-            self.network.submit(averager.synchroniser.on_checkpoint(self._saver.autosave.versions))
+        if averager.synchronizer.unsaved:
+            self.network.submit(averager.synchronizer.on_checkpoint(self._saver.autosave.versions))
 
     def try_checkpoint(self, *, is_regular: bool = False) -> None:
         """Write a checkpoint, for a caller that goes on even if that fails. A peer that trains has warned of a

@@ -95,14 +95,14 @@ class Holding(Providing):
 
 
 @dataclass
-class Following(Holding):
+class FollowingRounds(Holding):
     """The base of the roles whose weights follow the rounds and go into checkpoints."""
 
     stream: LazyText
 
 
 @dataclass
-class Ready(Following):
+class CaughtUp(FollowingRounds):
     """The role of a peer that has the swarm's newest state. The next role does not keep `held`, so that a stage can
     free fragments."""
 
@@ -111,7 +111,7 @@ class Ready(Following):
 
 
 @dataclass
-class Training(Following):
+class Training(FollowingRounds):
     mover: Mover | None
     """None if it holds the whole model"""
 

@@ -23,7 +23,7 @@ from swarm.model.base.received_base import base_layouts, wire_bytes
 from swarm.network.network import Network
 from swarm.network.wire.records import BaseCopies, Status
 from swarm.peer.join.arrive import SwarmEntry
-from swarm.peer.join.model_sharing import ModelReceiver, ModelShelf
+from swarm.peer.join.model_sharing import ModelObjectSource, ModelReceiver
 from swarm.store.garbage import RunObjects, free_bytes
 from swarm.store.inputs import base_file, is_received
 from swarm.train.base_cache import DISK_RESERVE_BYTES
@@ -57,11 +57,16 @@ class SpareBases:
     """It runs on the network's event loop. `own_status` returns this peer's status, which has `copies` in it."""
 
     def __init__(
-        self, entry: SwarmEntry, network: Network, home: Path, shelf: ModelShelf, own_status: Callable[[], Status]
+        self,
+        entry: SwarmEntry,
+        network: Network,
+        home: Path,
+        object_source: ModelObjectSource,
+        own_status: Callable[[], Status],
     ) -> None:
         self._entry = entry
         self._network = network
-        self._shelf = shelf
+        self._object_source = object_source
         self._own_status = own_status
         self._receiver = ModelReceiver(entry.run, network, entry.store, say=log.info, home=home, holder=LEASE_HOLDER)
         self.sizes = [wire_bytes(entry.run, layout) for layout in base_layouts(entry.run)]
@@ -72,7 +77,7 @@ class SpareBases:
 
     def is_sending(self) -> bool:
         """Whether another peer's download from this one advances."""
-        return time.monotonic() - self._shelf.base_read_at < SLOWEST_CHUNK_S
+        return time.monotonic() - self._object_source.base_read_at < SLOWEST_CHUNK_S
 
     async def fetch_to_load(self, fetch: Callable[[Iterable[int]], Awaitable[None]], fragments: Iterable[int]) -> None:
         """Call a mover's `fetch`, which must not write to a file that is being downloaded as a spare copy."""

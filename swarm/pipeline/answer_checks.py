@@ -23,7 +23,7 @@ from swarm.errors import BadMessage, NetworkError
 from swarm.network.access.reputation import Reputation
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.downstream import PeerTransport
-from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, Verdict, Verdicts
+from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, MicrobatchVerdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.origin import CROWDED, GIVE_UP_S
 from swarm.pipeline.routing import Router, StagePeer
@@ -186,7 +186,7 @@ class AnswerChecks:
 
     async def _give_up(self, number: int, path: Sequence[Hop]) -> None:
         """Notify all peers on the path that their gradients do not count."""
-        verdicts = [Verdict(number=number, start=hop.start, end=hop.end) for hop in path]
+        verdicts = [MicrobatchVerdict(number=number, start=hop.start, end=hop.end) for hop in path]
         await self._handler.apply_verdicts(self._me, verdicts, count=False)  # the path may have come back here
         message = Verdicts(verdicts=verdicts, count=False).model_dump()
         await asyncio.gather(

@@ -32,7 +32,7 @@ from swarm.pipeline.graph_store import GraphStore
 from swarm.pipeline.graphs import BackwardResult, MicrobatchGraph, RandomState, all_finite
 from swarm.pipeline.oom_splitter import sequence_slices
 from swarm.pipeline.probes.sampled_passes import SampledPasses, squares
-from swarm.pipeline.span import Graph, Microbatch, Span, SpanCompute, sum_gradients_in_fp32
+from swarm.pipeline.span import Microbatch, Span, SpanCompute, SpanGraph, sum_gradients_in_fp32
 
 
 class StageCompute:
@@ -301,7 +301,7 @@ class StageCompute:
         unscale(result.weight_gradients(), self.spans.precision.scale)
         return result
 
-    def _build_graph(self, graph: MicrobatchGraph, span: Span, part: Microbatch) -> Graph:
+    def _build_graph(self, graph: MicrobatchGraph, span: Span, part: Microbatch) -> SpanGraph:
         if len(part.batch) < graph.rows:
             sum_gradients_in_fp32(span.weights)
         return self.spans.forward(span, part, total_count=graph.microbatch.count, loss_scale=self.spans.precision.scale)

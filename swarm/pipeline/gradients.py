@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 import torch
 
 from swarm.pipeline.graphs import all_finite
-from swarm.pipeline.microbatch_codec import NotFinite
+from swarm.pipeline.microbatch_codec import MicrobatchNotFinite
 
 
 @dataclass
-class _Pending:
+class _PendingGradients:
     """The gradients of one microbatch that waits for its origin's verdict."""
 
     tokens: int
@@ -59,7 +59,7 @@ class MicrobatchGradients:
 
     def __init__(self, held: Collection[int]) -> None:
         self._held = held
-        self._pending: dict[Hashable, _Pending] = {}
+        self._pending: dict[Hashable, _PendingGradients] = {}
         self._sums: dict[int, dict[str, _Sum]] = {}
         self._tokens: dict[int, int] = {}
         self._summed_tokens: dict[int, int] = {}
@@ -81,11 +81,11 @@ class MicrobatchGradients:
     ) -> None:
         """Keep a microbatch's gradients until its verdict. `gradients`: fragment -> name -> gradient of the
         microbatch's mean loss over its `targets`."""
-        self._pending[key] = _Pending(tokens, targets, gradients)
+        self._pending[key] = _PendingGradients(tokens, targets, gradients)
 
     def defer(self, key: Hashable, on_confirmed: Callable[[], None]) -> None:
         """Wait for the verdict of a microbatch whose gradients will be computed later."""
-        self._pending[key] = _Pending(0, 0, {}, on_confirmed=on_confirmed)
+        self._pending[key] = _PendingGradients(0, 0, {}, on_confirmed=on_confirmed)
 
     def accumulate(self, key: Hashable) -> None:
         """Count the gradients of a microbatch, which is done."""
@@ -101,7 +101,7 @@ class MicrobatchGradients:
     def add_early(self, key: Hashable) -> None:
         """Let the next step use the gradients of a microbatch, whatever its verdict will be. Raises NotFinite."""
         if not self._add_unconfirmed(self._pending[key]):
-            raise NotFinite("a gradient that is not finite")
+            raise MicrobatchNotFinite("a gradient that is not finite")
         self.is_mid_step = False
         self._notify()
 
@@ -115,7 +115,7 @@ class MicrobatchGradients:
         for pending in separate[: max(0, len(separate) - count)]:
             self._add_unconfirmed(pending)
 
-    def _add_unconfirmed(self, pending: _Pending) -> bool:
+    def _add_unconfirmed(self, pending: _PendingGradients) -> bool:
         """Returns False, and drops the gradients, if they are not finite."""
         pending.is_separate = False
         if is_finite := all_finite([values for own in pending.gradients.values() for values in own.values()]):
@@ -123,7 +123,7 @@ class MicrobatchGradients:
         pending.gradients = {fragment: {} for fragment in pending.gradients}
         return is_finite
 
-    def _add_up(self, pending: _Pending) -> None:
+    def _add_up(self, pending: _PendingGradients) -> None:
         for fragment, gradients in pending.gradients.items():
             if fragment not in self._held:  # this peer gave it up while the verdict took long
                 continue

@@ -10,7 +10,7 @@ from swarm.data.base.batch import Batch
 from swarm.model.fragments import FragmentSpec
 from swarm.model.stage import Stage
 from swarm.pipeline.oom_splitter import sequence_slices
-from swarm.pipeline.span import Graph, Microbatch, Span
+from swarm.pipeline.span import Microbatch, Span, SpanGraph
 
 
 @dataclass(eq=False)
@@ -53,7 +53,7 @@ class MicrobatchGraph:
     weights: GraphWeights
     tokens: int
     has_loss: bool = False
-    parts: list[Graph] = field(default_factory=list)
+    parts: list[SpanGraph] = field(default_factory=list)
     """Empty if the backward pass computes them again"""
     random_state: RandomState | None = None
     layer_random_states: dict[tuple[int, int], RandomState] = field(default_factory=dict)

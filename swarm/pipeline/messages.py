@@ -207,7 +207,7 @@ class MicrobatchNotice(Strict):
     path: Annotated[list[Hop], Field(max_length=MAX_HOPS)] = []
 
 
-class Verdict(Strict):
+class MicrobatchVerdict(Strict):
     """Sent by a microbatch's origin to each peer of its path: the microbatch is done, and these fragments of it
     count."""
 
@@ -217,7 +217,7 @@ class Verdict(Strict):
 
 
 class Verdicts(Strict):
-    verdicts: Annotated[list[Verdict], Field(min_length=1, max_length=256)]
+    verdicts: Annotated[list[MicrobatchVerdict], Field(min_length=1, max_length=256)]
     count: bool = True
     """False: the origin has abandoned these microbatches, and none of their gradients count"""
 

@@ -29,7 +29,7 @@ MAX_LOGITS_BYTES = 2**22
 """Cap on one answer: enough for four positions of the largest vocabularies (256,000 tokens)"""
 
 
-class NotFinite(PeerRefused):
+class MicrobatchNotFinite(PeerRefused):
     """The loss, hidden states or a gradient of a microbatch are not finite. No peer is to blame, so it is answered and
     not refused (messages.py)."""
 
@@ -88,9 +88,9 @@ def encode_values(values: torch.Tensor, bits: int, *, rotated: bool = False) -> 
     try:
         if rotated:
             return activations.encode(values, bits)
-        return quantise.quantise_values(torch.cat([flat, flat.new_zeros(rest)]) if rest else flat, 0, bits)
+        return quantise.quantize_values(torch.cat([flat, flat.new_zeros(rest)]) if rest else flat, 0, bits)
     except PeerRefused:  # the codec raises it for no other reason
-        raise NotFinite("values that are not finite") from None
+        raise MicrobatchNotFinite("values that are not finite") from None
 
 
 def decode_values(
@@ -101,7 +101,7 @@ def decode_values(
     if rotated:
         return activations.decode(data, shape, bits, device=device)
     numel = torch.Size(shape).numel()
-    return quantise.dequantise_values(data, -(-numel // BLOCK_VALUES), 0, bits, device=device)[:numel].view(shape)
+    return quantise.dequantize_values(data, -(-numel // BLOCK_VALUES), 0, bits, device=device)[:numel].view(shape)
 
 
 def encode_pair(values: torch.Tensor, bits: int, *, rotated: bool) -> bytes:

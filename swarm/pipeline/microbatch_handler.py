@@ -18,7 +18,7 @@ the peers that do the rest.
 
 Each microbatch counts exactly once. It is named by its origin, a number, and the fragment at which a peer
 enters it. A second request for the same one joins the first: it waits for the work under way, or gets the finished
-answer. If the next peer dies or falls silent, its neighbour asks another one, with the activations that it still
+answer. If the next peer dies or falls silent, its neighbor asks another one, with the activations that it still
 has, and names the peers that work on the later fragments. The new peer hands over to them, and they answer without
 computing anything twice. A microbatch is counted only on the origin's verdict, which names one peer for each
 fragment. A slow peer that was replaced and still finishes gets a withdrawal or no verdict at all.
@@ -56,7 +56,7 @@ from swarm.pipeline.messages import (
     MicrobatchAnswer,
     MicrobatchNotice,
     MicrobatchRequest,
-    Verdict,
+    MicrobatchVerdict,
 )
 from swarm.pipeline.routing import Router, StagePeer
 from swarm.pipeline.stage_runner import ReadMicrobatch, StageRunner
@@ -71,7 +71,7 @@ and a verdict comes within seconds"""
 
 
 @dataclass
-class _Entry:
+class _HeldMicrobatch:
     """A microbatch at this peer."""
 
     request: MicrobatchRequest
@@ -137,7 +137,7 @@ class MicrobatchHandler:
         self.piece_limits: records.PieceLimits | None = None
         self.own_route: list[str] = []
         """`MicrobatchRequest.through` of this peer's own rows"""
-        self._entries: dict[tuple[str, int, int], _Entry] = {}
+        self._entries: dict[tuple[str, int, int], _HeldMicrobatch] = {}
         self._done = FinishedMicrobatches()
         of_run = Encoding(bits, back_bits)
         self.bit_tuner = BitTuner(of_run, hidden=shape.hidden, adapts=adapts_bits)
@@ -221,7 +221,7 @@ class MicrobatchHandler:
                 self._background.spawn(self._forget([request.key]))
             raise
 
-    async def _wait_for(self, entry: _Entry, encoding: Encoding) -> Answer:
+    async def _wait_for(self, entry: _HeldMicrobatch, encoding: Encoding) -> Answer:
         entry.waiting += 1
         try:
             header, body = await shield(entry.task)
@@ -250,7 +250,9 @@ class MicrobatchHandler:
             if not entry.askers and entry.request.origin != self._me:
                 await self._forget([entry.request.key])
 
-    async def apply_verdicts(self, origin: str, verdicts: Sequence[Verdict], *, count: bool = True) -> list[int]:
+    async def apply_verdicts(
+        self, origin: str, verdicts: Sequence[MicrobatchVerdict], *, count: bool = True
+    ) -> list[int]:
         """Accumulate the gradients of finished microbatches, and forget what else was computed of them here. Returns
         the numbers of those that are not here. `count` False: the origin has abandoned them; all their state is
         discarded, and none is reported as missing."""
@@ -324,22 +326,22 @@ class MicrobatchHandler:
             **fields,
         )
 
-    async def abandon(self, numbers: Collection[int]) -> dict[str, list[Verdict]]:
+    async def abandon(self, numbers: Collection[int]) -> dict[str, list[MicrobatchVerdict]]:
         """Forget own microbatches that will not be finished. Returns the known peers to notify, and the verdicts for
         them."""
-        verdicts: dict[str, list[Verdict]] = {}
+        verdicts: dict[str, list[MicrobatchVerdict]] = {}
         for number in numbers:
             entry = self._entries.get((self._me, number, 0))
             for hop in entry.downstream_path if entry is not None else []:
-                verdict = Verdict(number=number, start=hop.start, end=hop.end)
+                verdict = MicrobatchVerdict(number=number, start=hop.start, end=hop.end)
                 verdicts.setdefault(hop.peer_id, []).append(verdict)
-            await self.apply_verdicts(self._me, [Verdict(number=number, start=0, end=1)], count=False)
+            await self.apply_verdicts(self._me, [MicrobatchVerdict(number=number, start=0, end=1)], count=False)
         verdicts.pop(self._me, None)
         return verdicts
 
     # -- one microbatch, from its beginning to its end ----------------------------------------------------------------
 
-    def _find_or_begin(self, request: MicrobatchRequest, body: bytes, *, is_own: bool) -> _Entry:
+    def _find_or_begin(self, request: MicrobatchRequest, body: bytes, *, is_own: bool) -> _HeldMicrobatch:
         return self._entries.get(request.key) or self._begin(
             request,
             is_own=is_own,
@@ -353,7 +355,7 @@ class MicrobatchHandler:
             ),
         )
 
-    def _begin(self, request: MicrobatchRequest, read: ReadMicrobatch, *, is_own: bool) -> _Entry:
+    def _begin(self, request: MicrobatchRequest, read: ReadMicrobatch, *, is_own: bool) -> _HeldMicrobatch:
         if not self._is_held(request.start):
             raise PeerRefused(f"fragment {request.start} is not held here")
         if (request.origin, request.number) in self._done:
@@ -370,7 +372,7 @@ class MicrobatchHandler:
             self._admission.check_room(request, here, max_in_flight=slots, pieces=self.piece_limits)
         end, path, askers = self._choose_end(request), list[Hop](), set[str]()
         task = asyncio.ensure_future(self.stage_runner.run(request, read, end=end, path=path, askers=askers))
-        entry = _Entry(request, end, path, askers, task, last_activity_at=asyncio.get_running_loop().time())
+        entry = _HeldMicrobatch(request, end, path, askers, task, last_activity_at=asyncio.get_running_loop().time())
         self._entries[request.key] = entry
         task.add_done_callback(lambda task: self._on_task_done(entry))
         return entry
@@ -394,7 +396,7 @@ class MicrobatchHandler:
             has_own_work=(self.first, self.end) == (0, self.shape.num_fragments),
         )
 
-    async def _send_notices(self, asker: str, entry: _Entry) -> None:
+    async def _send_notices(self, asker: str, entry: _HeldMicrobatch) -> None:
         """Periodically notify a waiting peer that the microbatch is in progress, and at which peers."""
         request = entry.request
         while True:
@@ -404,7 +406,7 @@ class MicrobatchHandler:
                 await self._transport.notify(asker, "working", notice.model_dump(), deadline_s=WORKING_S)
             await asyncio.sleep(WORKING_S)
 
-    def _on_task_done(self, entry: _Entry) -> None:
+    def _on_task_done(self, entry: _HeldMicrobatch) -> None:
         entry.last_activity_at = asyncio.get_running_loop().time()
         key, task = entry.request.key, entry.task
         if task.cancelled() or task.exception() is not None or not entry.request.train:  # it can be asked for again
@@ -460,7 +462,7 @@ class MicrobatchHandler:
         await self._forget(old + [key for key in self._orphans() if not self._entries[key].is_answered()])
         self._router.forget([holder.peer_id for holder in self._holders()])
 
-    def _verdict_wait_s(self, entry: _Entry) -> float:
+    def _verdict_wait_s(self, entry: _HeldMicrobatch) -> float:
         """Longer while its step is under way, because the backward passes of earlier stages may take minutes."""
         if not self._is_alive(entry.request.origin):
             return FORGET_MICROBATCH_S
@@ -474,7 +476,7 @@ class MicrobatchHandler:
         few of them would keep all others out, and they would keep asking other peers."""
         now = asyncio.get_running_loop().time()
 
-        def is_orphan(entry: _Entry) -> bool:
+        def is_orphan(entry: _HeldMicrobatch) -> bool:
             origin = entry.request.origin
             if origin == self._me or now - entry.last_activity_at <= ORPHAN_S:
                 return False

@@ -28,7 +28,7 @@ from swarm.model.objectives.training_loss import TrainingLoss
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import PieceLimits
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, PeerTransport
-from swarm.pipeline.messages import EXACT_LIMITS, FULL, Encoding, Hop, MicrobatchAnswer, Verdict, Verdicts
+from swarm.pipeline.messages import EXACT_LIMITS, FULL, Encoding, Hop, MicrobatchAnswer, MicrobatchVerdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.pieces import Piece, cut, in_pipeline_order, padded
 from swarm.pipeline.probes.codec_check import CodecCheck
@@ -57,7 +57,7 @@ KEPT_TIMINGS = 5
 LONG_STEP_S = 10.0
 """A new number is tried for two steps, or for one that takes this long"""
 RETRY_STEPS = 20
-"""One in this many steps tries a neighbouring number again, since peers and their speeds change"""
+"""One in this many steps tries a neighboring number again, since peers and their speeds change"""
 KEPT_PATHS = 32
 """A stage counts as shared unless this many pieces in a row have passed the same peers"""
 AVERAGED_STEPS = 4
@@ -92,8 +92,8 @@ class PieceTuner:
             return  # its older timings may be outdated, so it is tried again
         untimed = (count for count in self._candidates() if not self._is_timed(count))
         retries, since_retry = divmod(self._steps, RETRY_STEPS)
-        _, *neighbours = self._candidates()
-        self.count = next(untimed, self._best if since_retry else neighbours[(retries - 1) % len(neighbours)])
+        _, *neighbors = self._candidates()
+        self.count = next(untimed, self._best if since_retry else neighbors[(retries - 1) % len(neighbors)])
 
     def _is_timed(self, count: int) -> bool:
         return len(self._seconds[count]) > 1 or sum(self._seconds[count]) >= LONG_STEP_S
@@ -331,14 +331,14 @@ class Origin:
             self._warned_at = now
             self._warn(f"a loss or gradient was not finite: skipped that microbatch ({self._left_out} so far)")
 
-    def _verdicts(self, number: int, answer: MicrobatchAnswer) -> dict[str, list[Verdict]]:
+    def _verdicts(self, number: int, answer: MicrobatchAnswer) -> dict[str, list[MicrobatchVerdict]]:
         """Peer id -> its fragments of the microbatch. Each fragment has one peer."""
-        verdicts: defaultdict[str, list[Verdict]] = defaultdict(list)
+        verdicts: defaultdict[str, list[MicrobatchVerdict]] = defaultdict(list)
         for hop in answer.path:
-            verdicts[hop.peer_id].append(Verdict(number=number, start=hop.start, end=hop.end))
+            verdicts[hop.peer_id].append(MicrobatchVerdict(number=number, start=hop.start, end=hop.end))
         return verdicts
 
-    async def _send_verdicts(self, peer_id: str, verdicts: list[Verdict], tokens: int) -> None:
+    async def _send_verdicts(self, peer_id: str, verdicts: list[MicrobatchVerdict], tokens: int) -> None:
         """Try until the peer has the verdicts, because its gradients wait for them. `tokens`: those that count; 0: the
         microbatch was left out."""
         message = Verdicts(verdicts=verdicts, count=tokens > 0).model_dump()

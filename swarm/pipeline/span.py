@@ -84,7 +84,7 @@ class Microbatch:
 
 
 @dataclass(frozen=True, eq=False)
-class Graph:
+class SpanGraph:
     """A forward pass that awaits its backward pass. A replayed one has included it, so its outputs need no gradient."""
 
     inputs: torch.Tensor
@@ -135,7 +135,7 @@ class SpanCompute:
 
         return self.precision.run(lambda: self.oom_splitter.run(rows, with_fallback), is_finite)
 
-    def forward(self, span: Span, microbatch: Microbatch, *, total_count: int, loss_scale: float) -> Graph:
+    def forward(self, span: Span, microbatch: Microbatch, *, total_count: int, loss_scale: float) -> SpanGraph:
         """Compute the forward pass of a microbatch through a span. A loss is weighted by the microbatch's share of a
         mean over `total_count` terms."""
         kind = _kind_of(span, microbatch.batch, self.device)
@@ -143,7 +143,7 @@ class SpanCompute:
         with self.trials.running(kind, can_replay=is_replayable) if span.learns else nullcontext():
             return self._forward(span, microbatch, total_count, loss_scale)
 
-    def backward(self, graph: Graph, gradient: torch.Tensor | None) -> torch.Tensor | None:
+    def backward(self, graph: SpanGraph, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """Add to the gradients of the span's weights, and return that of its inputs unless these are token ids.
 
         `gradient` is that of the outputs, or None for a loss. Only the weights' gradients keep the loss scale."""
@@ -200,13 +200,13 @@ class SpanCompute:
             and can_replay(span.stage.model, microbatch.batch)
         )
 
-    def _forward(self, span: Span, microbatch: Microbatch, total_count: int, loss_scale: float) -> Graph:
+    def _forward(self, span: Span, microbatch: Microbatch, total_count: int, loss_scale: float) -> SpanGraph:
         if compiled.is_enabled():
             make_blocks_compilable(span.stage.model)
         if cuda_graphs.is_enabled():
             operations.advance()
             loss = self._replayed_pass(span.stage.model, list(span.weights.values()), microbatch.batch, total_count)
-            return Graph(microbatch.inputs, loss, loss_scale, compiled.is_enabled())
+            return SpanGraph(microbatch.inputs, loss, loss_scale, compiled.is_enabled())
         self.trials.graphs.make_room()
         inputs = microbatch.inputs if span.is_whole_model else self.on_device(microbatch.inputs)
         inputs = inputs.detach().requires_grad_(inputs.is_floating_point())
@@ -217,7 +217,7 @@ class SpanCompute:
         )
         if span.has_loss:
             outputs = outputs * (microbatch.count / max(1, total_count))
-        return Graph(inputs, outputs, loss_scale, compiled.is_enabled())
+        return SpanGraph(inputs, outputs, loss_scale, compiled.is_enabled())
 
     def _run(self, span: Span, microbatch: Microbatch, inputs: torch.Tensor) -> torch.Tensor:
         operations.advance()

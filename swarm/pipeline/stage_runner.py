@@ -23,7 +23,7 @@ from swarm.pipeline.bit_tuner import BitTuner
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, DownstreamClient, ModelShape
 from swarm.pipeline.messages import FULL, MAX_LOSS, MAX_SQUARES, Encoding, Hop, MicrobatchAnswer, MicrobatchRequest
-from swarm.pipeline.microbatch_codec import NotFinite
+from swarm.pipeline.microbatch_codec import MicrobatchNotFinite
 from swarm.pipeline.work_queue import BACKWARD, FORWARD, INFERENCE, OWN, REPAIR, TrainingThreadExecutor
 
 ReadMicrobatch = Callable[[], tuple[Batch, torch.Tensor | None]]
@@ -101,7 +101,9 @@ class StageRunner:
                 result = await self._run_last_stage(request, read)
             else:
                 result = await self._run_middle_stage(request, read, end, path)
-        except NotFinite:  # an answer: after a refusal, other peers would be asked to compute the same again and again
+        except (
+            MicrobatchNotFinite
+        ):  # an answer: after a refusal, other peers would be asked to compute the same again and again
             result = _StageResult(0.0, b"", service_s=0.0, waited_s=0.0, path=path, finite=False)
         if request.train:
             self.on_loss(result.loss if result.finite else math.inf)
@@ -148,7 +150,7 @@ class StageRunner:
                 tokens=request.counted_tokens,
             )
             if not 0 <= loss <= MAX_LOSS:  # true for NaN too
-                raise NotFinite("a loss that is not finite")
+                raise MicrobatchNotFinite("a loss that is not finite")
             return loss, self._hand_back(request, gradient)
 
         timed = await self._work(compute, urgency=self._urgency(request), origin=request.origin)
@@ -180,7 +182,7 @@ class StageRunner:
         onward = request.model_copy(update=encoding._asdict())
         answer, body = await self._downstream.call_with_failover(onward, sent, start=end, path=path)
         if not answer.finite:
-            raise NotFinite("further down")
+            raise MicrobatchNotFinite("further down")
         result = _StageResult(answer.loss, body, there.service_s, there.waited_s, answer.path, answer.crowded)
         if not request.train:
             return result
@@ -229,7 +231,7 @@ class StageRunner:
             there = await self._work(forward, urgency=FORWARD, origin=request.origin)
             answer, body = await self._downstream.call_with_failover(request, there.value, start=end, path=path)
             if not answer.finite:
-                raise NotFinite("further down")
+                raise MicrobatchNotFinite("further down")
             result.path = answer.path
             result.squared_error, result.squared_norm = answer.squared_error, answer.squared_norm
             received = await asyncio.to_thread(
@@ -241,7 +243,7 @@ class StageRunner:
             result.squared_error += error
             result.squared_norm += norm
             if not result.squared_error + result.squared_norm <= MAX_SQUARES:  # true for NaN too
-                raise NotFinite("a gradient that is not finite")
+                raise MicrobatchNotFinite("a gradient that is not finite")
             if gradients is not None:
                 result.body = microbatch_codec.encode_pair(gradients, request.back_bits, rotated=request.rotated)
 

@@ -79,7 +79,7 @@ class _Allowance:
         self.left_s -= seconds
 
 
-class _Turns:
+class _UsedTime:
     """The time that each origin has used. One that returns after a pause gets no credit for unused time."""
 
     def __init__(self) -> None:
@@ -104,7 +104,7 @@ class WorkQueue:
         self._waiting: list[_Item] = []
         self._inference: deque[_Item] = deque()
         self._for_inference, self._for_others = _Allowance(INFERENCE_SHARE), _Allowance(OTHERS_SHARE)
-        self._turns = _Turns()
+        self._used_time = _UsedTime()
         self._away_since: float | None = None
         """when `run_pending` last ended: since then the thread has done work of its own"""
         self._numbers = itertools.count()
@@ -180,14 +180,14 @@ class WorkQueue:
             return None
         self._waiting.remove(item)
         if item.urgency > BACKWARD:
-            self._turns.begin(item.origin)
+            self._used_time.begin(item.origin)
         return item
 
     def _rank(self, item: _Item) -> tuple[float, ...]:
         """The lowest one is next."""
         if item.urgency <= BACKWARD:
             return item.urgency, item.number
-        return BACKWARD + 1, self._turns.taken_s(item.origin), item.urgency, item.number
+        return BACKWARD + 1, self._used_time.taken_s(item.origin), item.urgency, item.number
 
     def _run(self, item: _Item, *, busy: bool) -> None:
         if not item.future.set_running_or_notify_cancel():
@@ -206,6 +206,6 @@ class WorkQueue:
         if item.urgency != INFERENCE:
             self._for_inference.earn(took_s)
             if item.urgency != VERDICT:
-                self._turns.add(item.origin, took_s)
+                self._used_time.add(item.origin, took_s)
         elif busy:
             self._for_inference.spend(took_s)

@@ -175,7 +175,7 @@ def block_seconds(run: RunConfig, mode: MemoryMode, device: torch.device, *, tok
     index = num_blocks // 2
     stage = Stage(model, index, index + 1)
     _fill(model, device)
-    replace(mode, recompute=False, takes_turns=False, widens_weights=False).prepare_model(model)
+    replace(mode, recompute=False, offloads_layers=False, widens_weights=False).prepare_model(model)
     block = model.get_submodule(f"{prefix}.{index}")
     rows = math.ceil(tokens / run.train.sequence_length)
     with half_autocast(device, mode.autocast):

@@ -230,7 +230,7 @@ def forecast_stage(
     pieces = plan.planner.concurrency(plan.fragment_span) if plan.planner.work.masked else 1
     whole = max(1, pieces, plan.max_in_flight)
     repeated = 0.0  # the share of forward passes whose graph is not kept; the last stage needs to keep none
-    keeps_graphs = on and not settings.takes_turns
+    keeps_graphs = on and not settings.offloads_layers
     is_sliced = 0 < settings.forward_sequences < plan.planner.work.microbatch_sequences
     if keeps_graphs and is_sliced and not settings.keeps_parts:
         repeated = 1.0

@@ -59,7 +59,7 @@ class TextPacer:
             self._reports, self._leaving = reports, leaving
             self._advance_clock()
 
-    def take_turn(self) -> bool:
+    def claim_step(self) -> bool:
         """Choose the text of the next step. Returns False if this peer has to wait."""
         with self._lock:
             self._current = (due := self._due()) or SHARED_TEXT

@@ -14,7 +14,7 @@ from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.host.program import print_wrapped
 from swarm.private_data.text_limits import WIDTH
-from swarm.store.parcel import export_command, keep_checkpoint
+from swarm.store.model_bundle import export_command, keep_checkpoint
 from swarm.units import printable
 
 

@@ -90,13 +90,13 @@ class TextBalance:
         self._blocked_at = math.inf
         self._clock = 0.0
         self._advanced_at = time.monotonic()
-        self._had_turn_at = time.monotonic()
+        self._claimed_step_at = time.monotonic()
         self._shown_texts: list[RunText] = []
         self._shown_unlisted: set[str] = set()
         self._warning = text_messages.LastingWarning(BALANCE_TOPIC, context.emit)
         self._left_out = text_messages.LastingWarning(LEFT_OUT_TOPIC, context.emit)
         self._cut = text_messages.LastingWarning(CUT_TOPIC, context.emit)
-        averager.take_turn = pacer.take_turn
+        averager.claim_step = pacer.claim_step
         context.lacks_text = self._lacks_text
 
     def pace(self) -> TextPace:
@@ -295,5 +295,5 @@ class TextBalance:
         if self._lister is not None:
             self._cut.update(text_messages.describe_cuts(self._others), now, solved="no online peer cuts its examples")
         if not (self.awaited or (self._pacer.must_wait() and (self._me.key or self._pacer.report().times))):
-            self._had_turn_at = now
-        self._show_wait(Activity("waiting", f"for {waits_for}") if now - self._had_turn_at > SHOW_WAIT_S else None)
+            self._claimed_step_at = now
+        self._show_wait(Activity("waiting", f"for {waits_for}") if now - self._claimed_step_at > SHOW_WAIT_S else None)

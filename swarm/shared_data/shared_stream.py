@@ -39,7 +39,7 @@ _OTHER_SOURCES = ""
 
 
 class TextRows:
-    """The rows of all sources in a chunk store, in all phases. Simulated peers can share one, and then tokenise each
+    """The rows of all sources in a chunk store, in all phases. Simulated peers can share one, and then tokenize each
     pass once.
 
     `vocabulary`: rows of the model's embedding. `longest_row`: as in `make_example_maker`. Raises ConfigError for an

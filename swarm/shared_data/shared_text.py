@@ -33,7 +33,7 @@ from swarm.private_data.plan import tokens_per_epoch
 from swarm.shared_data.deleted_rows import DeletedRows, is_text_withheld
 from swarm.shared_data.reading_status import reports_of_others
 from swarm.shared_data.shared_stream import ReadingReports, SharedStream
-from swarm.shared_data.text_exchange import FETCH_POLL_S, TEXT, TextFetcher, TextShelf
+from swarm.shared_data.text_exchange import FETCH_POLL_S, TEXT, TextFetcher, TextObjectSource
 from swarm.shared_data.text_origin import is_text_origin
 from swarm.store.garbage import text_budget_bytes
 from swarm.store.server import Server
@@ -93,7 +93,7 @@ class SharedText:
         local = None if self._is_origin else self._files.local
         shards = own_shards(self._run, local, warn=self._warn) if local is not None else {}
         store = self._store = self._network.run(self._get_manifest())
-        self._server.share(TEXT, TextShelf(store, self._cleaner, self._check_withheld))
+        self._server.share(TEXT, TextObjectSource(store, self._cleaner, self._check_withheld))
         if self._deleted is not None:
             self._watching = self._network.submit(self._watch_files())
         self._fetcher.limit_bytes = min(EARLY_TEXT_BYTES, self._max_bytes)

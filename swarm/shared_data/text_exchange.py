@@ -36,7 +36,7 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.records import Strict, parse
 from swarm.store.pull import pull_bytes
-from swarm.store.server import Shelf, refuse_if_unread
+from swarm.store.server import ObjectSource, refuse_if_unread
 
 TEXT = "text"
 MOST_CHUNKS_PER_S = 400
@@ -58,7 +58,7 @@ class TextRequest(Strict):
     added: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
 
 
-class TextShelf(Shelf):
+class TextObjectSource(ObjectSource):
     """Shares only the chunks that the run's lists name, so a peer's own text cannot be asked for."""
 
     def __init__(self, store: ChunkStore, cleaner: ChunkCleaner, is_withheld: Callable[[], Awaitable[bool]]) -> None:
@@ -99,7 +99,7 @@ class TextShelf(Shelf):
 
 
 @dataclass
-class _Offer:
+class _ChunkOffer:
     """What one peer has of the chunks that are missing here."""
 
     count: int
@@ -124,7 +124,7 @@ class TextFetcher:
         """why the last request has failed"""
         self._network, self._warn = network, warn
         self._cleaner = cleaner
-        self._offers: dict[str, _Offer] = {}
+        self._offers: dict[str, _ChunkOffer] = {}
         self._ask_again_at: dict[str, float] = {}
         """by peer id; infinite for a peer that has sent something wrong"""
         self._under_way: set[TextChunk] = set()
@@ -218,7 +218,7 @@ class TextFetcher:
             held = list(itertools.compress(chunks, np.unpackbits(np.frombuffer(bits, np.uint8))))
             missing = [chunk for chunk in held if not store.has(chunk)]
             order = random.sample(missing, len(missing))
-            self._offers[peer_id] = _Offer(count, added, {chunk.digest for chunk in held}, order)
+            self._offers[peer_id] = _ChunkOffer(count, added, {chunk.digest for chunk in held}, order)
             self._ask_again_at[peer_id] = time.monotonic() + OFFER_S
 
     async def _fetch(self, store: ChunkStore, peer_id: str, chunk: TextChunk) -> None:

@@ -7,7 +7,7 @@ objects.py      a folder of objects, and the leases on them
 references.py   checkpoints and spare copies, which list objects
 models.py       which stored model is the newest, and which is the best
 garbage.py      the disk budget, and the only code that deletes weights
-parcel.py       a checkpoint with its scores, on the way to another peer
+bundle.py       a checkpoint with its scores, on the way to another peer
 migration.py    moves the files of earlier releases into the folder of objects
 server.py       answers `refs`, `manifest` and `chunk`
 pull.py         asks for them, with the retries of transfer.py

@@ -33,8 +33,8 @@ from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.spool import DiskSpool, Spool
 from swarm.store.chunks import CHUNK_BYTES, HASH_BYTES, ChunkList, cut
 from swarm.store.garbage import open_objects, require_room
+from swarm.store.model_bundle import Adopted, DamagedCheckpoint, adopt, listed_objects
 from swarm.store.objects import partial_name
-from swarm.store.parcel import Adopted, DamagedCheckpoint, adopt, listed_objects
 from swarm.store.references import Files
 from swarm.store.server import CHUNKS, Header
 from swarm.store.state_file import is_intact
@@ -52,7 +52,7 @@ class Caller(Protocol):
     ) -> tuple[Header, bytes]: ...
 
 
-class ParcelSource(Protocol):
+class ModelBundleSource(Protocol):
     holder: str
     """Of the lease on what has arrived from it"""
     activity: str
@@ -231,12 +231,12 @@ def prepare_downloads(wanted: Iterable[Incoming]) -> list[Incoming]:
     return missing
 
 
-async def pull_parcel(
-    store: RunStore, run: RunConfig, parcel: Files, source: ParcelSource, *, with_scores: bool
+async def pull_bundle(
+    store: RunStore, run: RunConfig, bundle: Files, source: ModelBundleSource, *, with_scores: bool
 ) -> Adopted:
-    """Download those objects of a parcel that `store` lacks, and adopt it. Until then, the source's lease keeps what
+    """Download those objects of a bundle that `store` lacks, and adopt it. Until then, the source's lease keeps what
     has arrived. Raises DamagedCheckpoint, HomeError, NetworkError and OSError."""
-    listed = listed_objects(store, parcel)
+    listed = listed_objects(store, bundle)
     if not listed.keys() <= source.sizes.keys():
         raise DamagedCheckpoint("its checkpoint is incomplete")
     objects = await asyncio.to_thread(open_objects, store)
@@ -252,7 +252,7 @@ async def pull_parcel(
                 raise DamagedCheckpoint("its checkpoint is damaged", why=f"{file.name} does not match its digest")
     try:
         with operations.track("verifying the model", unit=operations.READ):
-            adopted = await asyncio.to_thread(adopt, store, parcel, run, with_scores=with_scores)
+            adopted = await asyncio.to_thread(adopt, store, bundle, run, with_scores=with_scores)
     except DamagedCheckpoint:
         await asyncio.to_thread(objects.release, source.holder)
         raise

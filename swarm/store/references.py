@@ -50,14 +50,14 @@ class State(Protocol):
     def digest(self) -> str: ...
 
 
-class Entry(NamedTuple):
+class ReferenceEntry(NamedTuple):
     fragment: int
     version: int
     tokens: int
     digest: str
 
     @classmethod
-    def of(cls, state: State) -> Entry:
+    def of(cls, state: State) -> ReferenceEntry:
         return cls(state.fragment, state.version, state.tokens, state.digest)
 
 
@@ -67,7 +67,7 @@ class Reference:
 
     store: RunStore
     path: Path
-    entries: list[Entry]
+    entries: list[ReferenceEntry]
     manifest: dict[str, Any]
 
     @classmethod
@@ -77,7 +77,7 @@ class Reference:
     @classmethod
     def parse(cls, store: RunStore, path: Path, content: bytes) -> Reference:
         manifest = dict(json.loads(content))
-        entries = [Entry(*(entry[key] for key in Entry._fields)) for entry in manifest["fragments"]]
+        entries = [ReferenceEntry(*(entry[key] for key in ReferenceEntry._fields)) for entry in manifest["fragments"]]
         are_valid = all(
             type(entry.fragment) is type(entry.tokens) is int and DIGEST.fullmatch(entry.digest) for entry in entries
         )
@@ -118,15 +118,15 @@ class Reference:
         if said != num_fragments or indices != sorted(set(indices).intersection(range(num_fragments))):
             raise ValueError("it does not hold fragments of this run")
 
-    def file_of(self, entry: Entry) -> Path:
+    def file_of(self, entry: ReferenceEntry) -> Path:
         """The file of a state. Until its folder is migrated, a checkpoint of an earlier release has the file itself."""
         own = self.path / fragment_name(entry.fragment)
         return own if own.exists() else self.store.objects / state_name(entry.digest)
 
-    def state(self, entry: Entry) -> StoredState:
+    def state(self, entry: ReferenceEntry) -> StoredState:
         """Read the header of a listed state."""
         state = StoredState.read(self.file_of(entry))
-        if Entry.of(state) != entry:
+        if ReferenceEntry.of(state) != entry:
             raise ValueError(f"{state.path.name} does not contain the expected state")
         return state
 
@@ -159,7 +159,7 @@ def describe(
     files = {_commits_name(fragment): content for fragment, content in commits.items() if content}
     manifest = {
         "num_fragments": num_fragments,
-        "fragments": [Entry.of(state)._asdict() for state in states],
+        "fragments": [ReferenceEntry.of(state)._asdict() for state in states],
         "files": {name: hashlib.sha256(content).hexdigest() for name, content in files.items()},
         "stream": stream,
         "written_at": time.time() if written_at is None else written_at,

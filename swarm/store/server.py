@@ -4,8 +4,8 @@
     manifest  {kind, digest, ...}     ->  the size of an object, or the fields of a state; the hash of each chunk
     chunk     {kind, digest, index}   ->  one chunk
 
-A digest gives no right to an object. Only peers that the run admits can ask, and a request reaches only the `Shelf` of
-its kind, which knows what the run shares. Without a kind, it is for a state.
+A digest gives no right to an object. Only peers that the run admits can ask, and a request reaches only the
+`ObjectSource` of its kind, which knows what the run shares. Without a kind, it is for a state.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ class Listener(Protocol):
     def register_handler(self, method: str, handler: Handler, *, rate: CallRate, max_body: int = 0) -> None: ...
 
 
-class Shelf:
+class ObjectSource:
     """The objects of one kind that a peer shares. A subclass implements `find` for plain bytes, or answers the requests
     itself. Methods get the link to the peer that asks, and raise NetworkError."""
 
@@ -77,23 +77,28 @@ class Shelf:
 
 
 class Server:
-    """Passes each request to the shelf of its kind. A peer has one, since it replaces the handlers of any other."""
+    """Passes each request to the source of its kind. A peer has one server, since a second would replace its
+    handlers."""
 
     def __init__(self, endpoint: Listener) -> None:
-        self._shelves: dict[str, Shelf] = {}
-        endpoint.register_handler("refs", lambda link, header, _: self._shelf(header).refs(link, header), rate=REFS)
+        self._object_sources: dict[str, ObjectSource] = {}
         endpoint.register_handler(
-            "manifest", lambda link, header, _: self._shelf(header).manifest(link, header), rate=MANIFESTS
+            "refs", lambda link, header, _: self._object_source(header).refs(link, header), rate=REFS
         )
-        endpoint.register_handler("chunk", lambda link, header, _: self._shelf(header).chunk(link, header), rate=CHUNKS)
+        endpoint.register_handler(
+            "manifest", lambda link, header, _: self._object_source(header).manifest(link, header), rate=MANIFESTS
+        )
+        endpoint.register_handler(
+            "chunk", lambda link, header, _: self._object_source(header).chunk(link, header), rate=CHUNKS
+        )
 
-    def share(self, kind: str, shelf: Shelf) -> None:
-        self._shelves[kind] = shelf
+    def share(self, kind: str, object_source: ObjectSource) -> None:
+        self._object_sources[kind] = object_source
 
-    def _shelf(self, header: Header) -> Shelf:
-        if (shelf := self._shelves.get(str(header.get("kind", STATE)))) is None:
+    def _object_source(self, header: Header) -> ObjectSource:
+        if (object_source := self._object_sources.get(str(header.get("kind", STATE)))) is None:
             raise PeerRefused(f"{STARTING} for that kind of object")
-        return shelf
+        return object_source
 
 
 def refuse_if_unread(link: Link) -> None:

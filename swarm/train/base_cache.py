@@ -1,4 +1,4 @@
-"""Quantised bases in the home folder, so that a peer quantises its model once and not at every start.
+"""Quantized bases in the home folder, so that a peer quantizes its model once and not at every start.
 
     cache/bases/DIGEST-SOURCE.safetensors      the frozen tensors of one fragment
 

@@ -1,7 +1,7 @@
 """Builds a stage of a run with adapters without ever having its frozen base in main memory as a whole.
 
 Each fragment comes from the first of these that has it: what peers have sent, the cache of the home folder, or the
-run's source. Files are read a tensor at a time, and a source is read and quantised a few blocks at a time. Each part
+run's source. Files are read a tensor at a time, and a source is read and quantized a few blocks at a time. Each part
 goes to the device before the next one is read. Every fragment is checked against its digest.
 """
 
@@ -33,7 +33,7 @@ from swarm.train.memory.base_placement import stream_layers, streamed_names
 SOURCE_VALUES_AT_ONCE = 2**27
 """weights that are read from the source together, unless one block has more"""
 MIN_CACHED_WEIGHTS = 2**24
-"""a smaller model is quantised within a fraction of a second"""
+"""a smaller model is quantized within a fraction of a second"""
 
 Tensors = dict[str, torch.Tensor]
 

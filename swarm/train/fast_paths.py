@@ -58,7 +58,7 @@ def spare_beside_graphs(plan: HoldingPlan, held: HeldModel, device: torch.device
     """The GPU memory that remains if passes are replayed, or None if they cannot be. A replayed pass computes all
     gradients before it adds them to their sums, so it needs room for a second copy."""
     mode = plan.planner.memory_mode
-    if mode.takes_turns or mode.streamed_layers or mode.splits_weights:
+    if mode.offloads_layers or mode.streamed_layers or mode.splits_weights:
         return None
     if not has_varlen_attention(device) or not _has_fixed_shapes(held):
         return None

@@ -33,7 +33,7 @@ from swarm.train.memory.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.memory.microbatches import microbatch_sequences
 from swarm.train.optim.step_size import OwnStep
 from swarm.train.stage_steps import StageSteps, steps_class
-from swarm.train.step.stage_in_turns import StageInTurns
+from swarm.train.step.offloaded_stage import OffloadedStage
 from swarm.train.step.training_step import TrainingStep
 from swarm.train.updates import Updates
 
@@ -172,8 +172,8 @@ async def start_pipeline_service(
 
 def stage_compute(step: TrainingStep, *, keeps_parts: bool = False, uses_trees: bool = False) -> StageCompute:
     """Computes a pipeline's microbatches with the fragments and the passes of this step."""
-    if step.turns is not None:
-        return StageInTurns(step, uses_trees=uses_trees)
+    if step.offloading is not None:
+        return OffloadedStage(step, uses_trees=uses_trees)
     return StageCompute(
         step.stage,
         step.fragments.specs,

@@ -21,13 +21,13 @@ from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.origin import Origin
 from swarm.train.memory.microbatches import microbatch_sequences, steps_ahead
 from swarm.train.optim.step_size import OwnStep
-from swarm.train.step.stage_in_turns import StageInTurns
+from swarm.train.step.offloaded_stage import OffloadedStage
 from swarm.train.updates import Updates
 
 OnStep = Callable[[float, int], None]
 STANDBY_POLL_S = 0.25
 """how often a peer without a seat checks whether it has one"""
-ROUND_POLL_S, TURN_POLL_S = 0.01, 0.05
+ROUND_POLL_S, PAUSE_POLL_S = 0.01, 0.05
 SEVERAL_ORIGINS = 1.5
 """From this parallelism of the first fragment on, a pipeline drains. Two origins that ran ahead lost four points"""
 
@@ -50,10 +50,10 @@ class StageSteps:
 
     def step_due(self) -> None:
         """Take a step for each fragment whose microbatches have enough tokens."""
-        if isinstance(self._compute, StageInTurns):
+        if isinstance(self._compute, OffloadedStage):
             tokens = self._compute.confirmed_tokens
             if tokens >= self.size.most_tokens or self._is_overdue(0, tokens):
-                self._step_in_turns(self._compute)
+                self._offloaded_step(self._compute)
             return
         for fragment in self._compute.fragments:
             tokens = self._compute.gradients.summed_tokens(fragment)
@@ -67,11 +67,11 @@ class StageSteps:
 
         A surplus peer discards them. Its weights are old, so a round for that step would fork the history."""
         is_surplus = self._averager.standby.duty == "surplus"
-        if isinstance(self._compute, StageInTurns):
+        if isinstance(self._compute, OffloadedStage):
             if is_surplus:
                 self._compute.take_steps(self.size.most_tokens)
             else:
-                self._step_in_turns(self._compute)
+                self._offloaded_step(self._compute)
         for index in self._compute.fragments if fragment is None else [fragment]:
             if is_surplus:
                 self._compute.gradients.take(index)
@@ -108,7 +108,7 @@ class StageSteps:
         if self.updates.apply(fragment, gradients, tokens=tokens, targets=targets, scale=scale):
             self.weighted_tokens += tokens / self._run.fragments
 
-    def _step_in_turns(self, compute: StageInTurns) -> None:
+    def _offloaded_step(self, compute: OffloadedStage) -> None:
         for deferred in compute.take_steps(self.size.most_tokens):
             update = self.updates.prepare_update(deferred.tokens, lr_scale=self.size.scale_of(deferred.tokens))
             if compute.step.run_part(deferred.stage, deferred.indices, deferred.inputs, update.apply).is_finite:
@@ -153,8 +153,8 @@ class AdaptiveSteps(StageSteps):
                 return
             if not self._averager.may_train():
                 await asyncio.sleep(STANDBY_POLL_S)
-            elif self._averager.must_pause() or not self._averager.take_turn():
-                await asyncio.sleep(TURN_POLL_S)
+            elif self._averager.must_pause() or not self._averager.claim_step():
+                await asyncio.sleep(PAUSE_POLL_S)
             else:
                 batch = await next_batch_async(stream, self.size.rows)
                 microbatches = batch.split(microbatch_sequences(self._run))

@@ -39,7 +39,7 @@ from swarm.train.memory.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.meter import SPEED_WINDOW_S, TrainingMeter
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.serving import PipelineService, start_pipeline_service
-from swarm.train.stage_steps import STANDBY_POLL_S, TURN_POLL_S, OnStep
+from swarm.train.stage_steps import PAUSE_POLL_S, STANDBY_POLL_S, OnStep
 from swarm.train.step.grpo import GrpoStep
 from swarm.train.step.training_step import TrainingStep
 
@@ -220,9 +220,9 @@ class Trainer(TrainingMeter):
                 elif not self._averager.may_train():  # the run has no seat for this peer
                     self._idle(STANDBY_POLL_S)
                 elif self._averager.context.keeps_step() and self._averager.is_complete():
-                    self._idle(TURN_POLL_S)
-                elif self._averager.must_pause() or not self._averager.take_turn():
-                    self._idle(TURN_POLL_S)
+                    self._idle(PAUSE_POLL_S)
+                elif self._averager.must_pause() or not self._averager.claim_step():
+                    self._idle(PAUSE_POLL_S)
                 else:
                     self.serving.run_pending_work()
                     self._train_on(self._stream.next_batch(self.serving.steps.size.rows))

@@ -7,7 +7,7 @@ _BLOCKS, _ASCII_BLOCKS = "".join(map(chr, range(0x2581, 0x2589))), "_.-~=*#@"
 
 
 class CountHistory:
-    """Covers all time since the first count in constant memory: when the chart is full, neighbouring columns merge.
+    """Covers all time since the first count in constant memory: when the chart is full, neighboring columns merge.
     A column shows its lowest count, so a short outage stays visible."""
 
     def __init__(self) -> None:

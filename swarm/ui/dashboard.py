@@ -24,7 +24,7 @@ from swarm.ui.blocks import ending_block, wrap_words
 from swarm.ui.curve_start import curve_start
 from swarm.ui.ending import home_option
 from swarm.ui.journal import json_safe
-from swarm.ui.peer_summary import summarise_peer
+from swarm.ui.peer_summary import summarize_peer
 from swarm.ui.recalled_run import MAX_ROWS, LastView, RecalledRun, at_rest
 from swarm.ui.status import (
     UiState,
@@ -285,7 +285,7 @@ def page_data(
         "fragment_layers": [layers([index]) for index in range(len(blocks))],
         "missing": layers(set(range(fragments)).difference(*held)) if held else "",
         "peers": [
-            {**summarise_peer(peer), "peer_id": peer_id, "held": sorted(peer.held()), "layers": layers(peer.held())}
+            {**summarize_peer(peer), "peer_id": peer_id, "held": sorted(peer.held()), "layers": layers(peer.held())}
             for peer_id, peer in list(statuses.items())[:MAX_ROWS]
         ],
         "contributors": contributors,

@@ -6,7 +6,7 @@ from typing import Any
 lazy from swarm.network.wire.records import Status
 
 
-def summarise_peer(status: Status) -> dict[str, Any]:
+def summarize_peer(status: Status) -> dict[str, Any]:
     """A peer's status as plain data."""
     return {
         "name": status.name,

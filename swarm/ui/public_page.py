@@ -20,7 +20,7 @@ from pydantic import TypeAdapter
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
-from swarm.evaluation.scorecard import Contributor
+from swarm.evaluation.scorecard import ContributorShare
 from swarm.host.files import atomic_write
 from swarm.host.system import shell_word
 from swarm.network.wire.keys import friendly_name
@@ -37,7 +37,7 @@ MAX_PAGE_BYTES = 4_000_000
 NAMES_PER_STAGE = 12
 
 
-class Sample(NamedTuple):
+class ChartPoint(NamedTuple):
     time_s: float
     tokens: int
     peers: int
@@ -57,11 +57,11 @@ class _Figures(Strict):
     """What the page shows when no peer tells it."""
 
     overview: RunOverview = RunOverview()
-    contributors: list[Contributor] = []
+    contributors: list[ContributorShare] = []
     """With hashes in place of peer ids"""
 
 
-_SAMPLES = TypeAdapter(list[Sample])
+_SAMPLES = TypeAdapter(list[ChartPoint])
 
 
 def prepare_page_path(path: Path) -> None:
@@ -98,7 +98,7 @@ class PublicPage:
         tokens = view["tokens"]
         if self._samples and not all(stage.names for stage in stages):
             tokens = max(tokens, self._samples[-1].tokens)  # the count is unknown while a fragment has no holder
-        now = Sample(view["time"], tokens, view["peers"], view["loss"])
+        now = ChartPoint(view["time"], tokens, view["peers"], view["loss"])
         is_over = self._figures.overview.is_complete and any(one.tokens == tokens for one in self._samples[-1:])
         if not is_over:  # otherwise the time after the end would crowd the run out of its charts
             self._samples = downsample([*self._samples, now])
@@ -140,17 +140,17 @@ class PublicPage:
         known = {key: getattr(overview, key) or getattr(earlier, key) for key in keys}
         return overview.model_copy(update={**known, "contributors": []})
 
-    def _contributors(self, rows: Sequence[Mapping[str, Any]]) -> list[Contributor]:
+    def _contributors(self, rows: Sequence[Mapping[str, Any]]) -> list[ContributorShare]:
         names = {one.peer_id: one.name for one in self._figures.contributors}
         found = []
         for row in rows:
             key = _hashed(f"{self._run.run_id}/{row['peer_id']}")
             is_unnamed = row["peer_id"] and row["name"] == friendly_name(row["peer_id"])
             name = names.get(key, row["name"]) if is_unnamed else row["name"]
-            found.append(Contributor(peer_id=key, name=name, tokens=row["tokens"], share=row["share"]))
+            found.append(ContributorShare(peer_id=key, name=name, tokens=row["tokens"], share=row["share"]))
         return found or self._figures.contributors
 
-    def _read(self) -> tuple[list[Sample], _Figures]:
+    def _read(self) -> tuple[list[ChartPoint], _Figures]:
         if not self._path.exists():
             return [], _Figures()
         if self._path.is_file():
@@ -169,7 +169,7 @@ class PublicPage:
         )
 
 
-def downsample(samples: list[Sample]) -> list[Sample]:
+def downsample(samples: list[ChartPoint]) -> list[ChartPoint]:
     """Return at most `MAX_SAMPLES`, spread evenly over time, including the first and the last."""
     interval_s = 1
     while len(samples) > MAX_SAMPLES:
@@ -191,7 +191,7 @@ def _chart(points: Sequence[tuple[float, float]], *, from_zero: bool = False) ->
     return Chart(" ".join(places), low, max(values), first, max(positions))
 
 
-def _total_tokens(contributors: Sequence[Contributor]) -> int:
+def _total_tokens(contributors: Sequence[ContributorShare]) -> int:
     return sum(one.tokens for one in contributors)
 
 

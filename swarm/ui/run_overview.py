@@ -16,7 +16,7 @@ from pydantic import Field
 from swarm.averaging.catch_up.tips import ASK_S
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, PeerRefused, SwarmError
-from swarm.evaluation.scorecard import Contributor
+from swarm.evaluation.scorecard import ContributorShare
 from swarm.evaluation.validation_record import MAX_CURVE_POINTS
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
@@ -49,7 +49,7 @@ class RunOverview(Strict):
     """Both of the result, or else of the newest validation"""
     curve: Annotated[list[tuple[TokenCount, _Figure]], Field(max_length=MAX_CURVE_POINTS)] = []
     """The tokens and the loss of each validation"""
-    contributors: Annotated[list[Contributor], Field(max_length=MAX_ROWS + 1)] = []
+    contributors: Annotated[list[ContributorShare], Field(max_length=MAX_ROWS + 1)] = []
 
 
 def overview_of(status: Mapping[str, Any], store: RunStore, *, tokens: int, is_complete: bool) -> RunOverview:
@@ -69,7 +69,7 @@ def overview_of(status: Mapping[str, Any], store: RunStore, *, tokens: int, is_c
         held_out_loss=scores.get("loss", newest.get("loss")),
         bits_per_byte=(result.get("bits_per_byte") or {}).get("after", newest.get("bits_per_byte")),
         curve=[(one["swarm_tokens"], one["loss"]) for one in validations],
-        contributors=[Contributor(**row) for row in status["contributors"] or result.get("contributors", ())],
+        contributors=[ContributorShare(**row) for row in status["contributors"] or result.get("contributors", ())],
     )
 
 

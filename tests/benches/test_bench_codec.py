@@ -44,7 +44,7 @@ def test_error_feedback_does_not_grow_with_the_rounds() -> None:
     from swarm.codec import quantise
 
     def two_bits(values: torch.Tensor) -> torch.Tensor:
-        return quantise.dequantise_values(quantise.quantise_values(values, 0, 2), len(values) // BLOCK_VALUES, 0, 2)
+        return quantise.dequantize_values(quantise.quantize_values(values, 0, 2), len(values) // BLOCK_VALUES, 0, 2)
 
     def clipped(values: torch.Tensor) -> torch.Tensor:
         scales = values.view(-1, BLOCK_VALUES).abs().mean(dim=1, keepdim=True) * 1.25

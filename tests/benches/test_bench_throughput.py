@@ -16,15 +16,15 @@ RUN = {
 
 class FixedWorker:
     def __init__(self, name, tokens, cpu_s, order):
-        self._name, self._turn, self._order, self._steps = name, {"count": tokens, "cpu_s": cpu_s}, order, 0
-        self._turn["peak_bytes"] = 2 * 10**9
+        self._name, self._report, self._order, self._steps = name, {"count": tokens, "cpu_s": cpu_s}, order, 0
+        self._report["peak_bytes"] = 2 * 10**9
 
     def ask(self, request):
         if request != "next":
             return RUN
         self._order.append(self._name)
         self._steps += 1
-        return self._turn if self._steps > compare.WARM_UP_STEPS else {**self._turn, "cpu_s": 1000.0}
+        return self._report if self._steps > compare.WARM_UP_STEPS else {**self._report, "cpu_s": 1000.0}
 
 
 def test_systems_take_turns_and_rounds_are_charged_as_often_as_they_are_due():

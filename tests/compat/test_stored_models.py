@@ -5,12 +5,12 @@ import json
 import pytest
 
 from swarm.home.run_store import RunStore
+from swarm.store.model_bundle import adopt
 from swarm.store.models import stored_progress
-from swarm.store.parcel import adopt
 from tests.compat.stored_homes import NAMES, record_of, weights_digest
 from tests.compat.watched import asked_documents
 from tests.unit.store.support import newest_of
-from tests.unit.store.test_parcel import hand_over
+from tests.unit.store.test_model_bundle import hand_over
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from swarm.mailbox.store import MailboxStore
 from swarm.network.wire.keys import Keypair
 from swarm.store import garbage
 from swarm.store.models import Wanted, model_at, stored_progress
-from swarm.store.pull import pull_parcel
+from swarm.store.pull import pull_bundle
 from swarm.store.references import spare_states
 from tests.compat.stored_homes import HOMES, NAMES
 
@@ -91,7 +91,7 @@ def test_a_model_in_a_stored_mailbox_is_collected(name, tmp_path):
     store = RunStore(tmp_path / "newcomer")
 
     async def collect():
-        await pull_parcel(store, run, await source.read_parcel(), source, with_scores=True)
+        await pull_bundle(store, run, await source.read_bundle(), source, with_scores=True)
 
     asyncio.run(collect())
     assert 0 < stored_progress(store, run).tokens <= snapshot.progress.tokens

@@ -21,8 +21,8 @@ from tests.gpu.test_precision_check import (
     AUTOCAST,
     GPU,
     LORA,
+    OFFLOADED,
     SPLIT,
-    TURNS,
     UNSEEN,
     Peer,
     assert_right,
@@ -59,7 +59,7 @@ def record_products(model):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("mode", [LORA, SPLIT, TURNS])
+@pytest.mark.parametrize("mode", [LORA, SPLIT, OFFLOADED])
 def test_float16_products_come_before_all_of_fp32(mode):
     peer = Peer(mode, offset)
     assert peer.events[0].text.startswith("computing products in float16") and not peer.check.is_model_right
@@ -90,7 +90,7 @@ def test_a_model_that_overflows_in_the_check_computes_in_fp32():
 
 
 @pytest.mark.nightly(after=1)
-@pytest.mark.parametrize("mode", [LORA, SPLIT, TURNS])
+@pytest.mark.parametrize("mode", [LORA, SPLIT, OFFLOADED])
 def test_a_step_that_overflows_is_repeated_in_fp32(mode):
     peer, warnings = Peer(mode, offset), []
     peer.step.compute.precision._warn = warnings.append

@@ -38,7 +38,7 @@ NEOX = LLAMA | {"model_type": "gpt_neox", "num_attention_heads": 2}
 UNSEEN = Batch(torch.randint(1024, (1, 32), generator=torch.Generator().manual_seed(1)), (((1, 20), (1, 12)),))
 AUTOCAST = MemoryMode(autocast=True)
 SPLIT = MemoryMode(uses_bf16=True, recompute=True)
-TURNS = MemoryMode(uses_bf16=True, takes_turns=True)
+OFFLOADED = MemoryMode(uses_bf16=True, offloads_layers=True)
 LORA = MemoryMode(uses_bf16=True, autocast=True, adapters=True)
 
 
@@ -136,7 +136,7 @@ def test_a_model_that_is_right_in_bfloat16_keeps_its_mode():
     [
         (AUTOCAST, large_scores, ["layers.1.attention"]),
         (LORA, large_scores, ["layers.1.attention"]),
-        (TURNS, large_logits, ["lm_head"]),
+        (OFFLOADED, large_logits, ["lm_head"]),
         (SPLIT, large_logits, ["lm_head"]),
     ],
 )
@@ -147,7 +147,7 @@ def test_only_the_parts_that_differ_compute_in_fp32(mode, change, parts):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("mode", [TURNS, SPLIT, LORA])
+@pytest.mark.parametrize("mode", [OFFLOADED, SPLIT, LORA])
 def test_hidden_states_that_need_fp32_get_it(mode):
     peer = Peer(mode, large_hidden_states)
     assert peer.events[0].text.startswith("computing all layers in fp32")
@@ -187,7 +187,7 @@ def fail_comparisons(monkeypatch, error):
 @pytest.mark.nightly(after=1)
 @pytest.mark.parametrize(
     "mode, error",
-    [(SPLIT, torch.OutOfMemoryError()), (TURNS, RuntimeError("no kernel")), (LORA, TypeError("no such type"))],
+    [(SPLIT, torch.OutOfMemoryError()), (OFFLOADED, RuntimeError("no kernel")), (LORA, TypeError("no such type"))],
 )
 def test_a_check_that_cannot_run_leads_to_fp32_until_it_can(monkeypatch, mode, error):
     with monkeypatch.context() as patch:
@@ -213,7 +213,7 @@ def test_a_model_that_no_remedy_makes_right_is_refused(monkeypatch):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("mode", [AUTOCAST, TURNS])
+@pytest.mark.parametrize("mode", [AUTOCAST, OFFLOADED])
 def test_scores_that_grow_during_training_are_found_by_a_repeated_check(mode):
     peer = Peer(mode)
     peer.wait_and_pass(REPEAT_S)
@@ -268,7 +268,7 @@ def test_fp32_is_never_tf32(begin):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("mode", [AUTOCAST, SPLIT, TURNS, LORA])
+@pytest.mark.parametrize("mode", [AUTOCAST, SPLIT, OFFLOADED, LORA])
 def test_the_plan_has_room_for_the_check(meter, mode):
     """A wide model with short rows, whose step needs less than a layer in fp32."""
     wide = LLAMA | {"hidden_size": 512, "intermediate_size": 2048, "num_key_value_heads": 4}

@@ -82,7 +82,7 @@ def test_people_of_the_run_meet_and_others_are_told_why_not(nets):
 
 
 @pytest.mark.slow
-def test_dialling_peer_checks_the_other_sides_ticket(nets):
+def test_dialing_peer_checks_the_other_sides_ticket(nets):
     stranger, friend = nets.start("stranger"), enter(nets, "friend")
     with pytest.raises(PeerRefused, match="only for people who were invited"):
         call(friend, stranger, "probe", {"port": 2000})

@@ -35,7 +35,7 @@ def start(nets, folder, name, *known, run=RUN, contributors=(), through_peer=Non
 
 
 @pytest.mark.slow
-def test_peer_that_is_dialled_must_have_the_key_too(nets, folder):
+def test_peer_that_is_dialed_must_have_the_key_too(nets, folder):
     with pytest.raises(NotAdmitted, match="has no key"):
         start(nets, folder, "ada", KEY, through_peer=nets.start("neighbor"))
 

@@ -190,8 +190,8 @@ def test_the_dht_never_raises_and_never_waits_for_ever(nets, monkeypatch):
 @pytest.mark.nightly
 def test_records_of_a_large_swarm_are_spread_over_keys(nets, monkeypatch):
     """Two to a record, so that five peers are many."""
-    monkeypatch.setattr(record_tree, "MAX_NEIGHBOURS", 2)
-    monkeypatch.setattr(record_tree, "MIN_NEIGHBOURS", 0.5)
+    monkeypatch.setattr(record_tree, "MAX_NEIGHBORS", 2)
+    monkeypatch.setattr(record_tree, "MIN_NEIGHBORS", 0.5)
     networks = [nets.start("n0")]
     networks += [nets.start(f"n{n}", initial_peers=networks[0].maddrs) for n in range(1, 5)]
     trees = {
@@ -201,7 +201,7 @@ def test_records_of_a_large_swarm_are_spread_over_keys(nets, monkeypatch):
     for _ in range(3):
         for network, tree in trees.items():
             assert network.run(tree.publish("here", ttl_s=60))
-            network.run(tree.read_neighbours())
+            network.run(tree.read_neighbors())
     assert all(tree.depth > 0 for tree in trees.values())
     for network, tree in trees.items():
         assert network.run(tree.publish("settled", ttl_s=90))

@@ -80,14 +80,14 @@ def test_a_dht_whose_calls_have_all_timed_out_gives_no_count_and_recovers(nets, 
 
 
 @pytest.mark.slow
-def test_a_look_up_that_asked_nobody_has_no_answer_although_a_neighbour_appears(nets, monkeypatch):
+def test_a_look_up_that_asked_nobody_has_no_answer_although_a_neighbor_appears(nets, monkeypatch):
     a = nets.start("a")
     get = a.dht._node.get
 
     async def get_and_meet(*arguments, **options):
         found = await get(*arguments, **options)
         await asyncio.to_thread(nets.start, "b", initial_peers=a.maddrs)
-        await asyncio.to_thread(until, a.dht._has_neighbours, "a neighbour")
+        await asyncio.to_thread(until, a.dht._has_neighbors, "a neighbour")
         return found
 
     with monkeypatch.context() as patch:
@@ -236,7 +236,7 @@ def test_one_stranger_cannot_flood_the_directory(nets, monkeypatch):
 
 
 @pytest.mark.slow
-def test_gossiped_address_is_dialled_only_once(nets):
+def test_gossiped_address_is_dialed_only_once(nets):
     """Six messages made a peer knock hundreds of times, at any address."""
     a, b = nets.start("a"), nets.start("b")
     start_directory(a)
@@ -255,7 +255,7 @@ def test_gossiped_address_is_dialled_only_once(nets):
 
     try:
         call(b, a, "status", {"status": status("b").model_dump(exclude_defaults=True), "contacts": names})
-        until(lambda: knocked() >= 6 and not a.endpoint._dialling, "the knocks")
+        until(lambda: knocked() >= 6 and not a.endpoint._dialing, "the knocks")
         for name in names:
             with pytest.raises(PeerGone, match="did not answer"):
                 a.run(a.endpoint.link_to(name["peer_id"], maddrs=maddrs))
@@ -345,7 +345,7 @@ def test_hearsay_does_not_move_a_live_peer():
 
 
 @pytest.mark.parametrize("has_sent_status", [True, False])
-def test_address_from_the_user_is_dialled_repeatedly(has_sent_status):
+def test_address_from_the_user_is_dialed_repeatedly(has_sent_status):
     """As from the address book, where a peer that is alone looks for the others."""
 
     async def test():
@@ -361,8 +361,8 @@ def test_address_from_the_user_is_dialled_repeatedly(has_sent_status):
 
 @pytest.mark.slow
 def test_in_a_crowd_those_who_hold_a_fragment_find_each_other_by_it(nets, monkeypatch):
-    """Each is in a neighbourhood of its own, so they do not find each other's status."""
-    monkeypatch.setattr(record_tree, "MIN_NEIGHBOURS", 0)
+    """Each is in a neighborhood of its own, so they do not find each other's status."""
+    monkeypatch.setattr(record_tree, "MIN_NEIGHBORS", 0)
     names = {record_tree.hash_bits(key_of(f"peer {n}"))[0]: f"peer {n}" for n in range(20)}
     a = nets.start(names["0"])
     b = nets.start(names["1"], initial_peers=a.maddrs)

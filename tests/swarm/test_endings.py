@@ -12,7 +12,7 @@ import time
 import pytest
 
 from simulators import forked
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.checkpoint.resume_state import PausedState
 from swarm.host import operations
@@ -51,7 +51,7 @@ def peer_with_a_stuck_trainer(arguments):
 def stuck_peer_with_a_short_deadline(arguments):
     """Its training thread never returns from the first backward pass after the end of the run."""
     shutdown_deadline.SHUTDOWN_DEADLINE_S = 1.0
-    Context.keeps_step = lambda self: False  # as on a GPU, where training goes on during the last round
+    RoundContext.keeps_step = lambda self: False  # as on a GPU, where training goes on during the last round
     is_stuck = threading.Event()
     stop = Trainer.stop
 

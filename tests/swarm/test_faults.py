@@ -1,4 +1,4 @@
-"""Nobody waits for the dead, no centre (I3, I5): kill peers of a real swarm and look at what the others do."""
+"""Nobody waits for the dead, no center (I3, I5): kill peers of a real swarm and look at what the others do."""
 
 import signal
 from collections import defaultdict

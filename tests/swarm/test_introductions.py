@@ -40,17 +40,17 @@ def test_two_that_are_linked_to_a_third_are_introduced_and_linked(nets):
 
 
 @pytest.mark.parametrize("introduced", [True, False])
-def test_a_peer_that_was_dialled_in_vain_can_still_be_introduced(nets, introduced):
-    """What others name is dialled once. Where a third peer is linked to it, it is there."""
+def test_a_peer_that_was_dialed_in_vain_can_still_be_introduced(nets, introduced):
+    """What others name is dialed once. Where a third peer is linked to it, it is there."""
     one, place = nets.make("one"), "/ip4/8.8.8.8/tcp/5000"
 
-    async def dialled(peer_id, maddrs):
+    async def dialed(peer_id, maddrs):
         raise PeerGone("it did not answer")
 
     async def introduce(peer_id):
         return place if introduced else None
 
-    one.directory = SimpleNamespace(reach="punched", reach_of=lambda peer_id: "punched", addresses_to_dial=dialled)
+    one.directory = SimpleNamespace(reach="punched", reach_of=lambda peer_id: "punched", addresses_to_dial=dialed)
     one.has_directory = True
     one.hole_puncher = one.rendezvous_puncher = SimpleNamespace(request_introduction=introduce)
     if introduced:

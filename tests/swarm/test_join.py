@@ -359,11 +359,11 @@ def test_a_port_with_nothing_or_something_else_behind_it_is_not(nets):
 
 @pytest.mark.slow
 def test_the_prober_dials_the_host_it_sees_and_no_other(nets, monkeypatch):
-    dialled = []
+    dialed = []
     gate = asyncio.Event()
 
     async def dial(host, port):
-        dialled.append((host, port))
+        dialed.append((host, port))
         await asyncio.wait_for(gate.wait(), PATIENCE_S)
         return True
 
@@ -373,17 +373,17 @@ def test_the_prober_dials_the_host_it_sees_and_no_other(nets, monkeypatch):
     first = two.submit(
         two.endpoint.call(one.peer_id, "probe", {"port": 5000, "host": "10.0.0.1", "from": "x"}, deadline_s=PATIENCE_S)
     )
-    until(lambda: dialled)
+    until(lambda: dialed)
     with pytest.raises(PeerRefused, match="one probe at a time"):
         call(two, one, "probe", {"port": 5001})
     one.call_soon(gate.set)
     answer = first.result(PATIENCE_S)[0]
     assert answer == {"reached": True, "from": "127.0.0.1", "port": answer["port"]} and 0 < answer["port"] < 65536
-    assert dialled == [("127.0.0.1", 5000)]
+    assert dialed == [("127.0.0.1", 5000)]
     for port in (0, 22, 1023, 65536, "5000", None, True, 5000.0):
         with pytest.raises(PeerRefused, match="need a port"):
             call(two, one, "probe", {"port": port})
-    assert len(dialled) == 1
+    assert len(dialed) == 1
 
 
 @pytest.mark.slow

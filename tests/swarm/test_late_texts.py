@@ -7,8 +7,8 @@ from swarm.errors import ConfigError
 from swarm.private_data import text_messages
 from tests.swarm.support import GPTJ, Swarm, peers_in_process, write_run
 from tests.swarm.test_collector import joined
+from tests.swarm.test_mailbox_handover import WAIT_S, invitation_of, warnings
 from tests.swarm.test_own_texts import wait, write_texts
-from tests.swarm.test_taking_turns import WAIT_S, invitation_of, warnings
 from tests.unit.data.task_sets import write_jsonl
 
 

@@ -18,7 +18,7 @@ def test_a_left_history_exports_the_weights_that_it_had(tmp_path: Path) -> None:
         wait_until(lambda: all(version for version, _ in peer.tips()), timeout_s=60, what="a round of each fragment")
         peer.participant.leave()
         averager = peer.participant.averager
-        kept = averager.synchroniser.departures.keep(averager.states(), 1)
+        kept = averager.synchronizer.departures.keep(averager.states(), 1)
     weights = []
     for name, source in (("left", kept), ("newest", home)):
         assert export.main([str(tmp_path / name), "--home", str(source)]) == 0

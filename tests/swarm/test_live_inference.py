@@ -28,7 +28,7 @@ def stage_trainer(peer: InProcessPeer) -> Any:
 
 
 def calm(peers: list[InProcessPeer]) -> None:
-    """No more text is drawn; peers still serve, and all that they have learnt goes into rounds: from then on what they
+    """No more text is drawn; peers still serve, and all that they have learned goes into rounds: from then on what they
     train with is what is exported."""
     for peer in peers:
         peer.participant.network.run(stage_trainer(peer).stop_origin(deadline_s=PATIENCE_S))

@@ -207,7 +207,7 @@ def test_many_callers_at_once_dial_once(nets):
         return len(set(links))
 
     assert one.run(ask()) == 1
-    assert one.endpoint._dialling == {}
+    assert one.endpoint._dialing == {}
 
 
 @pytest.mark.slow
@@ -257,10 +257,10 @@ def test_incoming_link_completes_a_pending_dial(nets, monkeypatch):
 
     monkeypatch.setattr(one.endpoint.p2p, "call_binary_stream_handler", never)
     waiting = one.submit(one.endpoint.link_to(two.peer_id))
-    until(lambda: two.peer_id in one.endpoint._dialling, "the dial")
+    until(lambda: two.peer_id in one.endpoint._dialing, "the dial")
     link = two.run(two.endpoint.link_to(one.peer_id, maddrs=one.maddrs))
     assert link.greeted and waiting.result(PATIENCE_S).peer_id == two.peer_id
-    assert one.endpoint._dialling == {}
+    assert one.endpoint._dialing == {}
     assert one.run(one.endpoint.link_to(two.peer_id)) is waiting.result(), "the next one has it at once"
 
 
@@ -281,7 +281,7 @@ def test_without_an_address_a_dial_ends_soon(nets, monkeypatch):
 
 
 def close_links(*networks):
-    """Whoever is dialled by the other has a link before its own dial is through, and that opens another one: so this
+    """Whoever is dialed by the other has a link before its own dial is through, and that opens another one: so this
     closes what is there again and again, until nothing is under way (a link and a dial are a task each)."""
 
     async def close(endpoint):
@@ -312,7 +312,7 @@ def test_dial_to_a_malformed_address_raises_peer_gone(nets):
         with pytest.raises(PeerGone) as caught:
             one.run(one.endpoint.link_to(peer_id, maddrs=maddrs))
         assert caught.value.why, (peer_id, maddrs)
-        assert one.endpoint._dialling == {}, (peer_id, maddrs)
+        assert one.endpoint._dialing == {}, (peer_id, maddrs)
 
 
 def test_a_peer_does_not_dial_itself(nets):
@@ -411,7 +411,7 @@ def test_slow_greeting_widens_the_clock_uncertainty(theirs, unsure_s, skew_s):
 
     async def test():
         endpoint = endpoints.Endpoint.__new__(endpoints.Endpoint)
-        endpoint.skews_s, endpoint._dialling, endpoint.membership = {}, {}, Membership()
+        endpoint.skews_s, endpoint._dialing, endpoint.membership = {}, {}, Membership()
         endpoint.mismatches = Mismatches()
 
         class Link:
@@ -447,13 +447,13 @@ def test_closing_the_links_waits_for_dials_under_way(nets, monkeypatch):
     one, two = nets.start("one"), nets.start("two")
 
     async def late(peer_id, maddrs):
-        await soon(lambda: peer_id not in one.endpoint._dialling, "the link of the quicker side")
+        await soon(lambda: peer_id not in one.endpoint._dialing, "the link of the quicker side")
         await soon(lambda: not one.endpoint.is_linked(peer_id), "its end")
         return maddrs
 
     monkeypatch.setattr(one.endpoint, "_find_maddrs", late)
     waiting = one.submit(one.endpoint.link_to(two.peer_id, maddrs=two.maddrs))
-    until(lambda: two.peer_id in one.endpoint._dialling, "the dial")
+    until(lambda: two.peer_id in one.endpoint._dialing, "the dial")
     two.run(two.endpoint.link_to(one.peer_id, maddrs=one.maddrs))
     assert waiting.result(PATIENCE_S).greeted and one.endpoint._background
     close_links(one, two)

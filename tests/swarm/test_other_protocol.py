@@ -54,7 +54,7 @@ def test_older_peer_dials(nets, folder, ada, warnings):
 
 
 @pytest.mark.slow
-def test_older_peer_is_dialled(nets, folder, ada, warnings):
+def test_older_peer_is_dialed(nets, folder, ada, warnings):
     bo = nets.start("bo")
     speak_protocol_1(bo.endpoint)
     with pytest.raises(NobodyAnswers, match=r"Bo \(.* must update swarm"):

@@ -13,7 +13,7 @@ from swarm.home.run_store import RunStore
 from swarm.home.saved_run import saved_run
 from swarm.mailbox.remote_store import RunCipher
 from swarm.peer.data.own_text import shares_scores
-from swarm.store.parcel import pack
+from swarm.store.model_bundle import pack
 from tests.swarm.support import QUICK, Swarm, write_run
 from tests.unit.post_training.support import write_rows
 from tests.unit.store.support import newest_of

@@ -18,7 +18,7 @@ from swarm.private_data import text_balance, text_lister, text_messages
 from swarm.private_data.pause_notice import PauseNotice
 from tests.swarm.support import Swarm, peers_in_process, wait_until, write_run
 from tests.swarm.test_collector import joined
-from tests.swarm.test_taking_turns import WAIT_S, invitation_of, warnings
+from tests.swarm.test_mailbox_handover import WAIT_S, invitation_of, warnings
 
 ROUND = 1024
 
@@ -117,7 +117,7 @@ def test_a_friend_who_is_online_but_takes_no_steps_is_named_and_the_wait_has_a_l
             peer.participant.start_training()
         balance = owner.participant.text_balance
         with monkeypatch.context() as stuck:
-            stuck.setattr(ada.participant.averager, "take_turn", lambda: False)
+            stuck.setattr(ada.participant.averager, "claim_step", lambda: False)
             wait(lambda: balance.overdue(1.0), "the end of the wait")
             assert "waits for ada" in warnings(owner) and "is online" in warnings(owner)
         wait(lambda: balance.overdue(0.0) is None, "further steps")

@@ -265,13 +265,13 @@ def test_a_changed_run_config_under_the_same_name_misleads_nobody(
 
 
 def test_the_first_signal_calls_off_joining(run_peer: RunPeer, tmp_path: Path) -> None:
-    signalled: list[float] = []
+    signaled: list[float] = []
 
     def interrupt() -> None:
-        signalled.append(time.monotonic())
+        signaled.append(time.monotonic())
         os.kill(os.getpid(), signal.SIGTERM)
 
     threading.Timer(1.0, interrupt).start()
     arguments = ["--home", tmp_path, "--initial-peers", DEAD, "--join-timeout-s", "60", "--listen", LOOPBACK]
     code, err = run_peer(*arguments, "--ui", "json")
-    assert code == 0 and time.monotonic() - signalled[0] < QUICK_S and not err
+    assert code == 0 and time.monotonic() - signaled[0] < QUICK_S and not err

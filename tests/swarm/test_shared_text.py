@@ -272,7 +272,7 @@ def test_without_sharing_a_friends_text_is_checked_before_any_download_and_a_tin
             friend.join()
         assert not said(friend, Check, "memory") and not said(friend, Check, "state")
         friend.close()
-    assert "text" not in first.participant.entry.server._shelves
+    assert "text" not in first.participant.entry.server._object_sources
 
     (mine / "a.txt").write_text("A few words of my own. " * 50)
     friend = join(make, tmp_path / "friend", first, data=str(mine))

@@ -15,7 +15,7 @@ from swarm.data.base.batch import Batch
 from swarm.errors import PeerRefused
 from swarm.network.network import Network
 from swarm.network.transport.greeting import write_greeting
-from swarm.network.transport.incoming_requests import Answer, Method
+from swarm.network.transport.incoming_requests import Answer, RemoteMethod
 from swarm.network.transport.link import Link
 from swarm.network.wire.records import Status
 from swarm.observer import Observer
@@ -84,7 +84,7 @@ class IdleKeys:
         ours, theirs = [await asyncio.open_connection(sock=end) for end in socket.socketpair()]
         stranger = SimpleNamespace(peer_id=PeerID.from_base58(key_of(name)), addr="/ip4/127.0.0.1/tcp/1")
         self._network.endpoint._background.spawn(self._network.endpoint._on_stream(stranger, *ours))
-        link = Link(self._network.peer_id, *theirs, {"open": Method(self._be_silent, OFTEN)})
+        link = Link(self._network.peer_id, *theirs, {"open": RemoteMethod(self._be_silent, OFTEN)})
         link.greeted = True
         await link.call("hello", self._hello(name), deadline_s=30.0)
         await link.call("status", {"status": status.model_dump(exclude_defaults=True)}, deadline_s=30.0)

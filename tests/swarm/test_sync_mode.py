@@ -15,7 +15,7 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.compute.segment_attention import model_inputs, targets_of
 from swarm.model.model_builder import build_model
 from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_until, write_run
-from tests.unit.data.documents import load_documents, tokenise_documents
+from tests.unit.data.documents import load_documents, tokenize_documents
 
 STEPS = 6
 BATCH_TOKENS = 4 * 32
@@ -28,7 +28,7 @@ def one_process(run: RunConfig, readers: list[str]) -> dict[str, list[float]]:
     that plain rows have."""
     model = build_model(run)
     train, _ = load_documents(run.data)
-    tokens = tokenise_documents(train, load_tokenizer(run))
+    tokens = tokenize_documents(train, load_tokenizer(run))
     streams = {
         reader: ConcatenatedStream(tokens, sequence_length=run.train.sequence_length, seed=run.seed, reader=reader)
         for reader in readers

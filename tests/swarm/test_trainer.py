@@ -67,7 +67,9 @@ def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_
 @pytest.mark.slow
 @pytest.mark.parametrize("spans", [WHOLE, STAGES], ids=["whole", "stages"])
 def test_real_peers_learn_in_the_leanest_mode(tmp_path, monkeypatch, spans):
-    monkeypatch.setattr(MemoryModeSelector, "best", lambda self, part, why: self._in_turns[-1].plan_span(part, why))
+    monkeypatch.setattr(
+        MemoryModeSelector, "best", lambda self, part, why: self._offloading_planners[-1].plan_span(part, why)
+    )
     with peers_in_process() as make:
         peers = start(make, tmp_path, spans, averaging={"tokens_per_round": 1000}, train={"warmup_tokens": 0})
         wait_for_rounds(peers, 2)

@@ -50,7 +50,7 @@ def start(nets, monkeypatch):
     return start_with
 
 
-def raw_stream(dialler, listener):
+def raw_stream(dialer, listener):
     """Both ends of a stream without a link on it, each as (reader, writer)."""
     accepted = []
 
@@ -58,7 +58,7 @@ def raw_stream(dialler, listener):
         accepted.append((reader, writer))
 
     listener.run(listener.endpoint.p2p.add_binary_stream_handler(RAW, accept))
-    reader, writer, _ = dialler.run(open_stream(dialler.endpoint.p2p, listener.peer_id, listener.maddrs, RAW))
+    reader, writer, _ = dialer.run(open_stream(dialer.endpoint.p2p, listener.peer_id, listener.maddrs, RAW))
     until(lambda: accepted, "the stream")
     return (reader, writer), accepted[0]
 
@@ -118,7 +118,7 @@ def test_links_and_the_dht_work_across_transports(start, first, second):
 def test_a_peer_is_found_by_its_id(start, seeker, middle, sought):
     known, wanted = start(middle), start(sought)
     wanted.run(wanted.endpoint.link_to(known.peer_id, maddrs=known.maddrs))
-    searching = start(seeker, observe=True)  # it does not listen, so the other one cannot have dialled it
+    searching = start(seeker, observe=True)  # it does not listen, so the other one cannot have dialed it
     searching.run(searching.endpoint.link_to(known.peer_id, maddrs=known.maddrs))
 
     def is_found():  # identify runs in the background
@@ -131,7 +131,7 @@ def test_a_look_up_passes_through_several_peers(start, monkeypatch):
     async def stay_apart(routing):
         pass
 
-    monkeypatch.setattr(f"{PACKAGE}.routing.Routing._meet_neighbours", stay_apart)
+    monkeypatch.setattr(f"{PACKAGE}.routing.Routing._meet_neighbors", stay_apart)
     chain = [start() for _ in range(5)]
     for one, other in zip(chain, chain[1:], strict=False):
         connect(one, other)
@@ -181,7 +181,7 @@ def test_dial_errors_name_each_address(start):
         one.run(one.endpoint.link_to(key_of("other"), maddrs=[two.maddrs[0].replace(two.peer_id, key_of("other"))]))
 
 
-def test_an_address_that_failed_is_not_dialled_again_at_once(start, monkeypatch):
+def test_an_address_that_failed_is_not_dialed_again_at_once(start, monkeypatch):
     monkeypatch.setattr(f"{PACKAGE}.host.BACKOFF_S", 600.0)
     one = start()
     for reason in ("connection refused", "dial backoff"):

@@ -33,7 +33,7 @@ UNSEEN_BOOKS = 3
 PASSAGE_CHARS = 1000
 PASSAGES = 20
 """of each unseen book"""
-Labelled = Iterable[tuple[str, str]]
+Labeled = Iterable[tuple[str, str]]
 
 
 def train(folder: Path, command: list[str], *, is_alone: bool = False) -> None:
@@ -133,7 +133,7 @@ class Scorer:
         rows = (torch.tensor([self._tokenizer.encode(passage)]) for passage in passages)
         return fmean(self._model(row, labels=row).loss.item() for row in rows)
 
-    def accuracy(self, rows: Labelled, ways: int, questions: int) -> tuple[float, float]:
+    def accuracy(self, rows: Labeled, ways: int, questions: int) -> tuple[float, float]:
         """The percentages (written, ranked)."""
         texts = defaultdict(list)
         for text, label in rows:

@@ -4,7 +4,7 @@ Each case runs in a process of its own, on the CPU or on the stand-in GPU. Matri
 results but compute nothing, which changes no count and makes 8B shapes take seconds; --compute turns that off.
 
 Memory is that of training: weights, gradients, optimizer, activations and temporary tensors. On the stand-in it is the
-allocator's peak, on the CPU the growth of the resident set. `benches.turns.peaks` measures whole peers.
+allocator's peak, on the CPU the growth of the resident set. `benches.offloading.peaks` measures whole peers.
 """
 
 import argparse

@@ -19,7 +19,7 @@ import torch
 from swarm import peer
 from swarm.model.compute.segment_attention import Segments
 from swarm.pipeline.compute import StageCompute
-from swarm.pipeline.messages import MicrobatchAnswer, Verdict
+from swarm.pipeline.messages import MicrobatchAnswer, MicrobatchVerdict
 from swarm.pipeline.origin import Origin
 from swarm.train import serving
 from swarm.train.memory.memory_planner import MemoryPlanner
@@ -91,7 +91,7 @@ def sleep_until(at: float) -> None:
 
 
 class ReportingOrigin(Origin):
-    def _verdicts(self, number: int, answer: MicrobatchAnswer) -> dict[str, list[Verdict]]:
+    def _verdicts(self, number: int, answer: MicrobatchAnswer) -> dict[str, list[MicrobatchVerdict]]:
         event = {"event": "done", "at": time.monotonic(), "credit": self.in_flight_limit.current}
         os.write(sys.stdout.fileno(), json.dumps(event).encode() + b"\n")  # one write, so that lines do not interleave
         return super()._verdicts(number, answer)

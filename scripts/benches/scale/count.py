@@ -69,7 +69,7 @@ class SimulatedDht:
             if index == len(self.peers):
                 self.peers.append(self._newcomer())
             await self.peers[index].publish("", ttl_s=TTL_S)
-            await self.peers[index].read_neighbours()
+            await self.peers[index].read_neighbors()
 
 
 async def measure_size(dht: SimulatedDht, size: int, *, counts: int) -> dict[str, Any]:

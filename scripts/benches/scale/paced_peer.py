@@ -105,7 +105,7 @@ def main() -> None:
 
     quiet_libraries(False)
     load_libraries()
-    from swarm.averaging.commits.apply import Applier
+    from swarm.averaging.commits.apply import CommitApplier
     from swarm.evaluation.dataset import Subset
     from swarm.evaluation.validation_set import ValidationSet
     from swarm.train import trainer
@@ -116,10 +116,10 @@ def main() -> None:
     steps = SleepingSteps(float(sys.argv.pop(1)))
     train = trainer.Trainer._train
     load_held_out = ValidationSet.__init__
-    emit_round = Applier._emit_round
+    emit_round = CommitApplier._emit_round
 
-    def in_turns(selector: Any, part: tuple[int, int], why: str) -> Any:
-        planner = next(one for one in selector._in_turns if one.memory_mode.splits_weights == keep.in_files)
+    def offloading(selector: Any, part: tuple[int, int], why: str) -> Any:
+        planner = next(one for one in selector._offloading_planners if one.memory_mode.splits_weights == keep.in_files)
         return planner.with_mode(retention=keep, validates_concurrently=keep.in_files).plan_span(part, why, least=0)
 
     def record_round(applier: Any, commit: Any, *arguments: Any, **options: Any) -> None:
@@ -148,9 +148,9 @@ def main() -> None:
         return steps.train(updates._averager, step, batch.numel())
 
     with (
-        mock.patch.object(Applier, "_emit_round", record_round),
+        mock.patch.object(CommitApplier, "_emit_round", record_round),
         mock.patch.object(ValidationSet, "__init__", with_one_row),
-        mock.patch.object(MemoryModeSelector, "best", in_turns),
+        mock.patch.object(MemoryModeSelector, "best", offloading),
         mock.patch.object(write_budget.WriteBudget, "interval_s", return_value=write_budget.MAX_INTERVAL_S / SCALE),
         mock.patch.object(trainer, "lower_thread_priority", lambda: sys.setswitchinterval(trainer.SWITCH_S)),
         mock.patch.object(trainer.Trainer, "_train", train_together),

@@ -158,11 +158,11 @@ def _started(root: Path, *, is_peer: bool) -> Iterator[_Worker]:
         yield _Worker(process)
 
 
-def _take_turns(workers: Mapping[str, _Worker], count: int) -> dict[str, list[dict[str, float]]]:
-    turns = [{name: worker.ask("next") for name, worker in workers.items()} for _ in range(count)]
+def _alternate(workers: Mapping[str, _Worker], count: int) -> dict[str, list[dict[str, float]]]:
+    reports = [{name: worker.ask("next") for name, worker in workers.items()} for _ in range(count)]
     for worker in workers.values():
         worker.ask("stop")
-    return {name: [turn[name] for turn in turns] for name in workers}
+    return {name: [report[name] for report in reports] for name in workers}
 
 
 def _time_rounds(
@@ -173,8 +173,8 @@ def _time_rounds(
     for swarm, size in SWARMS.items() if options.rounds else ():
         for worker in peers.values():
             worker.ask({**case, "job": "rounds", "peers": size, "most_values": options.round_values})
-        for name, turns in _take_turns(peers, options.rounds).items():
-            seconds = statistics.fmean(turn["cpu_s"] / turn["count"] for turn in turns)
+        for name, reports in _alternate(peers, options.rounds).items():
+            seconds = statistics.fmean(report["cpu_s"] / report["count"] for report in reports)
             found.setdefault(name, {})[swarm] = round(1e9 * seconds, 1)
     return found
 
@@ -192,11 +192,11 @@ def _time_steps(
     for name, worker in rivals.items():
         worker.ask({**case, **shape, "job": "trl", "settings": name})
     workers = {**peers, **{f"TRL {name}": worker for name, worker in rivals.items()}}
-    for name, turns in _take_turns(workers, WARM_UP_STEPS + steps).items():
-        tokens, cpu_s = (sum(turn[key] for turn in turns[WARM_UP_STEPS:]) for key in ("count", "cpu_s"))
-        speeds = [turn["count"] / turn["cpu_s"] for turn in turns[WARM_UP_STEPS:]]
+    for name, reports in _alternate(workers, WARM_UP_STEPS + steps).items():
+        tokens, cpu_s = (sum(report[key] for report in reports[WARM_UP_STEPS:]) for key in ("count", "cpu_s"))
+        speeds = [report["count"] / report["cpu_s"] for report in reports[WARM_UP_STEPS:]]
         row = {"system": name, **shape, "steps": round(tokens / cpu_s, 1), "each_step": tables.spread(speeds)}
-        row["peak_bytes"] = turns[-1]["peak_bytes"]
+        row["peak_bytes"] = reports[-1]["peak_bytes"]
         for swarm, nanoseconds in round_ns.get(name, {}).items():
             run = runs[name]
             # a round is due after a number of tokens with padding, or after a time

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 
-from benches.throughput.worker import Turns
+from benches.throughput.worker import Lockstep
 from simulators import simulated_swarm
 from swarm.averaging.methods.pace import LONE_ROUNDS
 from swarm.averaging.state.layout import fragment_layout
@@ -56,7 +56,7 @@ def round_tokens(run: RunConfig, peers: int) -> int:
 
 
 def take_steps(
-    turns: Turns,
+    lockstep: Lockstep,
     *,
     model: str,
     file: str,
@@ -84,7 +84,7 @@ def take_steps(
             )
         ) as text,
     ):
-        goes_on = turns.ready(
+        goes_on = lockstep.ready(
             length=train.sequence_length,
             sequences=train.batch_sequences,
             max_round_s=run.averaging.max_round_s,
@@ -99,10 +99,10 @@ def take_steps(
             if not only_products:
                 step()
             padding = sum(length for row in batch.segments or () for prefix, length in row[-1:] if prefix == length)
-            goes_on = turns.done(batch.numel() - padding, cpu_s)
+            goes_on = lockstep.done(batch.numel() - padding, cpu_s)
 
 
-def take_rounds(turns: Turns, *, model: str, file: str, lora: bool, peers: int, most_values: int) -> None:
+def take_rounds(lockstep: Lockstep, *, model: str, file: str, lora: bool, peers: int, most_values: int) -> None:
     run = default_run(model, file, lora=lora)
     plan_part(run, PeerConfig(), CPU, statuses={}, peer_id="peer")  # it also sets how the process keeps freed memory
     fragments = fragments_of(run, build_skeleton(run))
@@ -126,7 +126,7 @@ def take_rounds(turns: Turns, *, model: str, file: str, lora: bool, peers: int, 
                 for name, values in layout.views(drift[number:]):
                     peer.parameters[name].data.add_(values)
                 peer.averager.trained(round_tokens(run, peers))
-            turns.restart_clock()
+            lockstep.restart_clock()
             for _ in range(LONGEST_ROUND_S):
                 if all(version_of(peer) >= version for peer in swarm):
                     break
@@ -139,10 +139,10 @@ def take_rounds(turns: Turns, *, model: str, file: str, lora: bool, peers: int, 
             peer.start_beating()
         await asyncio.sleep(SETTLE_S)
         await one_round()  # the first has no error feedback, and is not whitened
-        goes_on = turns.ready()
+        goes_on = lockstep.ready()
         while goes_on:
             await one_round()
-            goes_on = turns.done(peers * layout.numel)
+            goes_on = lockstep.done(peers * layout.numel)
 
     simulated_swarm.play(story())
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from benches.throughput.worker import Turns
+from benches.throughput.worker import Lockstep
 
 _FP32 = {"bf16": False, "gradient_checkpointing": False}
 SETTINGS: dict[str, dict[str, Any]] = {
@@ -30,7 +30,9 @@ SETTINGS: dict[str, dict[str, Any]] = {
 FASTEST = "grouped"
 
 
-def take_steps(turns: Turns, *, model: str, file: str, lora: bool, length: int, sequences: int, settings: str) -> None:
+def take_steps(
+    lockstep: Lockstep, *, model: str, file: str, lora: bool, length: int, sequences: int, settings: str
+) -> None:
     import datasets  # these are of the extra `dev`
     import peft
     import transformers
@@ -49,12 +51,12 @@ def take_steps(turns: Turns, *, model: str, file: str, lora: bool, length: int, 
                 self.tokens = sum(len(text) for text in texts if (text >= 0).any())
             return super().training_step(model, inputs, *args)
 
-    class TakesTurns(transformers.TrainerCallback):
+    class Alternates(transformers.TrainerCallback):
         def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-            control.should_training_stop = not turns.ready()
+            control.should_training_stop = not lockstep.ready()
 
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-            control.should_training_stop = not turns.done(trainer.tokens)
+            control.should_training_stop = not lockstep.done(trainer.tokens)
 
     datasets.disable_progress_bars()
     rows = [_as_prompt_and_completion(json.loads(line)) for line in Path(file).read_text().splitlines()]
@@ -74,7 +76,7 @@ def take_steps(turns: Turns, *, model: str, file: str, lora: bool, length: int, 
             **{"optim": "adamw_torch_fused"} | SETTINGS[settings],
         )
         data = datasets.Dataset.from_list(rows)
-        trainer = Trainer(model, config, train_dataset=data, peft_config=adapters, callbacks=[TakesTurns()])
+        trainer = Trainer(model, config, train_dataset=data, peft_config=adapters, callbacks=[Alternates()])
         trainer.remove_callback(transformers.PrinterCallback)
         if not config.packing:
             _batch_like(trainer, length * sequences)

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any
 
 
-class Turns:
+class Lockstep:
     """The worker's end of the conversation."""
 
     def __init__(self) -> None:
@@ -51,12 +51,12 @@ def main(arguments: Sequence[str]) -> int:
         from benches.throughput.trl_steps import JOBS
     else:
         from benches.throughput.peer_steps import JOBS
-    turns = Turns()
+    lockstep = Lockstep()
     job = json.loads(sys.stdin.readline() or "null")
     while job is not None:
-        JOBS[job.pop("job")](turns, **job)
+        JOBS[job.pop("job")](lockstep, **job)
         gc.collect()
-        job = turns.ask(None)
+        job = lockstep.ask(None)
     return 0
 
 

@@ -35,7 +35,7 @@ from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.host import operations
 from swarm.host.hardware.stay_awake import stay_awake
-from swarm.mailbox.taking_turns import deposit_work
+from swarm.mailbox.handover import deposit_work
 from swarm.network.access.invitation_word import shortened
 from swarm.peer.invitations.invitation import invite_line
 from swarm.peer.options.mdns_choice import with_mdns_choice
@@ -43,7 +43,7 @@ from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments
 from swarm.peer.participant_views import ResultHolder
 from swarm.peer.process_shell import open_log_and_socket
-from swarm.peer.result.agreement import Agreement
+from swarm.peer.result.agreement import ResultAgreement
 from swarm.peer.result.ending import Action, EndingDriver, EndingView
 from swarm.peer.result.ending_effects import PeerEffects
 from swarm.peer.result.handover import resumable_result
@@ -111,7 +111,7 @@ class LoopEnding(PeerEffects):
         else:
             self._messages.complete(absent=self._absent(agreement) if self._stored is None else [])
 
-    def _absent(self, agreement: Agreement) -> list[str]:
+    def _absent(self, agreement: ResultAgreement) -> list[str]:
         """The names of the contributors that were not seen with the final weights."""
         directory = self._peer.network.directory
         statuses = directory.silent() | directory.alive()

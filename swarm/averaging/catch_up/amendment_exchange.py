@@ -12,8 +12,8 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from swarm.averaging.catch_up.state_sync import Synchroniser
-from swarm.averaging.context import Context
+from swarm.averaging.catch_up.state_sync import Synchronizer
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, PeerRefused, StateError
@@ -38,9 +38,9 @@ class AmendmentExchange:
     holds."""
 
     def __init__(
-        self, context: Context, synchroniser: Synchroniser, states: Callable[[], Iterable[GlobalState]]
+        self, context: RoundContext, synchronizer: Synchronizer, states: Callable[[], Iterable[GlobalState]]
     ) -> None:
-        self._synchroniser = synchroniser
+        self._synchronizer = synchronizer
         self._context, self._known, self._states = context, context.amendments, states
         self._is_amendable = context.run.access is not None
         self._told: dict[str, int] = {}
@@ -119,7 +119,7 @@ class AmendmentExchange:
     async def _download(self, like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
         others = [peer_id for peer_id in dict.fromkeys(donors) if peer_id not in ("", self._context.keypair.peer_id)]
         try:
-            return await self._synchroniser.fetch_earlier(like, digest, others[:MAX_STATE_DONORS])
+            return await self._synchronizer.fetch_earlier(like, digest, others[:MAX_STATE_DONORS])
         except StateError as error:
             raise PeerRefused("no peer sent the state for the rollback", why=error.summary) from None
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from swarm.averaging.catch_up.tips import ASK_S
 from swarm.averaging.network import Directory, Messenger
 from swarm.averaging.state import credit
-from swarm.averaging.state.agreement import Agreement, flagged_in_most
+from swarm.averaging.state.agreement import UpdateAgreement, flagged_in_most
 from swarm.averaging.state.credit import Credit
 from swarm.errors import NetworkError, PeerGone
 from swarm.network.wire import records
@@ -32,15 +32,15 @@ async def ask_credit(
 
 async def _ask_witnesses(
     endpoint: Messenger, fragment: int, peers: Sequence[str], digest: str | None, deadlines_s: Sequence[float]
-) -> list[tuple[Credit, Agreement]]:
-    async def ask(peer_id: str) -> tuple[Credit, Agreement] | None:
+) -> list[tuple[Credit, UpdateAgreement]]:
+    async def ask(peer_id: str) -> tuple[Credit, UpdateAgreement] | None:
         header = {"fragment": fragment, "digest": digest, "all": digest is not None}
         for deadline_s in deadlines_s:
             try:
                 answer, rest = await endpoint.call(
                     peer_id, "credit", header, deadline_s=deadline_s, max_answer=credit.MAX_REST_BYTES
                 )
-                return credit.parse_credit(answer.get("credit"), rest), records.parse(Agreement, answer)
+                return credit.parse_credit(answer.get("credit"), rest), records.parse(UpdateAgreement, answer)
             except PeerGone:
                 continue
             except NetworkError:

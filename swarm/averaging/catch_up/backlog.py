@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.latecomers import NOTICE_S, CatchUpNotice
-from swarm.averaging.commits.apply import Applier
-from swarm.averaging.context import Context
+from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import in_chunks
 from swarm.errors import NetworkError
 from swarm.events import Activity, Warning
@@ -46,7 +46,7 @@ class _Sample(NamedTuple):
 class Outlook:
     """Estimates when a long transfer will end, or says why it will not."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: RoundContext) -> None:
         self._context = context
         self._samples: deque[_Sample] = deque()
         self._fragments: set[int] = set()
@@ -96,7 +96,7 @@ class Lag:
     """What is missing of one fragment."""
 
     shape: StateShape
-    applier: Applier | None
+    applier: CommitApplier | None
     """None if this peer only copies the fragment"""
     began_at: float
     is_long: bool = False
@@ -109,7 +109,7 @@ class Lag:
 
 
 class Backlog:
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: RoundContext) -> None:
         self.text = ""
         """The bytes and the time left; empty unless a long transfer is under way. Any thread may read it"""
         self._context = context
@@ -129,7 +129,7 @@ class Backlog:
         return [lag.shape.fragment for lag in list(self._lags.values()) if lag.is_behind]
 
     @contextlib.contextmanager
-    def track(self, target: Applier | StateShape) -> Iterator[Lag]:
+    def track(self, target: CommitApplier | StateShape) -> Iterator[Lag]:
         """Enter it only for a history that this peer has decided to follow: a mere claim must not make it abstain."""
         applier = None if isinstance(target, StateShape) else target
         shape = target if isinstance(target, StateShape) else StateShape.of(target.ledger.state)

@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.history import Reconciliation
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.credit import OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError
@@ -38,7 +38,9 @@ class Departures:
 
     `keep` is None if this peer has no disk."""
 
-    def __init__(self, context: Context, appliers: Callable[[], Iterable[Applier]], keep: KeepHistory | None) -> None:
+    def __init__(
+        self, context: RoundContext, appliers: Callable[[], Iterable[CommitApplier]], keep: KeepHistory | None
+    ) -> None:
         self._context, self._appliers, self.keep = context, appliers, keep
         self._lock = asyncio.Lock()
         self._kept: dict[int, tuple[int, str]] = {}
@@ -47,7 +49,7 @@ class Departures:
         """fragment -> when a longer history was first and last refused"""
         self._has_reported_refusal = False
 
-    async def before_leaving(self, applier: Applier, new: GlobalState, found: Reconciliation) -> None:
+    async def before_leaving(self, applier: CommitApplier, new: GlobalState, found: Reconciliation) -> None:
         """Write this peer's states to disk if `new` does not continue them. Fragments change history one after the
         other, so the first one writes all of them, while they still form one model."""
         async with self._lock:
@@ -82,7 +84,7 @@ class Departures:
                 )
             )
 
-    def _tokens_since_crash(self, applier: Applier, new: GlobalState, found: Reconciliation) -> int:
+    def _tokens_since_crash(self, applier: CommitApplier, new: GlobalState, found: Reconciliation) -> int:
         """Credit does not show a fork that began at an old checkpoint: the other history credits this peer with rounds
         that its crash has made it forget. Then few peers have made the newest commit, or its credit has grown."""
         left, me = applier.ledger.state, self._context.keypair.peer_id
@@ -93,13 +95,13 @@ class Departures:
         is_minority = newest.signers == {me} or 2 * len(newest.contributions) < len(left.contributor_history)
         return newest.tokens if has_forgotten or is_minority else 0
 
-    def _is_kept(self, applier: Applier, found: Reconciliation) -> bool:
+    def _is_kept(self, applier: CommitApplier, found: Reconciliation) -> bool:
         """Whether the last copy is from after the fork, and has this fragment's state or one of the two before it."""
         version, digest = self._kept.get(applier.fragment, (0, ""))
         is_recent = version > (found.common or 0) and applier.ledger.state.version - version <= 2
         return is_recent and applier.history.includes(version, digest)
 
-    def on_refused(self, applier: Applier, tip: Tip, found: Reconciliation) -> None:
+    def on_refused(self, applier: CommitApplier, tip: Tip, found: Reconciliation) -> None:
         """Warn, if that lasts, that this peer stays in its history although others have the one that leads to `tip`."""
         state = applier.ledger.state
         if self._has_reported_refusal or tip.tokens <= state.tokens or not found.commits or applier.is_final():

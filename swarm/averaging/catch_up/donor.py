@@ -26,7 +26,7 @@ RESUME_S = 1800.0
 
 
 @dataclass
-class _Snapshot:
+class _ServedState:
     state: GlobalState
     is_saved: bool = False
     used_at: float = 0.0
@@ -57,7 +57,7 @@ class Donor:
         self._saved = saved or SavedStates()
         self._objects = self._saved.objects
         self._spool = self._objects.spool
-        self._snapshots: dict[str, _Snapshot] = {}
+        self._snapshots: dict[str, _ServedState] = {}
         self._computing = asyncio.Lock()
         self._opening = asyncio.Lock()
         self._delete_at: dict[str, float] = {}
@@ -77,7 +77,7 @@ class Donor:
             if digest not in self._snapshots and self._has_room():
                 like = next(iter(self._states()))
                 if state := await self._spool.run(lambda: self._saved.open(like, digest)):
-                    self._add(_Snapshot(state, is_saved=True, kept_s=RESUME_S))
+                    self._add(_ServedState(state, is_saved=True, kept_s=RESUME_S))
 
     def keep(self, digest: object, user: str = "") -> None:
         """Keep the state with this digest for a download, if there is room. Raises PeerRefused."""
@@ -87,7 +87,7 @@ class Donor:
 
     def pin(self, state: GlobalState, seconds: float) -> None:
         """Keep a state on disk that this peer may need again, unless downloads need the room."""
-        self._add(self._snapshots.get(state.digest) or _Snapshot(state)).kept_s = seconds
+        self._add(self._snapshots.get(state.digest) or _ServedState(state)).kept_s = seconds
 
     def release(self, digest: object, user: str) -> None:
         """Record that a peer has finished its download."""
@@ -155,17 +155,17 @@ class Donor:
             self._drop(snapshot)
         await self._delete(list(self._delete_at))
 
-    def _find(self, digest: object) -> _Snapshot:
+    def _find(self, digest: object) -> _ServedState:
         if digest is None:
             digest = next(iter(self._states())).digest
         if (snapshot := self._snapshots.get(str(digest))) is not None:
             return snapshot
         for state in self._states():
             if state.digest == digest:
-                return _Snapshot(state)
+                return _ServedState(state)
         raise PeerRefused("this peer no longer has that version")
 
-    def _add(self, snapshot: _Snapshot) -> _Snapshot:
+    def _add(self, snapshot: _ServedState) -> _ServedState:
         snapshot.used_at = self._clock()
         if snapshot.state.digest not in self._snapshots and self._has_room():
             if len(self._snapshots) == MAX_SNAPSHOTS:
@@ -177,10 +177,10 @@ class Donor:
     def _has_room(self) -> bool:
         return sum(self._clock() - one.used_at <= IDLE_S for one in self._snapshots.values()) < MAX_SNAPSHOTS
 
-    def _expired(self) -> list[_Snapshot]:
+    def _expired(self) -> list[_ServedState]:
         return [one for one in self._snapshots.values() if self._clock() - one.used_at > one.kept_s]
 
-    def _outdated(self) -> list[_Snapshot]:
+    def _outdated(self) -> list[_ServedState]:
         """A snapshot with users is saved while it is still the previous version, which a restart would lose."""
         unsaved = [one for one in self._snapshots.values() if one.needs_saving]
         held = [state.digest for state in self._states()] if unsaved else []
@@ -189,7 +189,7 @@ class Donor:
     def _unused_files(self) -> list[str]:
         return [name for name, at in self._delete_at.items() if self._clock() >= at]
 
-    def _drop(self, snapshot: _Snapshot) -> None:
+    def _drop(self, snapshot: _ServedState) -> None:
         self._snapshots.pop(snapshot.state.digest, None)
         self._delete_at[snapshot.name] = self._clock()
 

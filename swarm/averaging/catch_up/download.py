@@ -86,7 +86,7 @@ class StateGone(StateError):
     """No donor that answers has the state any more."""
 
 
-class Download(PeerPull):
+class StateDownload(PeerPull):
     """The download of one state from its donors.
 
     `witnesses` are asked for the credit table. A `shape` without buffers fetches only the weights."""
@@ -104,7 +104,7 @@ class Download(PeerPull):
         self._windows: RequestWindows
 
     @classmethod
-    async def begin(cls, endpoint: Messenger, shape: StateShape, digest: str, donors: Sequence[str]) -> Download:
+    async def begin(cls, endpoint: Messenger, shape: StateShape, digest: str, donors: Sequence[str]) -> StateDownload:
         """Get the manifest from the first donor that has the right one. Raises StateError."""
         problems: list[NetworkError] = []
         for number, donor in enumerate(donors):
@@ -192,12 +192,12 @@ async def download(
     offer = None if file is None else await _finished_offer(shape, kept_shape, digest, file)
     witnesses: Sequence[str] = donors
     if offer is None:
-        begun = await Download.begin(endpoint, shape, digest, donors)
+        begun = await StateDownload.begin(endpoint, shape, digest, donors)
         offer, witnesses = begun.offer, begun.witnesses
         if file is not None:  # donors drop a state long before a large model's last fragment has arrived
             file.spool.remove(f"{file.name}.offer")
             file.spool.write(f"{file.name}.offer", json.dumps(offer.header).encode() + b"\n" + offer.hashes)
-    transfer = Download(endpoint, kept_shape, offer, witnesses)
+    transfer = StateDownload(endpoint, kept_shape, offer, witnesses)
     transfer.waits_for_space = file is not None and waits_for_space
     target = file or StateInMemory(kept_shape)
     await transfer.fetch(target, donors, RequestWindows(), on_progress)

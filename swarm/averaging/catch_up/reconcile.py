@@ -18,10 +18,10 @@ from collections.abc import Iterable, Sequence
 from swarm.averaging.catch_up.replay import fetch_commits_leading_to
 from swarm.averaging.catch_up.tips import MAX_TIP_QUERIES, peers_with_tip
 from swarm.averaging.commits import history
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
 
@@ -30,7 +30,7 @@ UNANSWERED_RETRY_S, ABSENT_RETRY_S = 120.0, 45.0
 
 
 async def reconcile_with(
-    context: Context, applier: Applier, tip: Tip, *, donors: Sequence[str], waited_s: float = 0.0
+    context: RoundContext, applier: CommitApplier, tip: Tip, *, donors: Sequence[str], waited_s: float = 0.0
 ) -> Reconciliation:
     """Compare this peer's history with the one that leads to `tip`, which `donors` know. Raises StateError if they do
     not know it any more, or if a peer that may know more did not answer. `waited_s`: time since that happened first;
@@ -82,12 +82,12 @@ async def reconcile_with(
     )
 
 
-def _known_among(applier: Applier, peers: Iterable[str]) -> frozenset[str]:
+def _known_among(applier: CommitApplier, peers: Iterable[str]) -> frozenset[str]:
     return frozenset(peer_id for peer_id in peers if peer_id in applier.known or peer_id in applier.context.colleagues)
 
 
 async def _unattested_signers(
-    context: Context, applier: Applier, tip: Tip, commits: Sequence[Commit], *, donors: Sequence[str]
+    context: RoundContext, applier: CommitApplier, tip: Tip, commits: Sequence[Commit], *, donors: Sequence[str]
 ) -> frozenset[str]:
     """The known signers of `commits`, if their signatures must not count for `tip`.
 
@@ -113,13 +113,13 @@ async def _unattested_signers(
     return frozenset() if is_attested else signers
 
 
-async def _is_known(context: Context, fragment: int, tip: Tip, donors: Sequence[str]) -> bool:
+async def _is_known(context: RoundContext, fragment: int, tip: Tip, donors: Sequence[str]) -> bool:
     """Whether the tip is still in the history of one of the peers that named it."""
     return bool(await peers_with_tip(context.endpoint, donors, fragment=fragment, tip=tip))
 
 
 async def _leading_to(
-    context: Context, applier: Applier, tip: Tip, *, donors: Sequence[str], waited_s: float
+    context: RoundContext, applier: CommitApplier, tip: Tip, *, donors: Sequence[str], waited_s: float
 ) -> list[Commit]:
     """Commits that led to `tip`, oldest first, from any peer's history; empty: no peer has them any more. Raises
     StateError if a peer that may have them did not answer."""

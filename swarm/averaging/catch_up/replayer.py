@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from swarm.averaging.catch_up.backlog import Backlog
 from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.replay import ReplayStep, fetch_commits_leading_to, fetch_steps, version_of
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState, in_chunks
@@ -28,11 +28,11 @@ class Replayer:
     def __init__(self, backlog: Backlog) -> None:
         self._backlog = backlog
 
-    def is_costly(self, applier: Applier) -> bool:
+    def is_costly(self, applier: CommitApplier) -> bool:
         """Whether transfers of this fragment take long enough for their size to matter."""
         return applier.is_large or self._backlog.is_long(applier.fragment)
 
-    async def replay(self, applier: Applier, peer_id: str) -> bool:
+    async def replay(self, applier: CommitApplier, peer_id: str) -> bool:
         """Apply the commits that this peer lacks from another peer. Returns False if a download is needed. It also ends
         if this peer gains nothing on the other one. Raises NetworkError."""
         previous_gap = math.inf
@@ -63,7 +63,7 @@ class Replayer:
                     return True
                 previous_gap = gap
 
-    async def _compare_digests(self, applier: Applier, steps: Sequence[ReplayStep]) -> None:
+    async def _compare_digests(self, applier: CommitApplier, steps: Sequence[ReplayStep]) -> None:
         """Notice if both peers have applied the same commit with different results. Raises BadMessage if nothing
         speaks for the other's state: a choice between histories would count the same signers for both."""
         commit, _, digest = steps[0]
@@ -78,19 +78,19 @@ class Replayer:
             raise BadMessage("another state from the same commit")
 
 
-def _gap(applier: Applier, steps: Sequence[ReplayStep], peer_id: str) -> int:
+def _gap(applier: CommitApplier, steps: Sequence[ReplayStep], peer_id: str) -> int:
     newest = max(steps[-1].commit.proposal.version, version_of(applier, peer_id))
     return newest - applier.ledger.state.version
 
 
-def _missing_bytes(applier: Applier, steps: Sequence[ReplayStep], peer_id: str) -> int:
+def _missing_bytes(applier: CommitApplier, steps: Sequence[ReplayStep], peer_id: str) -> int:
     """An estimate of the results that a replay has yet to fetch."""
     each = statistics.fmean(applier.results.usual_bytes(step.commit.proposal.bits) for step in steps)
     spooled = applier.results.log.versions_after(applier.ledger.state.version)
     return round(each * max(0, _gap(applier, steps, peer_id) - spooled))
 
 
-def _was_missed(applier: Applier, step: ReplayStep, gap: int) -> bool:
+def _was_missed(applier: CommitApplier, step: ReplayStep, gap: int) -> bool:
     """Whether this is a valid next commit, and not merely one whose results are still on their way."""
     proposal = step.commit.proposal
     if gap == 1 and (proposal.crowded or applier.context.keypair.peer_id in step.commit.signers):
@@ -98,7 +98,7 @@ def _was_missed(applier: Applier, step: ReplayStep, gap: int) -> bool:
     return proposal.base == applier.ledger.state.digest and applier.has_majority(step.commit, step.backers)
 
 
-async def is_outvoted(applier: Applier, commit: Commit, digest: str) -> bool:
+async def is_outvoted(applier: CommitApplier, commit: Commit, digest: str) -> bool:
     """Whether most of the commit's live signers have made the state with `digest` from it, unlike this peer. Among
     invited peers the lower digest wins a tie, so that two of them agree again."""
     context = applier.context

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 
 from swarm.averaging.catch_up.download import Offer, StateShape, ask_offer
 from swarm.averaging.catch_up.tips import ATTEST_S, MAX_TIP_QUERIES, TIP_RETRY_S, AttestedTip, choose_tip
-from swarm.averaging.commits.apply import Applier
-from swarm.averaging.context import Context
+from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
 from swarm.events import Warning
@@ -19,7 +19,7 @@ from swarm.network.wire.records import Tip
 
 
 class Sources:
-    def __init__(self, context: Context, appliers: Callable[[], Iterable[Applier]]) -> None:
+    def __init__(self, context: RoundContext, appliers: Callable[[], Iterable[CommitApplier]]) -> None:
         self._context = context
         self._appliers = appliers
         self.has_strangers = not context.run.is_private

@@ -14,16 +14,16 @@ from functools import partial
 
 from swarm.averaging.catch_up.backlog import Backlog, Lag
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
-from swarm.averaging.catch_up.download import Download, Offer, StateShape
+from swarm.averaging.catch_up.download import Offer, StateDownload, StateShape
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
 from swarm.averaging.catch_up.replay import furthest_holder, replay_stored_commits
 from swarm.averaging.catch_up.replayer import Replayer, is_large
 from swarm.averaging.catch_up.sources import Sources
 from swarm.averaging.catch_up.tips import AttestedTip
 from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer, repair_file
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.history import Reconciliation
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import GlobalState, Manifest, Ranked, outranks
 from swarm.errors import NetworkError, StateError
 from swarm.events import Activity, Warning
@@ -36,13 +36,16 @@ SWITCHING_S = 5.0
 log = logging.getLogger(__name__)
 
 
-class Synchroniser:
+class Synchronizer:
     """Brings the fragments of this peer to the newest version that the swarm has.
 
     `appliers`: one for each fragment that this peer holds at the time of the call."""
 
     def __init__(
-        self, context: Context, appliers: Callable[[], Iterable[Applier]], keep_left_history: KeepHistory | None = None
+        self,
+        context: RoundContext,
+        appliers: Callable[[], Iterable[CommitApplier]],
+        keep_left_history: KeepHistory | None = None,
     ) -> None:
         self._context, self._appliers = context, appliers
         self.sources = Sources(context, appliers)
@@ -59,7 +62,7 @@ class Synchroniser:
         """fragment -> version of a finished download, whose file stays until a checkpoint replaces it"""
         self._unrepaired: dict[int, str] = {}
         """fragment -> digest of a damaged state whose repair has failed"""
-        self._turn = asyncio.Lock()
+        self._download_slot = asyncio.Lock()
         self._opening = asyncio.Lock()
         """for the targets of rollbacks. A commit must not wait for `_loading`, whose holder may wait for that commit"""
         self._loading = asyncio.Semaphore(context.retention.max_rounds)
@@ -68,7 +71,7 @@ class Synchroniser:
         """fragment -> (digest of this peer's version, when a comparison with a better history first and last failed
         because a peer did not answer)"""
 
-    async def sync_fragment(self, applier: Applier) -> bool:
+    async def sync_fragment(self, applier: CommitApplier) -> bool:
         """Catch up in one fragment if others have more tokens of it, or if this peer's start is not the run's. False:
         that was not necessary. Raises StateError."""
         index = applier.fragment
@@ -90,7 +93,7 @@ class Synchroniser:
         await self.discard_download(StateShape.of(applier.ledger.state))
         return is_behind
 
-    async def _resume(self, applier: Applier) -> None:
+    async def _resume(self, applier: CommitApplier) -> None:
         """Take the state that an earlier process has downloaded, if no checkpoint has followed it."""
         context = self._context
         own = applier.ledger.state
@@ -109,7 +112,7 @@ class Synchroniser:
                 del self.unsaved[applier.fragment]
                 await self.discard_download(StateShape.of(applier.ledger.state))
 
-    async def _join(self, applier: Applier, *, has_holder: bool) -> None:
+    async def _join(self, applier: CommitApplier, *, has_holder: bool) -> None:
         if applier.start_is_valid and await self._replay_newest(applier):
             return
         patience = Patience(is_large=applier.is_large)
@@ -131,7 +134,7 @@ class Synchroniser:
             while not self.sources.tips(index):
                 await asyncio.sleep(SPOOL_POLL_S)
 
-    async def _replay_newest(self, applier: Applier) -> bool:
+    async def _replay_newest(self, applier: CommitApplier) -> bool:
         """Replay the commits of the furthest peer, if bytes matter. Returns whether that has worked."""
         index = applier.fragment
         if not self.replayer.is_costly(applier):
@@ -144,7 +147,7 @@ class Synchroniser:
             return False
 
     async def download(
-        self, applier: Applier, *, source: str | None = None, on_progress: OnProgress = lambda done, total: None
+        self, applier: CommitApplier, *, source: str | None = None, on_progress: OnProgress = lambda done, total: None
     ) -> None:
         """Download the swarm's newest tip, or that of the peer `source`, and switch to it, keeping the drift; but only
         where its history is preferred to this peer's. Raises StateError, after which another call resumes."""
@@ -157,15 +160,15 @@ class Synchroniser:
             return
         if self.is_downloading_from(applier, attested.peers):
             return  # this peer has heard of the same history from a known peer and from a stranger
-        with self._transferring(index, attested.peers), self.backlog.track(applier) as lag, ExitStack() as turn:
-            if await self._wait_for_turn(lag, turn):
+        with self._transferring(index, attested.peers), self.backlog.track(applier) as lag, ExitStack() as slot:
+            if await self._wait_for_slot(lag, slot):
                 offer, attested = await self.sources.choose(shape, source)
                 if not (found := await self._if_preferred(applier, offer.manifest, attested.peers)):
                     return
             self.unsaved.pop(index, None)
             if not (applier.is_large and await self._rewind(applier, lag, found, attested)):
-                await self._download(applier, lag, offer, attested, turn, on_progress)
-            turn.close()
+                await self._download(applier, lag, offer, attested, slot, on_progress)
+            slot.close()
             await self._replay_newest(applier)
         if index not in self._joining:
             await self.discard_download(shape)
@@ -176,7 +179,7 @@ class Synchroniser:
         may_repair = self._unrepaired.get(damaged.fragment) != damaged.digest
         return any(may_repair or tip.tokens >= damaged.tokens for tip in tips)
 
-    async def _repair(self, applier: Applier) -> bool:
+    async def _repair(self, applier: CommitApplier) -> bool:
         """Returns whether a repair of the damaged file has made the download unnecessary."""
         donors = list(self.sources.believed_tips(applier.fragment))
         if not await repair_file(self._context, applier.ledger.state, donors):
@@ -187,7 +190,7 @@ class Synchroniser:
         await self._replay_newest(applier)
         return True
 
-    async def _rewind(self, applier: Applier, lag: Lag, found: Reconciliation, attested: AttestedTip) -> bool:
+    async def _rewind(self, applier: CommitApplier, lag: Lag, found: Reconciliation, attested: AttestedTip) -> bool:
         if len(self._moving[applier.fragment]) > 1:
             return False  # a rollback may be waiting for this download's turn, and the replay would wait for it
         compared_digest = applier.ledger.state.digest
@@ -198,7 +201,13 @@ class Synchroniser:
         return state is not None
 
     async def _download(
-        self, applier: Applier, lag: Lag, offer: Offer, attested: AttestedTip, turn: ExitStack, on_progress: OnProgress
+        self,
+        applier: CommitApplier,
+        lag: Lag,
+        offer: Offer,
+        attested: AttestedTip,
+        slot: ExitStack,
+        on_progress: OnProgress,
     ) -> None:
         index = applier.fragment
         compared_digest = applier.ledger.state.digest
@@ -207,7 +216,7 @@ class Synchroniser:
         )
         tip = await transfer.begin(offer)
         await transfer.fetch(on_progress)
-        turn.close()
+        slot.close()
         self.sources.on_downloaded(index, attested)
         # By now no peer stands at that state, so a second choice would have less to go by than the first.
         is_chosen = lag.is_long and (tip == offer.manifest.tip or not self.sources.has_strangers)
@@ -233,8 +242,8 @@ class Synchroniser:
         finally:
             self._moving[index].remove(set(attesting))
 
-    async def _wait_for_turn(self, lag: Lag, turn: ExitStack) -> bool:
-        """Large fragments are downloaded one at a time, until `turn` is closed. Each then uses the donors that are
+    async def _wait_for_slot(self, lag: Lag, slot: ExitStack) -> bool:
+        """Large fragments are downloaded one at a time, until `slot` is closed. Each then uses the donors that are
         online by that time, and donors who vanish with their snapshots cost only one fragment. An interrupted download
         does not wait, since its snapshot would expire. Returns whether this call had to wait."""
         has_file = self._context.saved.downloaded_tip(lag.shape.fragment) is not None
@@ -242,12 +251,12 @@ class Synchroniser:
             return False
         lag.state_bytes = lag.shape.download_bytes(self._context.run)
         lag.result_bytes = 0
-        must_wait = self._turn.locked()
-        await self._turn.acquire()
-        turn.callback(self._turn.release)
+        must_wait = self._download_slot.locked()
+        await self._download_slot.acquire()
+        slot.callback(self._download_slot.release)
         return must_wait
 
-    def is_downloading_from(self, applier: Applier, peers: Iterable[str]) -> bool:
+    def is_downloading_from(self, applier: CommitApplier, peers: Iterable[str]) -> bool:
         """Whether a costly download of these peers' history is under way. Among invited peers, any download counts."""
         attesting = set().union(*self._moving[applier.fragment])
         is_theirs = not self.sources.has_strangers or not attesting.isdisjoint(peers)
@@ -259,7 +268,9 @@ class Synchroniser:
         if not is_needed:
             await self._context.saved.end_download(shape.fragment)
 
-    async def _if_preferred(self, applier: Applier, manifest: Manifest, donors: list[str]) -> Reconciliation | None:
+    async def _if_preferred(
+        self, applier: CommitApplier, manifest: Manifest, donors: list[str]
+    ) -> Reconciliation | None:
         """How that history is related to this peer's, or None if this peer stays in its own."""
         if applier.is_damaged:
             return Reconciliation() if manifest.tokens >= applier.ledger.state.tokens else None
@@ -270,9 +281,9 @@ class Synchroniser:
         return found
 
     async def _adopt(
-        self, applier: Applier, state: GlobalState, donors: list[str], *, chosen_over: str | None = None
+        self, applier: CommitApplier, state: GlobalState, donors: list[str], *, chosen_over: str | None = None
     ) -> None:
-        """`chosen_over`: as in `Applier.adopt`."""
+        """`chosen_over`: as in `CommitApplier.adopt`."""
         manifest = Manifest.of(state)
         adopted = False
         while not adopted:  # a round may have ended during the comparison
@@ -293,7 +304,7 @@ class Synchroniser:
                 )
             )
 
-    async def _reconcile(self, applier: Applier, tip: Tip, donors: list[str]) -> Reconciliation:
+    async def _reconcile(self, applier: CommitApplier, tip: Tip, donors: list[str]) -> Reconciliation:
         """Raises StateError while a peer does not answer, but only for a limited time, so that silence cannot keep this
         peer in a history that the swarm has abandoned."""
         now = asyncio.get_running_loop().time()
@@ -346,12 +357,12 @@ class Synchroniser:
         versions = [tip.version for tip in self.sources.known_tips(self.sources.tips(like.fragment)).values()]
         if is_large(shape) and statistics.median_low(versions or [0]) > like.version + 1:
             raise StateError("this peer catches up first, since the newest state may be rolled back already")
-        offer = (await Download.begin(context.endpoint, shape, digest, donors)).offer
+        offer = (await StateDownload.begin(context.endpoint, shape, digest, donors)).offer
         applier = next((one for one in self._appliers() if one.fragment == like.fragment), None)
         is_nested = any(self._moving[shape.fragment])  # a replay within a download may have the turn already
-        with self._transferring(shape.fragment), self.backlog.track(applier or shape) as lag, ExitStack() as turn:
+        with self._transferring(shape.fragment), self.backlog.track(applier or shape) as lag, ExitStack() as slot:
             if not is_nested:
-                await self._wait_for_turn(lag, turn)
+                await self._wait_for_slot(lag, slot)
             state = await self._copy(lag, offer, donors, lambda done, total: None, is_exact=True)
         if applier is not None and is_large(shape):
             self.unsaved[shape.fragment] = like.version + 1
@@ -376,7 +387,7 @@ def _outranks(manifest: Manifest, other: Ranked | None) -> bool:
 
 
 async def replay_from_common_state(
-    applier: Applier, lag: Lag, found: Reconciliation, digest: str, source: str
+    applier: CommitApplier, lag: Lag, found: Reconciliation, digest: str, source: str
 ) -> GlobalState | None:
     """Computes the state with this digest, to which `found` leads, from a saved state that both histories share. None
     if a download is cheaper, or results are gone."""

@@ -12,11 +12,11 @@ from functools import partial
 from pathlib import Path
 
 from swarm.averaging.catch_up.backlog import Lag
-from swarm.averaging.catch_up.download import Download, Offer, StateGone, StateInMemory, StateShape
+from swarm.averaging.catch_up.download import Offer, StateDownload, StateGone, StateInMemory, StateShape
 from swarm.averaging.catch_up.replay import fetch_commits, furthest_holder
 from swarm.averaging.catch_up.tips import peers_with_tip
-from swarm.averaging.commits.apply import Applier
-from swarm.averaging.context import Context
+from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
 from swarm.events import Check, Warning
@@ -39,14 +39,14 @@ class Transfer:
 
     `donors` hold the history that this peer follows. Without `uses_disk`, it cannot be resumed."""
 
-    def __init__(self, context: Context, lag: Lag, donors: Sequence[str], *, uses_disk: bool) -> None:
+    def __init__(self, context: RoundContext, lag: Lag, donors: Sequence[str], *, uses_disk: bool) -> None:
         self._context = context
         self._lag = lag
         self._shape = lag.shape
         self._donors = donors
         self._uses_disk = uses_disk
         self._is_exact = False
-        self._download: Download
+        self._download: StateDownload
         self._partial: StateInMemory | InFile
         self._is_leased = False
 
@@ -55,7 +55,7 @@ class Transfer:
         `is_exact`, only the last will do. Raises StateError."""
         context = self._context
         self._is_exact = is_exact
-        self._download = Download(context.endpoint, self._shape, offer, self._donors)
+        self._download = StateDownload(context.endpoint, self._shape, offer, self._donors)
         earlier = context.saved.downloaded_tip(self._shape.fragment) if self._uses_disk else None
         if not is_exact and not (earlier and await self._begin_at(earlier)):
             own_version = self._lag.applier.ledger.state.version if self._lag.applier else 0
@@ -150,7 +150,7 @@ class Transfer:
         if not knowing:
             return False
         try:
-            self._download = await Download.begin(self._context.endpoint, self._shape, tip.digest, knowing)
+            self._download = await StateDownload.begin(self._context.endpoint, self._shape, tip.digest, knowing)
         except StateGone:
             return False
         return True
@@ -158,7 +158,7 @@ class Transfer:
     async def _knowing(self, tip: Tip) -> list[str]:
         return await peers_with_tip(self._context.endpoint, self._donors, fragment=self._shape.fragment, tip=tip)
 
-    async def _spool_results(self, applier: Applier, base: Tip) -> None:
+    async def _spool_results(self, applier: CommitApplier, base: Tip) -> None:
         """Write the results that follow `base` to disk, until there is no more room. Raises StateError if the donors
         have abandoned that state."""
         results = applier.results
@@ -183,7 +183,7 @@ class Transfer:
                 log.info("fragment %d: results after version %d: %s", self._shape.fragment, version, error)
 
 
-async def repair_file(context: Context, state: GlobalState, donors: Sequence[str]) -> bool:
+async def repair_file(context: RoundContext, state: GlobalState, donors: Sequence[str]) -> bool:
     """Fetch the damaged chunks of the checkpoint that a state reads. Holders save the same versions, so a donor usually
     has it. Returns False if none does, or if the damage is elsewhere."""
     path = state.damaged_checkpoint
@@ -191,7 +191,7 @@ async def repair_file(context: Context, state: GlobalState, donors: Sequence[str
     if not digest or (file := context.saved.file_for(digest)).name == partial_name(digest):
         return False
     try:
-        download = await Download.begin(context.endpoint, StateShape.of(state), digest, donors)
+        download = await StateDownload.begin(context.endpoint, StateShape.of(state), digest, donors)
         if not await file.missing(download.chunks):
             return False
         await download.fetch(file, donors, context.windows, lambda done, total: None)

@@ -23,8 +23,8 @@ from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_fetcher import OversizedResult, ResultFetcher, check_sizes
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.commits.stale_work import DriftAge
-from swarm.averaging.commits.voters import Candidate, Voters
-from swarm.averaging.context import Context, DiskUnusable
+from swarm.averaging.commits.voters import CandidateCommit, Voters
+from swarm.averaging.context import DiskUnusable, RoundContext
 from swarm.averaging.decisions import finality
 from swarm.averaging.state import agreement, outer_step, result_size, vectors
 from swarm.averaging.state.contribution import KeptShares
@@ -55,7 +55,7 @@ def max_claimed_tokens(run: RunConfig) -> int:
     return max(usual, run.train.total_tokens // FEWEST_ADAPTIVE_ROUNDS) if run.averaging.pace.follows_peers else usual
 
 
-class Applier:
+class CommitApplier:
     """Applies the commits of one fragment.
 
     `gets_results_pushed(proposal id)` says whether reducers push the results of that proposal to this peer.
@@ -63,7 +63,7 @@ class Applier:
 
     def __init__(
         self,
-        context: Context,
+        context: RoundContext,
         *,
         fragment: int,
         layout: FragmentLayout,
@@ -203,7 +203,7 @@ class Applier:
                 state = await self._make_state(base, commit, encoded, earlier, shift)
                 if makes is not None and state.digest != makes:
                     raise BadMessage("a commit that does not belong to the history that it came with")
-                if replaces and not self._prefers(base, Candidate(commit.signers, state.tokens, state.digest)):
+                if replaces and not self._prefers(base, CandidateCommit(commit.signers, state.tokens, state.digest)):
                     self._worse = commit.hash
                     return False
 
@@ -318,13 +318,13 @@ class Applier:
         total = finality.total_tokens(self.context.run, self.context.amendments.newest_changes([state]))
         if (changes.rollback_number, tokens >= total) < (state.control.changes.rollback_number, state.tokens >= total):
             return False
-        return self._prefers(base, Candidate(other.signers, tokens, ""))
+        return self._prefers(base, CandidateCommit(other.signers, tokens, ""))
 
-    def _prefers(self, base: GlobalState, other: Candidate) -> bool:
+    def _prefers(self, base: GlobalState, other: CandidateCommit) -> bool:
         state = self.ledger.state
         mine = self.history.commit(state.version)
         assert mine is not None
-        return self.voters.prefers(base, Candidate(mine.signers, state.tokens, state.digest), other)
+        return self.voters.prefers(base, CandidateCommit(mine.signers, state.tokens, state.digest), other)
 
     async def _install(
         self, commit: Commit, state: GlobalState, shift: torch.Tensor | None, *, replaces: bool

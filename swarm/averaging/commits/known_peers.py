@@ -2,13 +2,13 @@
 
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.voters import Voters
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.decisions import standing
 from swarm.averaging.state.ledger import Ledger
 
 
 class KnownPeers:
-    def __init__(self, context: Context, ledger: Ledger, history: CommitHistory, voters: Voters) -> None:
+    def __init__(self, context: RoundContext, ledger: Ledger, history: CommitHistory, voters: Voters) -> None:
         self._context, self._ledger, self._history, self._voters = context, ledger, history, voters
 
     def __contains__(self, peer_id: str) -> bool:

@@ -21,7 +21,7 @@ MAX_DELAY_S = 30.0
 
 
 @dataclass
-class _Probe:
+class _DelayProbe:
     began_at: float
     sent_at: float
     round_trip_s: float = 0.0
@@ -37,13 +37,13 @@ class LineDelays:
         self._endpoint = endpoint
         self._directory = directory
         self._spawn = spawn
-        self._probes: dict[str, _Probe] = {}
+        self._probes: dict[str, _DelayProbe] = {}
 
     def measure(self, peers: Iterable[str]) -> None:
         """Probe those of `peers` that are alive, until they answer promptly."""
         for peer_id in peers:
             if peer_id not in self._probes and peer_id in self._directory.alive():
-                self._probes[peer_id] = _Probe(began_at=_now(), sent_at=_now())
+                self._probes[peer_id] = _DelayProbe(began_at=_now(), sent_at=_now())
                 self._spawn(self._probe_while_slow(peer_id))
 
     def delay_s(self, peer_id: str) -> float:

@@ -149,7 +149,7 @@ class RoundProposal(Hashed):
             raise BadMessage("a part whose reducer is not a member")
 
 
-class Invitation(Strict):
+class RoundInvitation(Strict):
     """What the opener sends to each member: the proposal, and addresses of the other members, which it may not know."""
 
     proposal: RoundProposal

@@ -7,13 +7,13 @@ invited peers, and for large fragments, whose rounds are much rarer than heartbe
 from collections.abc import Set
 
 from swarm.averaging.commits.fork_choice import ForkView
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 
 
 class ModelRank:
     """Ranks the histories of one fragment by the tokens of the whole model."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: RoundContext) -> None:
         self._context = context
         self._lost: tuple[str, Set[str]] = "", frozenset()
         """This peer's digest and the other side. The verdict must hold while the fragments switch one by one"""

@@ -18,7 +18,7 @@ MAX_REQUESTS = 32
 
 
 @dataclass(eq=False)
-class _Request:
+class _WindowRequest:
     peers: Sequence[str]
     size: int
     is_served: asyncio.Event
@@ -27,9 +27,9 @@ class _Request:
 
 class RequestWindows:
     def __init__(self) -> None:
-        self._open: dict[str, list[_Request]] = {}
-        self._urgent: list[_Request] = []
-        self._waiting: list[_Request] = []
+        self._open: dict[str, list[_WindowRequest]] = {}
+        self._urgent: list[_WindowRequest] = []
+        self._waiting: list[_WindowRequest] = []
 
     @property
     def is_waiting(self) -> bool:
@@ -39,7 +39,7 @@ class RequestWindows:
     @contextlib.asynccontextmanager
     async def reserve(self, peers: Sequence[str], size: int, *, is_urgent: bool = False) -> AsyncIterator[str]:
         """Wait until one of `peers` has room for a request of `size` bytes, and yield that peer."""
-        request = _Request(peers, size, asyncio.Event())
+        request = _WindowRequest(peers, size, asyncio.Event())
         queue = self._urgent if is_urgent else self._waiting
         free = next(filter(self._has_room, peers), None)
         if free is None:
@@ -60,12 +60,12 @@ class RequestWindows:
         requests = self._open.get(peer_id, ())
         return len(requests) < MAX_REQUESTS and in_chunks(sum(one.size for one in requests)) < CHUNKS_IN_FLIGHT
 
-    def _serve(self, request: _Request, peer_id: str) -> None:
+    def _serve(self, request: _WindowRequest, peer_id: str) -> None:
         self._open.setdefault(peer_id, []).append(request)
         request.peer_id = peer_id
         request.is_served.set()
 
-    def _release(self, request: _Request, peer_id: str) -> None:
+    def _release(self, request: _WindowRequest, peer_id: str) -> None:
         self._open[peer_id].remove(request)
         for queue in (self._urgent, self._waiting):
             while self._has_room(peer_id) and (first := next((one for one in queue if peer_id in one.peers), None)):

@@ -10,7 +10,7 @@ import torch
 
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal
 from swarm.averaging.commits.result_log import ResultLog
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state import result_size, vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
@@ -33,7 +33,7 @@ PUSH_CHECK_S = 0.5
 
 class ResultFetcher:
     def __init__(
-        self, context: Context, layout: FragmentLayout, log: ResultLog, gets_results_pushed: Callable[[str], bool]
+        self, context: RoundContext, layout: FragmentLayout, log: ResultLog, gets_results_pushed: Callable[[str], bool]
     ) -> None:
         self.log = log
         self._context, self._layout, self._gets_results_pushed = context, layout, gets_results_pushed
@@ -118,7 +118,7 @@ class ResultFetcher:
         holders = [peer_id for peer_id in dict.fromkeys(sources) if peer_id != me]
         problem: NetworkError | None = None
         while holders:
-            alive = context.directory.alive()  # dialling a dead peer takes long
+            alive = context.directory.alive()  # dialing a dead peer takes long
             candidates = [peer_id for peer_id in holders if peer_id in alive] or holders
             async with context.windows.reserve(candidates, size, is_urgent=True) as holder:
                 holders.remove(holder)

@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from swarm.averaging.commits import long_forks
 from swarm.averaging.commits.fork_choice import Branch, ForkView, votes_of, weigh
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.decisions import finality, staleness, standing
 from swarm.averaging.state import policy, scaling
 from swarm.averaging.state.contributor_history import recent_contributors
@@ -49,7 +49,7 @@ class Voters:
 
     `is_new_run`: this peer begins with the run's start, so it has missed nothing."""
 
-    def __init__(self, context: Context, fragment: int, *, is_new_run: bool) -> None:
+    def __init__(self, context: RoundContext, fragment: int, *, is_new_run: bool) -> None:
         self._context, self._fragment, self._me = context, fragment, context.keypair.peer_id
         self._looked_at = -math.inf
         """not yet"""
@@ -140,7 +140,7 @@ class Voters:
         margin = len(set(supporters)) - sum(not abstains for abstains in others.values())
         return margin > 0 or (is_half_enough and margin == 0)
 
-    def prefers(self, before: GlobalState, mine: Candidate, other: Candidate) -> bool:
+    def prefers(self, before: GlobalState, mine: CandidateCommit, other: CandidateCommit) -> bool:
         """Whether the `other` of two commits that both lead on from `before` counts. Without its digest, which takes
         its results to compute: whether it may count."""
         weights = self._weights(recent_contributors(before.contributor_history, before.version))
@@ -281,7 +281,7 @@ class Voters:
 
 
 @dataclass(frozen=True)
-class Candidate:
+class CandidateCommit:
     """A commit, and who has signed it."""
 
     signers: Collection[str]

@@ -22,7 +22,7 @@ FOLLOW_ROLLBACK_S = 15.0
 """How long a peer tries to follow a history that may have the owner's rollback before it opens that round itself"""
 
 
-class Decision(enum.Enum):
+class OpeningDecision(enum.Enum):
     """The reasons to wait in the order in which they are tried."""
 
     NOT_REACHABLE = "some holders cannot connect to this peer"
@@ -34,7 +34,7 @@ class Decision(enum.Enum):
 
 
 @dataclass(frozen=True)
-class View:
+class OpeningView:
     """What a peer sees of a round that is due, and for which the queue has room."""
 
     due_s: float
@@ -51,13 +51,13 @@ class View:
     has_just_failed: bool = False
 
 
-def decide(view: View) -> Decision:
+def decide(view: OpeningView) -> OpeningDecision:
     if view.place is None:
-        return Decision.NOT_REACHABLE
+        return OpeningDecision.NOT_REACHABLE
     if view.awaits_invitation:
-        return Decision.AWAITS_INVITATION
+        return OpeningDecision.AWAITS_INVITATION
     if view.may_follow_rollback and view.due_s < FOLLOW_ROLLBACK_S:
-        return Decision.FOLLOWS_ROLLBACK
+        return OpeningDecision.FOLLOWS_ROLLBACK
     patience_s = MIN_PATIENCE_S * view.crowd_factor
     if not view.is_queued:
         patience_s = max(patience_s, 3 * view.usual_round_s)
@@ -65,8 +65,8 @@ def decide(view: View) -> Decision:
     if view.is_own_line_busy:  # the others skip this peer
         wait_s += MIN_PATIENCE_S
     if view.due_s < wait_s:
-        return Decision.OTHERS_FIRST
-    return Decision.HAS_FAILED if view.has_just_failed else Decision.OPEN
+        return OpeningDecision.OTHERS_FIRST
+    return OpeningDecision.HAS_FAILED if view.has_just_failed else OpeningDecision.OPEN
 
 
 class RoundQueue:

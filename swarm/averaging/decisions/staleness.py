@@ -1,6 +1,6 @@
 """When uncommitted work is too old to be added to the model (I2).
 
-A drift is a step from the weights on which it was trained. Once other peers have moved on from there, they have learnt
+A drift is a step from the weights on which it was trained. Once other peers have moved on from there, they have learned
 much the same, and adding the drift would take that step twice.
 """
 

@@ -2,7 +2,7 @@
 
 Rounds have one bit per value, and are more frequent. The larger quantization error stays in the working weights, so a
 peer does not learn again what it has not sent yet. Fragments are smaller and travel one after the other
-(`takes_turns`), so a result is only a fraction of a round late.
+(`staggers_rounds`), so a result is only a fraction of a round late.
 
 Between two results, the global weights are already bound to move on by the outer momentum. A peer therefore trains
 where they will be on average, half of that step ahead. Moving there with each inner step would cost a GPU a copy of

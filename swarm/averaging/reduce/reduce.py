@@ -1,4 +1,4 @@
-"""Reduces one part of a fragment: the weighted average of all contributions, quantised once.
+"""Reduces one part of a fragment: the weighted average of all contributions, quantized once.
 
 The sums need not have the same bits on every machine, because only the part's reducer computes them, and all peers
 apply the bytes that it sends. The codec refuses values that are not finite. The weight that a peer can claim is capped
@@ -26,12 +26,12 @@ MIN_LIMITED_SHARE = 0.01
 
 def combine(contributions: Mapping[str, Vector], weighting: RobustWeighting) -> torch.Tensor:
     """Weighted mean of pseudo-gradients, fp32 [numel] each, by peer id. `weighting` cannot be used again: the memory of
-    its centre, which is as large as the part, becomes the mean."""
+    its center, which is as large as the part, becomes the mean."""
     first = next(iter(contributions.values()))
-    total = torch.empty(first.numel()) if weighting.centre is None else weighting.centre
+    total = torch.empty(first.numel()) if weighting.center is None else weighting.center
     included = [peer_id for peer_id in sorted(contributions) if weighting.factors[peer_id] > 0]
     for span in robust.cache_strides(first.numel(), 1):
-        window = total[span].zero_() if weighting.centre is None else total[span].mul_(weighting.centre_factor)
+        window = total[span].zero_() if weighting.center is None else total[span].mul_(weighting.center_factor)
         for peer_id in included:
             window.add_(contributions[peer_id][span], alpha=weighting.factors[peer_id])
     return total
@@ -48,7 +48,7 @@ def reduce_part(
     codec: Codec = QUANTIZED,
 ) -> tuple[bytes, torch.Tensor, RobustWeighting]:
     """(result bytes, new feedback, `weighting` with the shares that are kept). The result is the average, scaled down
-    to the size `limit`, plus `feedback`, fp32 [numel]: the quantisation error of this reducer's earlier results. The
+    to the size `limit`, plus `feedback`, fp32 [numel]: the quantization error of this reducer's earlier results. The
     new feedback replaces the old one only if the result gets into a commit. `weighting`: see `combine`."""
     average = combine(contributions, weighting)
     if limit < math.inf and (size := result_size.size_of(average)) > limit:

@@ -1,17 +1,17 @@
 """How much each contribution counts in an average, so that less than half of the contributors cannot spoil it.
 
-No peer can recompute what another peer has learnt, but all have learnt from similar text. So each contribution is
+No peer can recompute what another peer has learned, but all have learned from similar text. So each contribution is
 compared with the others in four ways:
 
     scale      it is left out if its norm is out of all proportion to its tokens: an accident, or a crude attack
     side       it is left out if it points away from most of the others, by more than chance explains
     norm       it is scaled down to 1.5 times the median norm if it is longer
     direction  with four or more contributors, its difference from the coordinate-wise median is scaled down to the
-               median of these differences (centred clipping: Karimireddy, He, Jaggi 2021; one iteration, from the
+               median of these differences (centered clipping: Karimireddy, He, Jaggi 2021; one iteration, from the
                median)
 
 Directions are compared at equal length. So a fast peer, whose drift is longer because it has trained more, loses
-nothing as long as it agrees with the others. In high dimensions honest peers are about equally far from the centre, so
+nothing as long as it agrees with the others. In high dimensions honest peers are about equally far from the center, so
 without attackers almost nothing is cut off.
 
 Trusted peers (`RunConfig.trusts`) are only checked for scale: a much faster computer, or text in another language,
@@ -129,16 +129,16 @@ def _merge_exchange(count: int) -> list[tuple[int, int]]:
 
 @dataclass(frozen=True)
 class RobustWeighting:
-    """How to average: the sum of all contributions times their `factors`, plus `centre` times `centre_factor`."""
+    """How to average: the sum of all contributions times their `factors`, plus `center` times `center_factor`."""
 
     factors: dict[str, float]
     """by peer id"""
     kept: dict[str, float]
     """by peer id: the fraction of the contribution that is in the average, compared with what its tokens would give
     it"""
-    centre: torch.Tensor | None = field(default=None, repr=False)
+    center: torch.Tensor | None = field(default=None, repr=False)
     """fp32 [numel], the median of the contributions scaled to length 1"""
-    centre_factor: float = 0.0
+    center_factor: float = 0.0
     too_large: frozenset[str] = frozenset()
     """peers that are left out because their contributions are out of all proportion"""
     faulty: frozenset[str] = frozenset()
@@ -149,7 +149,7 @@ class RobustWeighting:
 
     def scaled(self, factor: float) -> RobustWeighting:
         factors = {peer_id: factor * one for peer_id, one in self.factors.items()}
-        return replace(self, factors=factors, centre_factor=factor * self.centre_factor)
+        return replace(self, factors=factors, center_factor=factor * self.center_factor)
 
     def kept_percent(self, peers: Iterable[str]) -> list[int]:
         """The `kept` share of these peers in percent, as a result reports it: empty if all count in full."""
@@ -220,13 +220,13 @@ def robust_weighting(
     if len(included) < MIN_FOR_DIRECTION:
         kept = {peer_id: lengths[peer_id] / norms[peer_id] for peer_id in included}
         return _weighting(shares, kept=kept, too_large=too_large)
-    centre, distances = _centre({peer_id: (contributions[peer_id], norms[peer_id]) for peer_id in included})
+    center, distances = _center({peer_id: (contributions[peer_id], norms[peer_id]) for peer_id in included})
     radius = statistics.median(distances.values())
     clipped = {p: radius / far if far > radius and p not in trusted else 1.0 for p, far in distances.items()}
     return _weighting(
         shares,
         kept={peer_id: clipped[peer_id] * lengths[peer_id] / norms[peer_id] for peer_id in included},
-        centre=centre,
+        center=center,
         along={peer_id: lengths[peer_id] * (1 - clipped[peer_id]) for peer_id in included},
         too_large=too_large,
     )
@@ -266,18 +266,18 @@ def _weighting(
     shares: Mapping[str, float],
     *,
     kept: Mapping[str, float],
-    centre: torch.Tensor | None = None,
+    center: torch.Tensor | None = None,
     along: Mapping[str, float] | None = None,
     too_large: frozenset[str] = frozenset(),
 ) -> RobustWeighting:
-    """Peers that are not in `kept` are left out, and the others get their shares. `along`: the length along the centre
+    """Peers that are not in `kept` are left out, and the others get their shares. `along`: the length along the center
     by which each contribution is filled up where its direction was clipped."""
     total = math.fsum(shares[peer_id] for peer_id in kept) or 1.0
     factors = {peer_id: shares[peer_id] * kept.get(peer_id, 0.0) / total for peer_id in shares}
     return RobustWeighting(
         factors,
         {peer_id: kept.get(peer_id, 0.0) for peer_id in shares},
-        centre,
+        center,
         math.fsum(shares[peer_id] * length / total for peer_id, length in (along or {}).items()),
         too_large,
     )
@@ -320,19 +320,19 @@ def _square(values: torch.Tensor) -> float:
     return float(values.dot(values))
 
 
-def _centre(vectors: Mapping[str, tuple[Vector, float]]) -> tuple[torch.Tensor, dict[str, float]]:
+def _center(vectors: Mapping[str, tuple[Vector, float]]) -> tuple[torch.Tensor, dict[str, float]]:
     """(coordinate-wise median [numel] of the vectors scaled to length 1, distance of each from it). `vectors`: peer id
     -> (vector, its norm).
 
     The median overwrites the scaled copies of each stride, so these are made again for the distances, from the cache.
     """
     numel, count = next(iter(vectors.values()))[0].numel(), len(vectors)
-    centre = torch.empty(numel)
+    center = torch.empty(numel)
     squares: dict[str, list[float]] = {peer_id: [] for peer_id in vectors}
     for span in cache_strides(numel, count):
         scratch = torch.empty(count + 1, span.stop - span.start)
         rows = [torch.mul(values[span], 1 / norm, out=scratch[i]) for i, (values, norm) in enumerate(vectors.values())]
-        middle = median_(rows, scratch[count], out=centre[span])
+        middle = median_(rows, scratch[count], out=center[span])
         for peer_id, (values, norm) in vectors.items():
             squares[peer_id].append(_square(torch.add(middle, values[span], alpha=-1 / norm, out=scratch[0])))
-    return centre, {peer_id: math.sqrt(math.fsum(parts)) for peer_id, parts in squares.items()}
+    return center, {peer_id: math.sqrt(math.fsum(parts)) for peer_id, parts in squares.items()}

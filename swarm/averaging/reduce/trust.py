@@ -236,8 +236,8 @@ class Trust:
     def say(self, weighting: RobustWeighting, *, version: int, plausible: Collection[str] = ()) -> None:
         """Report what is unusual: a warning for each peer that is left out, and a log line for each one that is
         limited. No peer is reported as left out in the first round of a run, in which a peer that started before the
-        others has rightly learnt far more. Nor is one whose size is `plausible` for the run's learning rate: at the end
-        of a run the rate reaches zero sooner at some peers, and any work is large compared with theirs."""
+        others has rightly learned far more. Nor is one whose size is `plausible` for the run's learning rate: at the
+        end of a run the rate reaches zero sooner at some peers, and any work is large compared with theirs."""
         abnormal = weighting.too_large.difference(plausible) | weighting.faulty
         if self._is_robust and len(weighting.kept) < MIN_FOR_DIRECTION:
             self._report_too_few(len(weighting.kept))

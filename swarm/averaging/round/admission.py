@@ -16,12 +16,12 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 from swarm.averaging.commits.messages import RoundProposal, Seating
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import (
     DRAW_ROUNDS,
-    MIN_TURN_ROUNDS,
+    MIN_TERM_ROUNDS,
     TRIAL_ROUNDS,
     Roster,
     guest_places,
@@ -53,7 +53,7 @@ def winning_ticket(run: RunConfig, roster: Roster, holders: float) -> float:
     places = reserve_places(run.averaging.seats) + run.averaging.seats - len(roster.committee)
     proven = [seat for seat in roster.seats if seat.role == "trainer" and seat.was_active]
     ages = [seat.rounds for seat in proven if not is_owner(run, seat.peer_id)] or [0]
-    waited = roster.vacant_rounds if roster.by_speed else max(0, min(min(ages), max(ages) - MIN_TURN_ROUNDS))
+    waited = roster.vacant_rounds if roster.by_speed else max(0, min(min(ages), max(ages) - MIN_TERM_ROUNDS))
     doublings = min(MAX_DOUBLINGS, waited // DRAW_ROUNDS)
     return (WINNERS_PER_PLACE * places << doublings) / max(1.0, holders - len(roster.seats))
 
@@ -81,7 +81,7 @@ def chosen_by_speed(run: RunConfig, roster: Roster, ranked: Sequence[str], chall
     return [*in_reserve, *outside, *others[: max(0, roster.open_places(run) - len(outside))]][:MAX_SEATS]
 
 
-def seating_for(context: Context, state: GlobalState) -> Seating | None:
+def seating_for(context: RoundContext, state: GlobalState) -> Seating | None:
     """What an opener adds to the round that follows `state`."""
     run, roster = context.run, state.control.roster
     applicants = ranked_applicants(context, state)
@@ -98,7 +98,7 @@ def seating_for(context: Context, state: GlobalState) -> Seating | None:
     )
 
 
-def endorsement(context: Context, state: GlobalState, proposal: RoundProposal) -> int:
+def endorsement(context: RoundContext, state: GlobalState, proposal: RoundProposal) -> int:
     """The applicants of a proposal that this member endorses: bit i stands for the i-th one."""
     if proposal.seating is None:
         return 0
@@ -112,12 +112,12 @@ def endorsement(context: Context, state: GlobalState, proposal: RoundProposal) -
     return sum(1 << index for index, peer_id in enumerate(proposal.seating.applicants) if peer_id in best)
 
 
-def _announced_flops(context: Context) -> dict[str, float]:
+def _announced_flops(context: RoundContext) -> dict[str, float]:
     flops = {peer_id: status.flops for peer_id, status in context.directory.alive().items() if not status.leaving}
     return flops | {context.keypair.peer_id: context.flops}
 
 
-def _challengers(context: Context, state: GlobalState) -> list[str]:
+def _challengers(context: RoundContext, state: GlobalState) -> list[str]:
     """Those of the reserve, and the best ones outside the roster. The owner's peer always gets a seat."""
     run, roster = context.run, state.control.roster
     assert roster is not None
@@ -129,7 +129,7 @@ def _challengers(context: Context, state: GlobalState) -> list[str]:
     return faster[: len(reserve) + reserve_places(run.averaging.seats)]
 
 
-def ranked_applicants(context: Context, state: GlobalState) -> list[str]:
+def ranked_applicants(context: RoundContext, state: GlobalState) -> list[str]:
     """The peers that this one would admit, best first. Without a roster, these are the trainers of another fragment."""
     run, fragment, roster = context.run, state.fragment, state.control.roster
     others = _other_rosters(context, fragment)
@@ -149,13 +149,15 @@ def ranked_applicants(context: Context, state: GlobalState) -> list[str]:
         if (first in followed and not is_listed_earlier) or context.reputation.is_caught(peer_id):
             continue
         # a network gets its second place only after all others have got their first
-        turn = taken[network], lot(state.digest, str(network))
-        ranks[peer_id] = not is_owner(run, peer_id), not is_listed_earlier, *turn
+        place = taken[network], lot(state.digest, str(network))
+        ranks[peer_id] = not is_owner(run, peer_id), not is_listed_earlier, *place
         taken[network] += 1
     return sorted(ranks, key=ranks.__getitem__)
 
 
-def invitees(context: Context, state: GlobalState, holders: Sequence[str], statuses: Mapping[str, Status]) -> set[str]:
+def invitees(
+    context: RoundContext, state: GlobalState, holders: Sequence[str], statuses: Mapping[str, Status]
+) -> set[str]:
     """Those of `holders` that are invited to the round that follows a state with a roster: its peers, and some guests.
     The first round of a roster has room for all, because those who got no seat have trained until then."""
     roster, fragment = state.control.roster, state.fragment
@@ -177,7 +179,7 @@ def invitees(context: Context, state: GlobalState, holders: Sequence[str], statu
     return invited.union(guests)
 
 
-def has_too_many_guests(context: Context, state: GlobalState, proposal: RoundProposal) -> bool:
+def has_too_many_guests(context: RoundContext, state: GlobalState, proposal: RoundProposal) -> bool:
     """Whether the opener has filled the round with peers that are not on the roster. A round that is opened from
     outside the committee is one of survivors, which all may join."""
     roster = state.control.roster
@@ -199,5 +201,5 @@ def awake(peers: Collection[str], statuses: Mapping[str, Status]) -> list[str]:
     return [peer_id for peer_id in peers if peer_id in statuses and not statuses[peer_id].is_dormant]
 
 
-def _other_rosters(context: Context, fragment: int) -> dict[int, Roster]:
+def _other_rosters(context: RoundContext, fragment: int) -> dict[int, Roster]:
     return {index: one for index, one in sorted(context.rosters.items()) if one is not None and index != fragment}

@@ -65,7 +65,7 @@ class ContributionEncoder:
         if self._feedback_share < 1 and is_coarse:  # the rest of the error must leave the drift too
             if self._feedback_share:
                 values = torch.lerp(values, vectors.decoded([part])[:], self._feedback_share)
-            kept = self._keep(quantise.quantise_values(values, 0, KEPT_BITS))
+            kept = self._keep(quantise.quantize_values(values, 0, KEPT_BITS))
             self._kept[start] = EncodedPart(kept, PartShape(shape.num_blocks, 0, KEPT_BITS))
         return wire
 

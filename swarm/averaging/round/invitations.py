@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.messages import BUSY_REASON, Invitation, RoundProposal, member_message
-from swarm.averaging.context import Context
+from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.messages import BUSY_REASON, RoundInvitation, RoundProposal, member_message
+from swarm.averaging.context import RoundContext
 from swarm.averaging.round.deadlines import MIN_REPLY_S, RoundDeadlines
 from swarm.averaging.round.stragglers import Stragglers
 from swarm.averaging.state import policy
@@ -51,7 +51,9 @@ class Replies:
 class Invitations:
     """Sends the proposals of one fragment's opener, and collects the answers."""
 
-    def __init__(self, context: Context, applier: Applier, deadlines: RoundDeadlines, stragglers: Stragglers) -> None:
+    def __init__(
+        self, context: RoundContext, applier: CommitApplier, deadlines: RoundDeadlines, stragglers: Stragglers
+    ) -> None:
         self._context, self._deadlines, self._stragglers = context, deadlines, stragglers
         self._known, self._max_tokens = applier.known, applier.max_claimed_tokens
         self._coming: tuple[str, set[str]] = "", set()
@@ -74,7 +76,7 @@ class Invitations:
         self._coming = proposal.id, set()
         reducers, dispensable = set(proposal.reducers), self._stragglers.dispensable(proposal.members)
         contacts = self._context.directory.contacts(proposal.members, max_maddrs=MADDRS_PER_MEMBER)
-        invitation = Invitation(proposal=proposal, contacts=contacts).model_dump()
+        invitation = RoundInvitation(proposal=proposal, contacts=contacts).model_dump()
         # idle keys must not lengthen the wait, but before the first commit all members are strangers
         known = sum(proposal.version == 1 or peer_id in self._known for peer_id in proposal.members)
         least_s = MIN_REPLY_S * policy.crowd_factor(known)

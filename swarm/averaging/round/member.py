@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import (
     BUSY_REASON,
     Commit,
@@ -24,7 +24,7 @@ from swarm.averaging.commits.messages import (
     member_message,
     push_message,
 )
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.decisions import finality
 from swarm.averaging.decisions.shares import MAX_SHARE
 from swarm.averaging.round import admission
@@ -36,7 +36,7 @@ from swarm.averaging.round.uplinks import RoundUplinks
 from swarm.averaging.state import policy
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.codec.quantise import NotFinite
+from swarm.codec.quantise import ValuesNotFinite
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.events import Warning
 from swarm.host.blobs import Blob, sha256_of
@@ -76,8 +76,8 @@ class Member:
 
     def __init__(
         self,
-        context: Context,
-        applier: Applier,
+        context: RoundContext,
+        applier: CommitApplier,
         *,
         on_joined: Callable[[str], None],
         on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
@@ -255,14 +255,14 @@ class Member:
             now = asyncio.get_running_loop().time()
             current = _Current(proposal, now, now + self._patience_s(proposal))
             self._current = current
-            self.count_turn(proposal)
+            self.count_opener(proposal)
             contributing = self._context.spawn(self._contribute(current))
             self._joined[proposal.id] = proposal.version, contributing
             if len(self._joined) > MAX_TAKEN:
                 del self._joined[next(iter(self._joined))]
         return await shield(self._joined[proposal.id][1])
 
-    def count_turn(self, proposal: RoundProposal) -> None:
+    def count_opener(self, proposal: RoundProposal) -> None:
         """Tell the other fragments for how long this round occupies the uplinks."""
         now = asyncio.get_running_loop().time()
         transfer_s = self.uplinks.usual_s(proposal)
@@ -302,7 +302,7 @@ class Member:
                 encoded = await self._compute(encode, at_boundary=at_boundary)
                 if self._current is current:  # another round may have come first
                     self._push_all(current, contribution.tokens, encoded)
-        except NotFinite:
+        except ValuesNotFinite:
             self._discard_broken_drift()
             raise
         except BaseException:

@@ -8,10 +8,10 @@ import asyncio
 import contextlib
 import logging
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit, Contributor, Part, RoundProposal, make_commit
 from swarm.averaging.commits.result_fetcher import OversizedResult
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.round.admission import seating_for
 from swarm.averaging.round.deadlines import RoundDeadlines
 from swarm.averaging.round.invitations import Invitations
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 class Opener:
     """Opens and commits rounds of one fragment. `member` takes this peer's own part in them."""
 
-    def __init__(self, context: Context, applier: Applier, member: Member) -> None:
+    def __init__(self, context: RoundContext, applier: CommitApplier, member: Member) -> None:
         self._context, self._applier, self._member = context, applier, member
         self._fragment, self._me = applier.fragment, context.keypair.peer_id
         self._layout: FragmentLayout = applier.layout

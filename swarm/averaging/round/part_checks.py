@@ -20,9 +20,9 @@ from itertools import zip_longest
 
 import torch
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal, is_signed_push
-from swarm.averaging.context import Context, DiskUnusable
+from swarm.averaging.context import DiskUnusable, RoundContext
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import in_parts
@@ -30,7 +30,7 @@ from swarm.averaging.round.worksheet import KEPT_S, MAX_FEEDBACK_VERSIONS, Works
 from swarm.averaging.state import contributor_history, policy, result_size, vectors
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.codec import quantise
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES, QuantizedVector
 from swarm.codec.round_codec import codec_of
 from swarm.codec.seekable import PartShape
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
@@ -74,7 +74,7 @@ class _Before:
 class PartChecker:
     """Recomputes randomly chosen results of one fragment's rounds."""
 
-    def __init__(self, context: Context, applier: Applier, trust: Trust) -> None:
+    def __init__(self, context: RoundContext, applier: CommitApplier, trust: Trust) -> None:
         self._context, self._applier, self._trust = context, applier, trust
         self._me = context.keypair.peer_id
         self._checking: asyncio.Task[None] | None = None
@@ -154,7 +154,7 @@ class PartChecker:
             values = in_parts.open_contributions(work.contributions, shape, self._context.states.transient.keep, codec)
             bounds = before.empty_below, result_size.plausible_below(self._context.run, before.size_limit)
             weighting = self._trust.judge(values, work.believed, warm, claimed, *bounds, proposal.has_roster)
-            feedback = None if work.feedback is None else vectors.dequantised(work.feedback)
+            feedback = None if work.feedback is None else vectors.dequantized(work.feedback)
             made, left, weighting = reduce_part(
                 values, weighting, feedback, num_fine=fine, bits=bits, limit=before.size_limit, codec=codec
             )
@@ -187,11 +187,11 @@ class PartChecker:
                 raise WrongWork(f"it shows another {item} than it listed")
             return header, data
 
-        async def quantised(item: str, data_hash: str) -> QuantisedVector | None:
+        async def quantized(item: str, data_hash: str) -> QuantizedVector | None:
             if not data_hash:
                 return None
             _, data = await ask(item, size=quantise.encoded_bytes(0, num_blocks, 8), data_hash=data_hash)
-            return QuantisedVector(num_blocks * BLOCK_VALUES, data)
+            return QuantizedVector(num_blocks * BLOCK_VALUES, data)
 
         header, _ = await ask("worksheet")
         worksheet = records.parse(Worksheet, header.get("worksheet"))
@@ -212,8 +212,8 @@ class PartChecker:
                 raise WrongWork("it shows a contribution that its member did not sign")
             contributions[peer_id] = self._context.hold(data)
         believed = dict(zip(contributions, worksheet.believed, strict=True))
-        feedback = await quantised("feedback", worksheet.feedback)
-        return _Work(contributions, believed, feedback, await quantised("left", worksheet.left))
+        feedback = await quantized("feedback", worksheet.feedback)
+        return _Work(contributions, believed, feedback, await quantized("left", worksheet.left))
 
     def _knows_feedback(self, proposal: RoundProposal, part: Part, worksheet: Worksheet, earlier: object) -> bool:
         """Whether the feedback is what an earlier result has left. False: this peer has not seen that commit. Raises
@@ -236,8 +236,8 @@ class _Work:
 
     contributions: dict[str, Blob]
     believed: dict[str, int]
-    feedback: QuantisedVector | None
-    left: QuantisedVector | None
+    feedback: QuantizedVector | None
+    left: QuantizedVector | None
 
 
 def _moved_weight(believed: Mapping[str, int], expected: Mapping[str, int]) -> float:
@@ -256,6 +256,6 @@ def _is_same_support(said: Sequence[int], found: Sequence[int]) -> bool:
 
 
 def _is_close(mine: torch.Tensor, theirs: torch.Tensor, size: float) -> bool:
-    """`size`: the length of the average that was quantised."""
+    """`size`: the length of the average that was quantized."""
     allowed = math.sqrt(TOLERANCE**2 + 4 * CHANCE_VALUES / mine.numel())
     return float((mine - theirs).norm()) <= allowed * size

@@ -4,12 +4,12 @@
     open ------------------->  copy the drift, encode
          <-- tokens
                                push part by part ------------->  check, keep; once all members have spoken of a
-                                                                 part: weigh, add up, quantise once
+                                                                 part: weigh, add up, quantize once
          <------------------------------------------------------ result bytes and their signed hash, to all members
     commit (signed) -------->  apply the outer step to the result bytes, which are here by now
 
-The columns are `Opener._attempt`, `Member._contribute` and `PartReducer`. The last line is `Applier._apply`, after
-which `Averager._end_round` prepares the next round.
+The columns are `Opener._attempt`, `Member._contribute` and `PartReducer`. The last line is `CommitApplier._apply`,
+after which `Averager._end_round` prepares the next round.
 
 Without failures, a round takes four trips over the network. If a member stays silent or has died, the opener asks the
 reducers for a result of the others alone (`reduce`). A contribution is in a commit only if every reducer has its parts
@@ -19,9 +19,9 @@ uplinks.py adapts a round to the rates of the lines, and stragglers.py to their 
 for a few rounds (averaging/lead.py).
 """
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit, PartResult, RoundProposal
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.round.part_checks import PartChecker
@@ -37,7 +37,7 @@ SLOW_ROUND_FACTOR = 2.0
 class FragmentRounds:
     """The rounds of one fragment at one peer: it is a member of all, opens some, and reduces parts in most."""
 
-    def __init__(self, context: Context, applier: Applier) -> None:
+    def __init__(self, context: RoundContext, applier: CommitApplier) -> None:
         self.member = Member(
             context,
             applier,
@@ -61,7 +61,7 @@ class FragmentRounds:
         if proposal is None:
             return
         if not self._context.queue.is_line_limited:  # the first round measures the uplinks
-            self.member.count_turn(proposal)
+            self.member.count_opener(proposal)
         if proposal.id == self._measured_id:
             return
         limit_s = max(SLOW_ROUND_S, SLOW_ROUND_FACTOR * self.member.stragglers.usual_round_s())

@@ -1,4 +1,4 @@
-"""The reducer of a part gathers the contributions to it, averages them, quantises once, and sends the result to all.
+"""The reducer of a part gathers the contributions to it, averages them, quantizes once, and sends the result to all.
 
 It does so as soon as all members of a proposal have sent their values of a part, or have reported that they have none.
 So the result is there before the commit that names it, which saves two trips over the network, and contributions to the
@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import (
     Commit,
     Contributor,
@@ -27,7 +27,7 @@ from swarm.averaging.commits.messages import (
     is_signed_push,
     result_message,
 )
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.reduce.trust import Trust
@@ -36,7 +36,7 @@ from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribut
 from swarm.averaging.state import contributor_history, result_size, vectors
 from swarm.averaging.state.agreement import COSINE_UNIT
 from swarm.averaging.state.policy import MAX_WAIT_S
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES, QuantizedVector
 from swarm.codec.round_codec import codec_of
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.blobs import Blob, sha256_of
@@ -64,7 +64,7 @@ class _Reduced:
     """The result of a part."""
 
     result: PartResult
-    left: QuantisedVector | None
+    left: QuantizedVector | None
     """the feedback that it leaves"""
     worksheet: Worksheet
 
@@ -91,8 +91,8 @@ class PartReducer:
 
     def __init__(
         self,
-        context: Context,
-        applier: Applier,
+        context: RoundContext,
+        applier: CommitApplier,
         *,
         is_current: Callable[[str], bool],
         on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
@@ -222,13 +222,13 @@ class PartReducer:
             # the history does not know all peers of a crowded round
             warm = {} if proposal.crowded else contributor_history.warmth(state.contributor_history, tokens, run)
 
-            def compute() -> tuple[Blob, QuantisedVector | None, RobustWeighting, list[str]]:
+            def compute() -> tuple[Blob, QuantizedVector | None, RobustWeighting, list[str]]:
                 nonlocal before
                 sent = {peer_id: one.data for peer_id, one in heard.items()}
                 shape, keep = self._layout.part_shape(*span, proposal.bits), self._context.states.transient.keep
                 codec = codec_of(run, proposal.bits)
                 values = in_parts.open_contributions(sent, shape, keep, codec)
-                feedback = None if before is None else vectors.dequantised(before.values)
+                feedback = None if before is None else vectors.dequantized(before.values)
                 if feedback is not None and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before = feedback = None
                 bounds = result_size.empty_below(state), result_size.plausible_below(run, limit)
@@ -278,16 +278,16 @@ class PartReducer:
         found.pop(self._context.keypair.peer_id, None)
         return [found.get(peer_id) for peer_id in peers]
 
-    def _next_feedback(self, proposal: RoundProposal, error: torch.Tensor) -> QuantisedVector | None:
+    def _next_feedback(self, proposal: RoundProposal, error: torch.Tensor) -> QuantizedVector | None:
         """A single contribution of 8 bits is quantized already, so its result has too little error to keep."""
         is_lone_byte = len(proposal.members) == 1 and proposal.bits == 8
         if proposal.bits == 32 or (is_lone_byte and self._context.run.averaging.has_default_codec):
             return None
-        feedback = QuantisedVector.of(error)
+        feedback = QuantizedVector.of(error)
         return replace(feedback, data=self._context.states.lasting.keep(feedback.data))
 
     def _feedback_for(self, proposal: RoundProposal, part: Part) -> Feedback | None:
-        """The quantisation error of this part's last result, if it may be added to the next one."""
+        """The quantization error of this part's last result, if it may be added to the next one."""
         feedback, history = self._feedback.get((part.start, part.end)), self._applier.history
         if feedback is None or not feedback.fits(part, proposal.reducer_of(part), proposal.version, history):
             return None
@@ -300,7 +300,7 @@ class PartReducer:
         heard: Mapping[str, SignedContribution],
         believed: Mapping[str, int],
         before: Feedback | None,
-        left: QuantisedVector | None,
+        left: QuantizedVector | None,
     ) -> Worksheet:
         """Archive the inputs of a result for checks by other peers, and return their worksheet. `heard`, `believed`: by
         contributor."""

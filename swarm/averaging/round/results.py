@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from swarm.averaging.commits.messages import Contributor, PartResult, RoundProposal
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer
 from swarm.errors import BadMessage, NetworkError
 from swarm.network.wire import records
@@ -25,7 +25,7 @@ class ResultCollector:
 
     With `is_large`, the deadline begins again with the result of each part."""
 
-    def __init__(self, context: Context, reducer: PartReducer, *, is_large: bool = False) -> None:
+    def __init__(self, context: RoundContext, reducer: PartReducer, *, is_large: bool = False) -> None:
         self._is_large = is_large
         self._context, self._reducer, self._me = context, reducer, context.keypair.peer_id
         self._proposal_id = ""

@@ -9,7 +9,7 @@ import statistics
 from collections import deque
 from collections.abc import Collection, Iterable
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 
 MEASURED_ROUNDS = 5
 ROUND_TRIPS = 3
@@ -21,7 +21,7 @@ MAX_LEFT_OUT_S = 120.0
 
 
 class Stragglers:
-    def __init__(self, applier: Applier) -> None:
+    def __init__(self, applier: CommitApplier) -> None:
         self._applier = applier
         self._context = applier.context
         self._round_s: deque[float] = deque(maxlen=MEASURED_ROUNDS)

@@ -9,11 +9,11 @@ import asyncio
 import statistics
 from collections.abc import Collection, Sequence
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import RoundProposal
 from swarm.averaging.decisions import shares, staleness
 from swarm.averaging.state import policy
-from swarm.averaging.state.turns import MAX_PASSES
+from swarm.averaging.state.slow_uploads import MAX_PASSES
 
 NOTICEABLE_S = 0.5
 """If every member uploads its contribution sooner, a round depends on latency and processors, and rates are ignored"""
@@ -24,7 +24,7 @@ MAX_UNTRUSTED_RATIO = 10.0
 
 
 class RoundUplinks:
-    def __init__(self, applier: Applier) -> None:
+    def __init__(self, applier: CommitApplier) -> None:
         self._applier = applier
         self._context = applier.context
         self._me = applier.context.keypair.peer_id
@@ -32,7 +32,7 @@ class RoundUplinks:
         self.contribution_bytes = applier.layout.usual_bytes(run)
         # Small fragments fill a line together, although each of them takes little time.
         self._noticeable_s = (
-            NOTICEABLE_S / max(1, run.fragments / 2) if run.averaging.method.takes_turns else NOTICEABLE_S
+            NOTICEABLE_S / max(1, run.fragments / 2) if run.averaging.method.staggers_rounds else NOTICEABLE_S
         )
         self.is_last_chance = False
         """Whether this peer has stopped training the fragment, and so has no later round for its work"""
@@ -115,7 +115,7 @@ class RoundUplinks:
             return False
         now = asyncio.get_running_loop().time()
         upload_s = self.contribution_bytes / self._context.upload_meter.bytes_per_s
-        if self._context.slow_uploads.take_turn(proposal.fragment, upload_s=upload_s, now=now):
+        if self._context.slow_uploads.claim_round(proposal.fragment, upload_s=upload_s, now=now):
             self._offered_version = proposal.version
             return False
         self.passed_version = proposal.version

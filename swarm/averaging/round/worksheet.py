@@ -15,9 +15,9 @@ from pydantic import Field
 
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.messages import Part, PartResult, Tokens, canonical_bytes
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS
-from swarm.codec.quantise import QuantisedVector
+from swarm.codec.quantise import QuantizedVector
 from swarm.errors import BadMessage, PeerRefused
 from swarm.host.blobs import Blob
 from swarm.network.transport.incoming_requests import Answer
@@ -40,11 +40,11 @@ class Worksheet(Hashed):
     believed: Annotated[list[Tokens], Field(min_length=1, max_length=MAX_MEMBERS)]
     """tokens that the reducer believes of those that each contributor claims (reduce/trust.py)"""
     feedback: Digest | Literal[""]
-    """of the quantisation error that was added; "": none"""
+    """of the quantization error that was added; "": none"""
     feedback_version: Annotated[int, Field(ge=0, le=2**40)]
     """the version whose result left it; 0: none"""
     left: Digest | Literal[""]
-    """of the quantisation error that this result leaves"""
+    """of the quantization error that this result leaves"""
 
     @property
     def hash(self) -> str:
@@ -64,9 +64,9 @@ class SignedContribution:
 
 @dataclass(frozen=True)
 class Feedback:
-    """The quantisation error that a committed result of a part has left to its reducer."""
+    """The quantization error that a committed result of a part has left to its reducer."""
 
-    values: QuantisedVector
+    values: QuantizedVector
     version: int
     worksheet: Worksheet
     """of that result"""
@@ -125,7 +125,7 @@ class ShownWork:
 class WorkArchive:
     """What one reducer can show: results of proposals in progress, and those of the last commits for a while."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: RoundContext) -> None:
         self._context = context
         self._works: dict[str, ShownWork] = {}
         """by the hash of its worksheet"""

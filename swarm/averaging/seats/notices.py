@@ -1,6 +1,6 @@
-"""Spreads the newest commit of a fragment from neighbour to neighbour, to peers that do not follow its rounds.
+"""Spreads the newest commit of a fragment from neighbor to neighbor, to peers that do not follow its rounds.
 
-A status names the version of the notice that a peer has. A waiting peer draws one neighbour at intervals, and fetches
+A status names the version of the notice that a peer has. A waiting peer draws one neighbor at intervals, and fetches
 its notice if that is newer. So a peer is asked at most about once per interval, even if it is the first to have one.
 """
 
@@ -10,9 +10,9 @@ import math
 from collections.abc import Mapping
 from dataclasses import replace
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.round.admission import MAX_VERSIONS_BEHIND, awake
 from swarm.averaging.round.invitations import MADDRS_PER_MEMBER
 from swarm.averaging.seats.view import MAX_ROSTER_NOTICE_BYTES, RosterNotice, RosterView, patience_s, view_of_notice
@@ -33,9 +33,9 @@ log = logging.getLogger(__name__)
 
 
 class RosterWatch:
-    """Follows one fragment's commits through its neighbours' notices. Runs on the network's event loop."""
+    """Follows one fragment's commits through its neighbors' notices. Runs on the network's event loop."""
 
-    def __init__(self, context: Context, applier: Applier) -> None:
+    def __init__(self, context: RoundContext, applier: CommitApplier) -> None:
         self._context, self.applier, self.fragment = context, applier, applier.fragment
         self.view: RosterView | None = None
         """None: as far as this peer knows, the fragment has never had a roster"""
@@ -114,7 +114,7 @@ class RosterWatch:
     # -- notices of others ------------------------------------------------------------------------------------------
 
     def fetch_newer_notice(self, statuses: Mapping[str, Status], now: float, *, duty: Duty) -> None:
-        """Fetch a newer notice if a neighbour has one."""
+        """Fetch a newer notice if a neighbor has one."""
         if now < self._ask_at:
             return
         follows = duty in ("training", "following")  # it applies the next commit by itself
@@ -128,7 +128,7 @@ class RosterWatch:
         chance, self._ask_at = self._context.chance, math.inf
         holders = [peer_id for peer_id, status in statuses.items() if status.tip(self.fragment) is not None]
         if duty == "waiting" and self.notice is not None and chance.random() * len(holders) >= len(sources):
-            self._ask_at = now + NOTICE_PAUSE_S  # the neighbour that was drawn has nothing newer
+            self._ask_at = now + NOTICE_PAUSE_S  # the neighbor that was drawn has nothing newer
             return
         is_poll = 2 * len(newer) > len(holders) and self._is_lost(statuses, now)
         # drawn from all holders: liars are always among those with a newer notice

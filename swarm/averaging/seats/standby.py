@@ -3,7 +3,7 @@
     training    it has a seat
     following   it is in the reserve, or hands in its last work: it applies commits, checks results and validates
     applying    its ticket has won: it is linked to the committee, and waits to be admitted
-    waiting     it fetches one notice a round from a neighbour, and serves the text and the checkpoint that it has
+    waiting     it fetches one notice a round from a neighbor, and serves the text and the checkpoint that it has
     surplus     the run has no roster, but ends sooner without this peer (surplus.py)
 
 A peer trains all of its fragments or none. The first of them that has a roster decides, and so does each one that the
@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import get_args
 
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.round.admission import CHALLENGER_ODDS, MAX_VERSIONS_BEHIND, awake, is_challenger, winning_ticket
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.seats.surplus import SurplusWatch
@@ -42,7 +42,7 @@ class Standby:
 
     def __init__(
         self,
-        context: Context,
+        context: RoundContext,
         watches: Callable[[], list[RosterWatch]],
         *,
         total_tokens: Callable[[], int],

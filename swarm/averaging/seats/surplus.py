@@ -12,9 +12,9 @@ from collections import Counter, deque
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.seats import trainer_count
 from swarm.averaging.seats.trainer_count import run_duration, upload_share
 from swarm.averaging.state.roster import is_owner
@@ -105,7 +105,7 @@ class _Choice(NamedTuple):
 class SurplusWatch:
     """One for each peer, on the network's event loop. `appliers` are those of the held fragments."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: RoundContext) -> None:
         self._context = context
         self._me = context.keypair.peer_id
         self._last_tokens: Counter[str] = Counter()
@@ -122,7 +122,7 @@ class SurplusWatch:
     def stands_by(self) -> bool:
         return self._choice is not None or self.is_returning
 
-    def measure_round(self, appliers: Sequence[Applier], commit: Commit) -> None:
+    def measure_round(self, appliers: Sequence[CommitApplier], commit: Commit) -> None:
         run = self._context.run
         # The last fragment has to share the line with all others from its first round on.
         if commit.proposal.fragment != run.fragments - 1 or len(appliers) < run.fragments:
@@ -138,7 +138,7 @@ class SurplusWatch:
         if len(self._upload_tokens) >= FEWEST_MEASURED_ROUNDS:
             self._choose(appliers, {peer_id: count + before[peer_id] for peer_id, count in tokens.items()})
 
-    def duty(self, appliers: Sequence[Applier], statuses: Mapping[str, Status], *, total_tokens: int) -> Duty:
+    def duty(self, appliers: Sequence[CommitApplier], statuses: Mapping[str, Status], *, total_tokens: int) -> Duty:
         if self.stands_by:
             self._reached_tokens = max(self._reached_tokens, self.swarm_tokens(statuses))
         held = [applier.fragment for applier in appliers]
@@ -165,7 +165,7 @@ class SurplusWatch:
         whole = filter(self._is_whole, statuses.values())
         return max((min(tip.tokens for tip in status.held().values()) for status in whole), default=0)
 
-    def _warn_if_left_behind(self, appliers: Sequence[Applier], statuses: Mapping[str, Status]) -> None:
+    def _warn_if_left_behind(self, appliers: Sequence[CommitApplier], statuses: Mapping[str, Status]) -> None:
         tokens = min((applier.ledger.state.tokens for applier in appliers), default=0)
         if max(tokens, self.swarm_tokens(statuses)) < self._reached_tokens:
             self._context.emit(
@@ -176,7 +176,7 @@ class SurplusWatch:
             )
         self._reached_tokens = 0
 
-    def _choose(self, appliers: Sequence[Applier], tokens: Mapping[str, int]) -> None:
+    def _choose(self, appliers: Sequence[CommitApplier], tokens: Mapping[str, int]) -> None:
         run = appliers[-1].run
         if _round_bytes(appliers) < trainer_count.FEWEST_ROUND_BYTES:
             return
@@ -189,7 +189,9 @@ class SurplusWatch:
             self._choice = _Choice(trainers, run.train.total_tokens)
             self.reason = TOO_MANY_TRAINERS
 
-    def _judge_stage(self, dependence: Dependence, appliers: Sequence[Applier], statuses: Mapping[str, Status]) -> None:
+    def _judge_stage(
+        self, dependence: Dependence, appliers: Sequence[CommitApplier], statuses: Mapping[str, Status]
+    ) -> None:
         run = self._context.amendments.newest_changes([]).applied_to(self._context.run)
         own_bytes = _round_bytes(appliers)
         upload_rate = self._context.upload_meter.bytes_per_s
@@ -225,11 +227,11 @@ class SurplusWatch:
         return len(status.held()) == self._context.run.fragments
 
 
-def _round_bytes(appliers: Sequence[Applier]) -> int:
+def _round_bytes(appliers: Sequence[CommitApplier]) -> int:
     return sum(applier.layout.numel * applier.run.averaging.bits for applier in appliers) // 8
 
 
-def _is_behind(applier: Applier, statuses: Mapping[str, Status]) -> bool:
+def _is_behind(applier: CommitApplier, statuses: Mapping[str, Status]) -> bool:
     """By more than the one commit that may be on its way."""
     tips = [status.tip(applier.fragment) for status in statuses.values() if not status.is_dormant]
     return any(tip is not None and tip.version > applier.ledger.state.version + 1 for tip in tips)

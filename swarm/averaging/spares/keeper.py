@@ -22,10 +22,10 @@ from dataclasses import replace
 from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.replayer import is_large
-from swarm.averaging.catch_up.state_sync import Synchroniser
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.catch_up.state_sync import Synchronizer
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.history import CommitHistory
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.assignment import SPARES, SpareCandidate, assign
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import outer_step
@@ -71,15 +71,15 @@ class SpareKeeper:
 
     def __init__(
         self,
-        context: Context,
+        context: RoundContext,
         store: Store,
         layouts: Mapping[int, FragmentLayout],
-        synchroniser: Synchroniser,
+        synchronizer: Synchronizer,
         held: Callable[[], Collection[int]],
         open_start: OpenStart | None = None,
     ) -> None:
         self._context, self._store, self._layouts, self._held = context, store, layouts, held
-        self._synchroniser = synchroniser
+        self._synchronizer = synchronizer
         self._open_start = open_start
         self.copies = SpareCopies(store, held)
         self.keeps_all = False
@@ -193,7 +193,7 @@ class SpareKeeper:
             return True
         lacks_half = newest >= 2 * (0 if mine is None else mine.tokens)
         is_urgent = len(staying) == 1 and lacks_half and index not in self._failed
-        return (is_urgent or now >= self._not_before.get(index, now)) and not self._synchroniser.backlog.behind()
+        return (is_urgent or now >= self._not_before.get(index, now)) and not self._synchronizer.backlog.behind()
 
     async def _make_room(self, index: int, wanted: Collection[int]) -> bool:
         """Delete copies that other peers should keep by now, if they exist more often than the fragment that needs the
@@ -225,7 +225,7 @@ class SpareKeeper:
                 what = f"a spare copy of fragment {index} ({format_bytes(self._store.size_bytes(index))})"
                 self._context.emit(Warning(f"{what} was not written; training continues: {error.summary}"))
             if index not in self._held():
-                await self._synchroniser.discard_download(self._shape(index))
+                await self._synchronizer.discard_download(self._shape(index))
         except (NetworkError, StateError) as error:
             log.info("spare copy of fragment %d: %s", index, error)
         now = loop.time()
@@ -246,7 +246,9 @@ class SpareKeeper:
             return None
         ledger = Ledger(state, NoDrift(), self._quiet.retention)
         history = self.copies.history(index).copy()
-        applier = Applier(self._quiet, fragment=index, layout=self._layouts[index], ledger=ledger, history=history)
+        applier = CommitApplier(
+            self._quiet, fragment=index, layout=self._layouts[index], ledger=ledger, history=history
+        )
         applier.voters.abstain()
         for source in self._ranked(index, ahead)[:SOURCES]:
             try:
@@ -267,7 +269,7 @@ class SpareKeeper:
         return None if state is None else (state, CommitHistory())
 
     async def _download(self, index: int) -> tuple[GlobalState, CommitHistory] | None:
-        state = await self._synchroniser.fetch(self._shape(index), better_than=self._store.tips().get(index))
+        state = await self._synchronizer.fetch(self._shape(index), better_than=self._store.tips().get(index))
         return None if state is None else (state, CommitHistory())
 
     def _shape(self, index: int) -> StateShape:

@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from swarm.averaging.catch_up.tips import attested_tokens
-from swarm.averaging.commits.apply import Applier
-from swarm.averaging.context import Context
+from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.keeper import YOUNG_VERSIONS, SpareKeeper
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state.global_state import GlobalState
@@ -50,7 +50,7 @@ class LastHolders:
 
     def __init__(
         self,
-        context: Context,
+        context: RoundContext,
         specs: Sequence[FragmentSpec],
         states: Callable[[], list[GlobalState]],
         keeper: SpareKeeper | None,
@@ -233,7 +233,7 @@ def is_outdated(tokens: int, trained: int) -> bool:
     return OUTDATED_RATIO * tokens < trained
 
 
-async def leave_copy(spares: SpareCopies, applier: Applier) -> None:
+async def leave_copy(spares: SpareCopies, applier: CommitApplier) -> None:
     """Return once a holder can give up its fragment without losing training: another peer has it, or it is a spare
     copy on this peer's disk. Until then, the fragment stays where other peers can fetch it."""
     context, index = applier.context, applier.fragment

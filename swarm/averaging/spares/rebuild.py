@@ -1,14 +1,14 @@
-"""Rebuilds a fragment from its neighbours when no peer has its state or a copy of it, and the swarm does not wait for
+"""Rebuilds a fragment from its neighbors when no peer has its state or a copy of it, and the swarm does not wait for
 its last holder (last_holders.py).
 
 Each of its blocks is interpolated between the nearest blocks before and after it that some peer has; a single block
 becomes their mean (after CheckFree, 2025, https://arxiv.org/abs/2506.15461). At the ends of the model there is only one
-neighbour, which is copied. Tensors outside of blocks (embedding, final norm, LM head) have no neighbour and start
+neighbor, which is copied. Tensors outside of blocks (embedding, final norm, LM head) have no neighbor and start
 again. In a run that began with trained weights, the fragment starts again from those, since they are nearer than any
-neighbour. The same holds for an adapter: its two matrices mean something only together, and at their start the fragment
+neighbor. The same holds for an adapter: its two matrices mean something only together, and at their start the fragment
 is its base.
 
-The new history begins with half of the tokens of the neighbour that has fewer. So the learning rate goes back too, and
+The new history begins with half of the tokens of the neighbor that has fewer. So the learning rate goes back too, and
 if a peer with the old state returns soon, that state has more tokens and wins. Peers that rebuild a fragment at the
 same moment do it from the same tips, because nothing is trained while a fragment is missing. If their results differ
 all the same, the state with more tokens wins, then the one with the lower digest (follow.py).
@@ -21,10 +21,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import torch
 
 from swarm.averaging.catch_up.download import StateShape
-from swarm.averaging.catch_up.state_sync import Synchroniser
+from swarm.averaging.catch_up.state_sync import Synchronizer
 from swarm.averaging.catch_up.tips import attested_tokens
-from swarm.averaging.commits.apply import Applier
-from swarm.averaging.context import Context
+from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.last_holders import LastHolders
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
@@ -47,8 +47,8 @@ class Rebuilder:
 
     def __init__(
         self,
-        context: Context,
-        synchroniser: Synchroniser,
+        context: RoundContext,
+        synchronizer: Synchronizer,
         fragments: Sequence[FragmentSpec],
         layouts: Mapping[int, FragmentLayout],
         holders: LastHolders,
@@ -56,18 +56,18 @@ class Rebuilder:
         own: Callable[[], Iterable[GlobalState]],
         blocks_at: Callable[[], str],
     ) -> None:
-        self._context, self._synchroniser, self._fragments = context, synchroniser, fragments
+        self._context, self._synchronizer, self._fragments = context, synchronizer, fragments
         self._layouts, self._own, self._blocks_at = layouts, own, blocks_at
         self._holders = holders
         self.is_waiting = False
         """Whether `rebuild` waits for a holder"""
 
-    def is_lost(self, applier: Applier) -> bool:
+    def is_lost(self, applier: CommitApplier) -> bool:
         """Whether the other fragments have been trained, while neither this peer nor any other has a trained state of
         this one."""
         index = applier.fragment
         is_held = any(status.tip(index) for status in self._context.directory.alive().values())
-        is_copied = any(tip.tokens for tip in self._synchroniser.sources.tips(index).values())
+        is_copied = any(tip.tokens for tip in self._synchronizer.sources.tips(index).values())
         if applier.ledger.state.tokens or is_held or is_copied:
             return False
         others = [tokens for other, tokens in self._others_tokens().items() if other != index]
@@ -75,9 +75,9 @@ class Rebuilder:
             return any(state.tokens for state in self._own())
         return min(others, default=0) > 0
 
-    async def rebuild(self, applier: Applier) -> bool:
+    async def rebuild(self, applier: CommitApplier) -> bool:
         """Wait for a peer with the state of a lost fragment to come back, and rebuild it if that is allowed. False: it
-        is not lost. Raises StateError if its neighbours cannot be downloaded."""
+        is not lost. Raises StateError if its neighbors cannot be downloaded."""
         loop, index = asyncio.get_running_loop(), applier.fragment
         deadline = self._holders.vacant_since.get(index, loop.time()) + LOST_AFTER_S
         self.is_waiting = True
@@ -92,15 +92,15 @@ class Rebuilder:
             return False
         model = self._context.run.model
         uses_start = applier.start_is_valid and (model.source is not None or model.lora is not None)
-        if not applier.start_is_valid and self._synchroniser.sources.tips(index):  # as for a model from a folder
-            uses_start = await self._synchroniser.sync_fragment(applier)
+        if not applier.start_is_valid and self._synchronizer.sources.tips(index):  # as for a model from a folder
+            uses_start = await self._synchronizer.sync_fragment(applier)
         start = applier.ledger.state
         if uses_start:
             tokens = min(self._tokens().values()) // 2
             state = GlobalState(index, 0, tokens, start.weights, start.buffers)
             how = "STARTS AGAIN FROM THE RUN'S OWN WEIGHTS"
         else:
-            state = await self._from_neighbours(index, start)
+            state = await self._from_neighbors(index, start)
             how = "IS REBUILT FROM ITS NEIGHBOURS"
         await asyncio.to_thread(lambda: state.digest)
         if not self.is_lost(applier):
@@ -132,7 +132,7 @@ class Rebuilder:
         if shown:
             self._context.emit(Activity("starting"))
 
-    async def _from_neighbours(self, index: int, start: GlobalState) -> GlobalState:
+    async def _from_neighbors(self, index: int, start: GlobalState) -> GlobalState:
         tips = self._tokens()
         before = max((other for other in tips if other < index), default=None)
         after = min((other for other in tips if other > index), default=None)
@@ -155,9 +155,9 @@ class Rebuilder:
             if own.fragment == index and own.tokens:
                 return own
         shape = StateShape(index, self._layouts[index].numel, outer_step.num_buffers(self._context.run))
-        found = await self._synchroniser.fetch(shape, better_than=None)
+        found = await self._synchronizer.fetch(shape, better_than=None)
         assert found is not None, "without `better_than` any tip is good enough"
-        await self._synchroniser.discard_download(shape)
+        await self._synchronizer.discard_download(shape)
         return found
 
     def _others_tokens(self) -> dict[int, int]:
@@ -180,24 +180,24 @@ def interpolate_blocks(
     start: Mapping[str, torch.Tensor],
     blocks_at: str,
     span: tuple[int, int],
-    neighbours: Mapping[int, Mapping[str, torch.Tensor]],
+    neighbors: Mapping[int, Mapping[str, torch.Tensor]],
 ) -> dict[str, torch.Tensor]:
-    """A copy of `start` with the tensors of blocks `span` [first, end) linearly interpolated between the neighbours;
+    """A copy of `start` with the tensors of blocks `span` [first, end) linearly interpolated between the neighbors;
     fp32.
 
-    A tensor that no neighbour has in the same shape stays as it is in `start`. `neighbours`: number of one or two
+    A tensor that no neighbor has in the same shape stays as it is in `start`. `neighbors`: number of one or two
     blocks outside of the span -> tensors by their names inside the block. Every operation is elementary and rounded by
     itself, so all machines get the same bits (I1).
     """
     result = dict(start)
-    before = max((number for number in neighbours if number < span[0]), default=None)
-    after = min((number for number in neighbours if number >= span[1]), default=None)
+    before = max((number for number in neighbors if number < span[0]), default=None)
+    after = min((number for number in neighbors if number >= span[1]), default=None)
     for number in range(*span):
         for inside, values in of_block(start, blocks_at, number).items():
             found = {
-                near: neighbours[near][inside]
+                near: neighbors[near][inside]
                 for near in (before, after)
-                if near is not None and inside in neighbours[near] and neighbours[near][inside].shape == values.shape
+                if near is not None and inside in neighbors[near] and neighbors[near][inside].shape == values.shape
             }
             if before in found and after in found:
                 assert before is not None and after is not None

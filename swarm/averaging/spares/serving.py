@@ -48,7 +48,7 @@ class StoredStates(Protocol):
     async def donor(self, fragment: int) -> Donor: ...
 
 
-class _Open:
+class _OpenCopy:
     def __init__(self, state: GlobalState) -> None:
         self.state = state
         self.donor = Donor(lambda: [self.state], asyncio.get_running_loop().time)
@@ -63,7 +63,7 @@ class SpareCopies:
     def __init__(self, store: Store, held: Callable[[], Collection[int]]) -> None:
         self._store, self._held = store, held
         self._histories: dict[int, CommitHistory] = {}
-        self._open: dict[int, _Open] = {}
+        self._open: dict[int, _OpenCopy] = {}
         self._opening = asyncio.Lock()
         self.is_disk_full = False
         """While it is, this peer offers no room, so that others keep the copies in its place"""
@@ -107,7 +107,7 @@ class SpareCopies:
                 if state is not None and opened is not None:
                     opened.state = state
                 elif state is not None:
-                    opened = self._open[fragment] = _Open(state)
+                    opened = self._open[fragment] = _OpenCopy(state)
             if opened is None:
                 raise PeerRefused(f"this peer has no spare copy of fragment {fragment}")
             opened.used_at = asyncio.get_running_loop().time()

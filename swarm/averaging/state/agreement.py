@@ -44,7 +44,7 @@ _Key = Annotated[str, Field(max_length=KEY_CHARS)]
 _Averages = Annotated[list[Cosine], Field(min_length=2, max_length=2)]
 
 
-class Agreement(Strict):
+class UpdateAgreement(Strict):
     averages: Annotated[dict[_Key, _Averages], Field(max_length=MAX_FOLLOWED)] = {}
     """the end of a peer id -> its cosine, and the expected one"""
     flagged: Annotated[list[PeerIdText], Field(max_length=MAX_UNCONFIRMED)] = []
@@ -52,7 +52,7 @@ class Agreement(Strict):
     """the part of each peer's credit that it earned while it was flagged"""
 
 
-NO_AGREEMENT = Agreement()
+NO_AGREEMENT = UpdateAgreement()
 
 
 def witnesses(tokens: Mapping[str, int]) -> list[str]:
@@ -70,12 +70,12 @@ def flagged_in_most(lists: Sequence[Collection[str]]) -> list[str]:
 
 
 def after_commit(
-    before: Agreement,
+    before: UpdateAgreement,
     cosines: Mapping[str, int],
     tokens: Mapping[str, int],
     credited: Mapping[str, int],
     history: ContributorHistory,
-) -> Agreement:
+) -> UpdateAgreement:
     """The agreement of the contributors after a commit. `cosines`, `tokens`: of the commit's contributors, as its
     reducers found them; `credited`: the credit that the commit gives; `history`: of the state that it makes."""
     averages = dict(before.averages)
@@ -94,7 +94,7 @@ def after_commit(
     flagged.intersection_update(followed)
     unconfirmed = Counter(before.unconfirmed) + Counter({peer_id: credited.get(peer_id, 0) for peer_id in flagged})
     largest = sorted(unconfirmed, key=lambda peer_id: (-unconfirmed[peer_id], peer_id))[:MAX_UNCONFIRMED]
-    return Agreement(
+    return UpdateAgreement(
         averages={_key(peer_id): averages[_key(peer_id)] for peer_id in followed},
         flagged=sorted(flagged)[:MAX_UNCONFIRMED],
         unconfirmed={peer_id: unconfirmed[peer_id] for peer_id in largest},

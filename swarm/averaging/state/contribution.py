@@ -111,7 +111,7 @@ class OpenContribution(NamedTuple):
 
 @dataclass(frozen=True)
 class UnfinishedWork:
-    """What a peer has learnt of a fragment and no commit has absorbed, in a form that outlives its process (I2)."""
+    """What a peer has learned of a fragment and no commit has absorbed, in a form that outlives its process (I2)."""
 
     base: str
     """digest of the state that the drift is relative to"""

@@ -37,7 +37,7 @@ LEAST_WARMTH = 0.1
 
 
 @dataclass(frozen=True)
-class Entry:
+class HistoryEntry:
     peer_id: str
     version: int
     """made by the newest commit that the peer contributed to"""
@@ -47,7 +47,7 @@ class Entry:
     """tokens of all its contributions since it joined"""
 
 
-ContributorHistory = tuple[Entry, ...]
+ContributorHistory = tuple[HistoryEntry, ...]
 """sorted by peer id"""
 
 
@@ -69,7 +69,7 @@ def updated_history(history: ContributorHistory, version: int, contributions: Ma
     for peer_id, tokens in contributions.items():
         known = entries.get(peer_id)
         trained = min(MAX_TOKENS, tokens + (known.trained if known is not None else 0))
-        entries[peer_id] = Entry(peer_id, version, tokens, trained)
+        entries[peer_id] = HistoryEntry(peer_id, version, tokens, trained)
     newest = sorted(entries.values(), key=lambda entry: (-entry.version, entry.peer_id))[:MAX_ENTRIES]
     return tuple(sorted(newest, key=lambda entry: entry.peer_id))
 
@@ -137,4 +137,4 @@ def from_json(document: Any) -> ContributorHistory:
     names = [entry.peer_id for entry in sent]
     if any(one >= other for one, other in zip(names, names[1:], strict=False)):
         raise BadMessage("a list of contributors that is out of order")
-    return tuple(Entry(entry.peer_id, entry.version, entry.tokens, entry.trained) for entry in sent)
+    return tuple(HistoryEntry(entry.peer_id, entry.version, entry.tokens, entry.trained) for entry in sent)

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from swarm.averaging.state.agreement import NO_AGREEMENT, Agreement
+from swarm.averaging.state.agreement import NO_AGREEMENT, UpdateAgreement
 from swarm.averaging.state.roster import Roster
 from swarm.config import MAX_FRAGMENTS, PhaseConfig, RunConfig, TrainConfig
 from swarm.errors import BadMessage, ConfigError
@@ -49,7 +49,7 @@ class AddedText(Strict):
     size: _Count
     """bytes"""
     restart_tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS)]
-    """the learning rate is at its peak again at this progress; near the end of a schedule, little would be learnt"""
+    """the learning rate is at its peak again at this progress; near the end of a schedule, little would be learned"""
 
 
 class RunText(DeclaredText):
@@ -220,7 +220,7 @@ class ControlState(Strict):
     """None: every holder trains"""
     chunk_hash: Literal["sha256", "blake3"] = "sha256"
     """of the chunks of the state (global_state.py)"""
-    agreement: Agreement = NO_AGREEMENT
+    agreement: UpdateAgreement = NO_AGREEMENT
 
     @property
     def changes(self) -> Changes:

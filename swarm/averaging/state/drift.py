@@ -1,8 +1,8 @@
-"""What a peer has learnt that no commit has absorbed, and what commits change in its working weights.
+"""What a peer has learned that no commit has absorbed, and what commits change in its working weights.
 
 The ledger changes when a round's results arrive. Working weights change between two microbatches, which are many
 seconds apart on a slow machine; until then the change is owed to them. They are constant during a microbatch, so what
-was learnt before it can be read at any time. So rounds do not wait for training, and a peer whose microbatches take
+was learned before it can be read at any time. So rounds do not wait for training, and a peer whose microbatches take
 longer than a round is still in every round.
 
 A commit usually comes with its shift as a tensor. What is owed is then summed in that tensor by the caller, a worker,

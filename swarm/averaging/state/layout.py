@@ -1,6 +1,6 @@
 """A fragment as one flat vector: where each tensor lies, and how the vector is divided into blocks.
 
-Blocks of 256 values are the unit of quantisation. Tensors that need more bits (model/fragments.py) come first, in
+Blocks of 256 values are the unit of quantization. Tensors that need more bits (model/fragments.py) come first, in
 "fine" blocks, which are sent with 8 bits a value; all other weights follow in "coarse" blocks. A part of a round
 consists of consecutive blocks. All peers derive the same layout from the run config, so shapes are never sent.
 """

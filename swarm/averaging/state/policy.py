@@ -104,7 +104,7 @@ def round_bits(run: RunConfig, tokens: int, *, alone: bool = False) -> int:
     """Bits of a value in the round that follows a state with `tokens`.
 
     The last round of a run, and any after it, have at least `last_bits`, since no later round can correct their
-    quantisation error through error feedback. In a run of 35 rounds with 1 bit, 4 cost a seventeenth of the bytes and
+    quantization error through error feedback. In a run of 35 rounds with 1 bit, 4 cost a seventeenth of the bytes and
     improve the loss by 0.2 % (eight peers, one seed). A peer that is `alone` in a round of an adaptive run sends
     nothing, so it keeps 8. A training script keeps all 32, and so does a run whose codec is a plug-in.
     """

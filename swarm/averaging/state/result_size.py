@@ -35,7 +35,7 @@ MAX_FEEDBACK_SHARE = 0.5
 EMPTY_RATIO = 1000.0
 """a contribution is empty if it is this many times smaller than usual for its tokens"""
 TOLERATED = 2.0
-"""leaves room for the error feedback and for quantisation"""
+"""leaves room for the error feedback and for quantization"""
 
 
 def size_of(values: Vector) -> float:

@@ -24,7 +24,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from swarm.averaging.state.turns import MAX_PASSES
+from swarm.averaging.state.slow_uploads import MAX_PASSES
 from swarm.config import RunConfig
 from swarm.network.wire.records import OMITTED_IF_EMPTY, Digest, PeerIdText, Strict
 
@@ -34,7 +34,7 @@ MISSED_ROUNDS = 3
 """a seat ends after this many rounds in a row without work, and a place in the reserve after as many without answer"""
 ARRIVAL_ROUNDS = 8
 """time for a new member of the reserve to download the state"""
-MIN_TURN_ROUNDS = 16
+MIN_TERM_ROUNDS = 16
 """a state has the bytes of 16 results, so a shorter turn would cost more to begin than to take"""
 LEAVING_ROUNDS = 2
 """time for a trainer whose turn has ended to hand in the rest of its drift"""
@@ -67,7 +67,7 @@ class Seat(Strict):
     was_active: bool = False
     """in this role: a commit has used a trainer's work, or has the signature of a peer in the reserve"""
     passed: Annotated[_Rounds, OMITTED_IF_EMPTY] = 0
-    """rounds since its last work that a trainer has signed, as it does on a slow uplink (turns.py)"""
+    """rounds since its last work that a trainer has signed, as it does on a slow uplink (slow_uploads.py)"""
     speed: Annotated[_Amount, OMITTED_IF_EMPTY] = 0.0
     """a moving average of a trainer's supported tokens in a round as long as the newest one, if seats go by speed"""
     waited: Annotated[_Amount, OMITTED_IF_EMPTY] = 0.0
@@ -271,7 +271,7 @@ def _ready(reserve: list[Seat], outcome: RoundOutcome) -> list[Seat]:
 
 
 def _due(run: RunConfig, trainers: list[Seat]) -> list[Seat]:
-    return [s for s in trainers if s.was_active and s.rounds >= MIN_TURN_ROUNDS and not is_owner(run, s.peer_id)]
+    return [s for s in trainers if s.was_active and s.rounds >= MIN_TERM_ROUNDS and not is_owner(run, s.peer_id)]
 
 
 def _successors(run: RunConfig, trainers: list[Seat], reserve: list[Seat], outcome: RoundOutcome) -> list[Seat]:

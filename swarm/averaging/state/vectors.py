@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES, QuantizedVector
 from swarm.codec.seekable import EncodedPart, KeptPart, PartShape
 from swarm.host.blobs import Blob
 from swarm.host.hardware import averaging_memory
@@ -109,7 +109,7 @@ def decoded(parts: Sequence[KeptPart]) -> LazyVector:
     return LazyVector(edges[-1], read, parts=parts)
 
 
-def dequantised(vector: QuantisedVector) -> LazyVector:
+def dequantized(vector: QuantizedVector) -> LazyVector:
     return decoded([EncodedPart(vector.data, PartShape(vector.numel // BLOCK_VALUES, 0, 8))])
 
 

@@ -5,7 +5,7 @@ longer outer step overshoots. In all other directions it is as far behind one pr
 Whitening moves length from the first kind to the second, so the outer step can be longer. Muon does the same to the
 gradient of each step (train/optim/muon.py); this costs three matrix products in a round.
 
-Each peer whitens its own contribution before it is quantised, so the result need not have the same bits everywhere.
+Each peer whitens its own contribution before it is quantized, so the result need not have the same bits everywhere.
 """
 
 import math
@@ -29,7 +29,7 @@ GRAM_VALUES = 2**15
 SMALL_VALUES, SAMPLED_ROWS = 2**16, 61
 """in a larger matrix, every 61st row is read to see whether most are zero"""
 DAMPING = 0.01
-"""added to each squared singular value, as a share of their mean: directions in which nothing was learnt stay small"""
+"""added to each squared singular value, as a share of their mean: directions in which nothing was learned stay small"""
 
 
 class Whitening(NamedTuple):
@@ -165,7 +165,7 @@ def _grams(slot: Slot, groups: list[range], values: Vector) -> list[Tensor]:
 def _factors(grams: Tensor, bound: float) -> Tensor:
     """For each Gram matrix [width, width], the matrix that whitens and its inverse: [count, 2, width, width]."""
     means = grams.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
-    # otherwise nothing was learnt, or the codec will refuse it
+    # otherwise nothing was learned, or the codec will refuse it
     is_usable = ((means > torch.finfo(means.dtype).tiny) & means.isfinite()).flatten()
     grams = (grams / means)[is_usable]
     grams.diagonal(dim1=1, dim2=2).add_(DAMPING)  # before the decomposition, which converges badly at a low rank

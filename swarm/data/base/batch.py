@@ -3,7 +3,7 @@
 A segment is one training example. In plain text it is the whole row; packed tasks or UL2 examples share a row. In the
 segment (prefix, length), the first `prefix` tokens see each other, the others see those before them, and positions
 count from 0. The tokens after the prefix are predicted, except the first token of the segment, which has nothing before
-it. So nothing is learnt from a segment (n, n): it is padding.
+it. So nothing is learned from a segment (n, n): it is padding.
 
 With a negative prefix, a segment continues the text of the one before it, under causal attention. Its first -prefix
 tokens are given and not predicted. So a chat is (0, 1), (-question, question + answer), (-question, ..), and so on.

@@ -19,11 +19,11 @@ from swarm.data.base.sample import Ids, TrainingExample
 from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.long_texts import TextCutter
 from swarm.data.examples.objectives import AnswersObjective
-from swarm.data.text.chat_rows import is_learnt
+from swarm.data.text.chat_rows import is_learned
 from swarm.data.text.chat_template import ChatTemplate, ChatText
 from swarm.data.text.messages import Message, Turns
 from swarm.data.text.rendered_rows import RenderedRows
-from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
+from swarm.data.text.tokenizer import tokenize_answers, tokenize_texts
 from swarm.errors import ConfigError, one_line
 
 OMISSION = " [...] "
@@ -126,8 +126,8 @@ class ChatExamples:
             if prompt and not self._train_on_inputs:  # otherwise it continues in further rows
                 prompt, completion = self._cutter.cut(prompt), self._cutter.cut(completion)
             pairs.append((prompt, completion))
-        prompts = tokenise_texts([prompt for prompt, _ in pairs], self._tokenizer)
-        return zip(prompts, tokenise_answers(pairs, self._tokenizer), strict=True)
+        prompts = tokenize_texts([prompt for prompt, _ in pairs], self._tokenizer)
+        return zip(prompts, tokenize_answers(pairs, self._tokenizer), strict=True)
 
     def _encode_chats(self, chats: list[dict[str, Any]]) -> Iterator[_Encoded]:
         written: list[list[ChatText] | TemplateError | None] = []
@@ -163,8 +163,8 @@ class ChatExamples:
         """A completion whose prompt has passages to learn as well. It loses its end if it is too long."""
         edges = [0, *(edge for span in chat["learnt"] for edge in span), len(chat["prompt"])]
         first, *later = (self._cutter.cut(chat["prompt"][start:end]) for start, end in pairwise(edges))
-        parts = tokenise_texts([first], self._tokenizer)
-        parts += tokenise_answers(list(pairwise([first, *later])), self._tokenizer)
+        parts = tokenize_texts([first], self._tokenizer)
+        parts += tokenize_answers(list(pairwise([first, *later])), self._tokenizer)
         parts.append(np.append(answer, self._completions.end))
         ends = [min(end, self._length) for end in accumulate(map(len, parts))]
         answers = tuple((start, end) for start, end in zip(ends[::2], ends[1::2], strict=True) if start < end)
@@ -237,7 +237,7 @@ class ChatExamples:
     def _without_middles(self, messages: list[Message], count: int) -> list[Message]:
         """Remove about `count` tokens from the middle of the longest messages that have no loss."""
         encode = self._template.tokens.encode
-        offsets = [[] if is_learnt(message) else encode(message["content"]).offsets for message in messages]
+        offsets = [[] if is_learned(message) else encode(message["content"]).offsets for message in messages]
         sizes, gap = sorted(map(len, offsets), reverse=True), len(encode(OMISSION).ids)
         most = max((sum(sizes[:n]) - count) // n - gap for n in range(1, len(sizes) + 1))
         half, shorter = max(MIN_MESSAGE_TOKENS, most) // 2, []

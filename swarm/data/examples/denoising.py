@@ -102,10 +102,10 @@ class DenoisingObjective:
 
     def _hide(self, one: Denoiser, part: Ids, rng: np.random.RandomState) -> TrainingExample:
         starts, lengths = draw_hidden_spans(len(part), one, rng, most=len(self._sentinels))
-        given, learnt = hide(part, starts, lengths, self._sentinels)
-        tokens = np.empty(2 + len(given) + len(learnt), dtype=np.int32)
+        given, learned = hide(part, starts, lengths, self._sentinels)
+        tokens = np.empty(2 + len(given) + len(learned), dtype=np.int32)
         tokens[0], tokens[-1] = self._modes[one.mode], self._end
-        tokens[1 : 1 + len(given)], tokens[1 + len(given) : -1] = given, learnt
+        tokens[1 : 1 + len(given)], tokens[1 + len(given) : -1] = given, learned
         return TrainingExample(tokens, 1 + len(given))
 
 
@@ -150,12 +150,12 @@ def hide(text: Ids, starts: Ids, lengths: Ids, sentinels: Ids) -> tuple[Ids, Ids
     shown = ~hidden
     shown[starts] = True
     taken = text[hidden]
-    learnt = np.empty(len(taken) + count, dtype=np.int32)
+    learned = np.empty(len(taken) + count, dtype=np.int32)
     before = lengths.cumsum() - lengths + np.arange(count)
-    is_span = np.ones(len(learnt), dtype=np.bool_)
+    is_span = np.ones(len(learned), dtype=np.bool_)
     is_span[before] = False
-    learnt[before], learnt[is_span] = sentinels[:count], taken
-    return given[shown], learnt
+    learned[before], learned[is_span] = sentinels[:count], taken
+    return given[shown], learned
 
 
 def _round(value: float, rng: np.random.RandomState) -> int:

@@ -17,7 +17,7 @@ from swarm.data.examples.post_training import PairRows, PromptRows
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.examples.task_rows import TaskRowExamples
 from swarm.data.text.special_tokens import SpecialTokens, document_separator
-from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts, without_end
+from swarm.data.text.tokenizer import tokenize_answers, tokenize_texts, without_end
 
 
 class ExampleMaker(Protocol):
@@ -54,8 +54,8 @@ class WordedExamples:
         # the prompt of a document is empty, and its text may begin with the start token
         heads = [asked or answer for asked, answer in texts]
         tails = [(asked, answer if head == asked else "") for (asked, answer), head in zip(texts, heads, strict=True)]
-        prompts = tokenise_texts(heads, self._tokenizer)
-        answers, num_long = tokenise_answers(tails, self._tokenizer), 0
+        prompts = tokenize_texts(heads, self._tokenizer)
+        answers, num_long = tokenize_answers(tails, self._tokenizer), 0
         for group, (asked, _), prompt, answer in zip(groups, texts, prompts, answers, strict=True):
             ids = np.concatenate([prompt, answer])
             # few-shot examples only fill the room that their task leaves, so it is no loss if the first one is cut
@@ -109,7 +109,7 @@ def make_example_maker(
         )
     if spec and spec.samples_answers:
         return PromptRows(length=length, end=special.end)
-    learnt = make_objective(objective, sequence_length=longest, special=special)
+    learned = make_objective(objective, sequence_length=longest, special=special)
     if format_name in CHAT_FORMATS:
         chats = ChatExamples(
             tokenizer,
@@ -123,8 +123,8 @@ def make_example_maker(
         causal = CausalObjective(length, end)
         return MixedExamples(chats, WordedExamples(causal, tokenizer, length=length, end=end, warn=warn))
     worded = WordedExamples(
-        learnt, tokenizer, length=longest, end=special.end, warn=warn, cut_prompts=cut_prompts or has_windows
+        learned, tokenizer, length=longest, end=special.end, warn=warn, cut_prompts=cut_prompts or has_windows
     )
     if fill_rows:
-        return MixedExamples(TaskRowExamples(learnt, tokenizer, length=length, end=special.end), worded)
+        return MixedExamples(TaskRowExamples(learned, tokenizer, length=length, end=special.end), worded)
     return worded

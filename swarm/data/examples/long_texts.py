@@ -10,7 +10,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.data.base.sample import utf8_size
 from swarm.data.templates.thought_tags import THINK
 from swarm.data.text.chat_template import ChatText
-from swarm.data.text.tokenizer import tokenise_texts
+from swarm.data.text.tokenizer import tokenize_texts
 
 LONGEST_ROW = 32_768
 """In tokens, unless the run asks for more."""
@@ -57,7 +57,7 @@ class TextCutter:
         if utf8_size(text[: most_bytes + 1]) <= most_bytes:
             return range(0)
         while 2 * half < len(text):
-            if min(map(len, tokenise_texts([text[:half], text[-half:]], self._tokenizer))) >= self._tokens:
+            if min(map(len, tokenize_texts([text[:half], text[-half:]], self._tokenizer))) >= self._tokens:
                 return range(half, len(text) - half)
             half *= 2
         return range(0)

@@ -16,10 +16,10 @@ from swarm.data.examples.chat_examples import HOW_TO_KEEP
 from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.long_texts import LONGEST_ROW, TextCutter
 from swarm.data.examples.row_packing import PackedRow
-from swarm.data.text.chat_rows import is_learnt
+from swarm.data.text.chat_rows import is_learned
 from swarm.data.text.chat_template import ChatTemplate, ChatText
 from swarm.data.text.rendered_rows import RenderedRows
-from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
+from swarm.data.text.tokenizer import tokenize_answers, tokenize_texts
 from swarm.errors import ConfigError, one_line
 
 Pair = tuple[Continuation, Continuation]
@@ -27,7 +27,7 @@ Pair = tuple[Continuation, Continuation]
 
 
 class AnswerEncoder:
-    """Tokenises prompts and answers as they are in supervised training and at inference.
+    """Tokenizes prompts and answers as they are in supervised training and at inference.
 
     A prompt or an answer with far more than `length` tokens may lose its middle, and is still too long."""
 
@@ -66,7 +66,7 @@ class AnswerEncoder:
 
     def last_answer(self, chat: dict[str, Any]) -> Continuation | None:
         """The last answer of a chat, after all that precedes it. None, with a warning, if it cannot be used."""
-        answers = [index for index, one in enumerate(chat.get("messages", ())) if is_learnt(one)]
+        answers = [index for index, one in enumerate(chat.get("messages", ())) if is_learned(one)]
         return self._encode([chat], given=answers[-1] if answers else 0)[0]
 
     def _encode(self, chats: list[dict[str, Any]], *, given: int) -> list[Continuation | None]:
@@ -75,7 +75,7 @@ class AnswerEncoder:
         written = [self._write(chat, given) for chat in chats]
         common = _common_length([one.text[one.answers[0][0] :] for one in written if one and one.answers])
         return [
-            None if one is None else self._tokenise(one, common, is_completion="completion" in chat)
+            None if one is None else self._tokenize(one, common, is_completion="completion" in chat)
             for chat, one in zip(chats, written, strict=True)
         ]
 
@@ -91,13 +91,13 @@ class AnswerEncoder:
             return None
         return texts[-1] if texts else ChatText("", ())
 
-    def _tokenise(self, written: ChatText, common: int, *, is_completion: bool) -> Continuation | None:
+    def _tokenize(self, written: ChatText, common: int, *, is_completion: bool) -> Continuation | None:
         places = [place for first, _ in written.answers[:1] for place in (first, first + common)]
         text, answers = self.cutter.cut_around(written, places)
         if is_completion:
             asked, said = text[: answers[0][0]], text[answers[0][0] :]
-            (prompt,) = tokenise_texts([asked], self._tokenizer)
-            (answer,) = tokenise_answers([(asked, said)], self._tokenizer)
+            (prompt,) = tokenize_texts([asked], self._tokenizer)
+            (answer,) = tokenize_answers([(asked, said)], self._tokenizer)
             ids, start = [*prompt.tolist(), *answer.tolist(), self._tokenizer.eos_token_id], len(prompt)
         else:
             ids, spans = self.template.tokens.encode_answers(text, answers)
@@ -134,7 +134,7 @@ class PairRows:
         self._has_warned = False
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[PackedRow]:
-        """Turn preference pairs into packed rows. Raises ConfigError if none of these pairs can be learnt."""
+        """Turn preference pairs into packed rows. Raises ConfigError if none of these pairs can be learned."""
         encoded = (self._encoder.pair(json.loads(group.samples[-1].text)) for group in groups)
         whole = [pair for pair in encoded if pair is not None]
         pairs = list(filter(None, map(self._shortened, whole)))

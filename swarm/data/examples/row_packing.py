@@ -26,7 +26,7 @@ class PackedRow(NamedTuple):
 
 
 @dataclass
-class _Open:
+class _OpenRow:
     room: int
     """tokens that are still free"""
     examples: list[TrainingExample] = field(default_factory=list)
@@ -39,7 +39,7 @@ class Packer:
 
     def __init__(self, sequence_length: int, pad: int, *, open_rows: int = OPEN_ROWS) -> None:
         self._length, self._pad, self._open_rows = sequence_length, pad, open_rows
-        self._open: list[_Open] = []
+        self._open: list[_OpenRow] = []
         self.padded = 0
         """tokens of padding in all rows so far"""
 
@@ -59,7 +59,7 @@ class Packer:
                 return done + self.add(TrainingExample(example.tokens[room:], 0))
             done.append(self._close(fullest))
         if best is None:
-            best = _Open(self._length)
+            best = _OpenRow(self._length)
             self._open.append(best)
         return done + self._append(best, example)
 
@@ -67,12 +67,12 @@ class Packer:
         """Pad and return the open rows."""
         return [self._close(row) for row in list(self._open)]
 
-    def _append(self, row: _Open, example: TrainingExample) -> list[PackedRow]:
+    def _append(self, row: _OpenRow, example: TrainingExample) -> list[PackedRow]:
         row.examples.append(example)
         row.room -= len(example.tokens)
         return [] if row.room else [self._close(row)]
 
-    def _close(self, row: _Open) -> PackedRow:
+    def _close(self, row: _OpenRow) -> PackedRow:
         self._open = [other for other in self._open if other is not row]
         segments = [segment for example in row.examples for segment in to_segments(example)]
         parts = [example.tokens for example in row.examples]
@@ -88,7 +88,7 @@ def to_segments(example: TrainingExample) -> list[Segment]:
     size = len(example.tokens)
     if not example.answers:
         return [(example.prefix, size)]
-    made, done = [(0, 1)], 1  # the first token of a text is never learnt
+    made, done = [(0, 1)], 1  # the first token of a text is never learned
     for first, last in (*example.answers, (size, size)):
         if first > done:
             made.append((done - first, last - done))

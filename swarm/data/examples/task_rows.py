@@ -17,7 +17,7 @@ from swarm.data.base.sample import Ids, Objective, Sample, TrainingExample
 from swarm.data.examples.few_shot import MAX_LABELS, SampleGroup, Template, labels_of, sample_chars, spaced_answer
 from swarm.data.examples.long_texts import TextCutter
 from swarm.data.examples.objectives import AnswersObjective, PrefixLMObjective, cuts_tasks
-from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts, without_end
+from swarm.data.text.tokenizer import tokenize_answers, tokenize_texts, without_end
 
 MAX_TASK_LABELS = 80
 """A task with more different answers is no classification"""
@@ -108,7 +108,7 @@ class TaskRowExamples:
             leads[0] = leads[0].removeprefix(template.between)
         texts = [text for lead, one in zip(leads, group.samples, strict=True) for text in (lead, self._answer(one))]
         parts = [self._cutter.cut(text) for text in (preamble, *texts, template.between + "x")]
-        head, *pieces, separator = self._tokenise(parts)
+        head, *pieces, separator = self._tokenize(parts)
         ends = list(accumulate(map(len, pieces), initial=len(head)))
         answers = [span for span in zip(ends[1::2], ends[2::2], strict=True) if span[1] < self._length]
         if len(answers) < 2 or 2 * len(head) > self._length:
@@ -133,13 +133,13 @@ class TaskRowExamples:
         preamble = template._replace(has_definition=True).preamble(group)
         asked = template.between.join(filter(None, [preamble, template.lead(sample)]))
         parts = [asked, self._answer(sample)]
-        prompt, answer = self._tokenise(list(map(self._cutter.cut, parts)) if cuts_tasks(self._objective) else parts)
+        prompt, answer = self._tokenize(list(map(self._cutter.cut, parts)) if cuts_tasks(self._objective) else parts)
         return self._objective.examples(np.concatenate([prompt, answer]), rng, prompt=len(prompt))
 
     def _answer(self, sample: Sample) -> str:
         return without_end(spaced_answer(sample.text), self._tokenizer, self._end)
 
-    def _tokenise(self, texts: list[str]) -> list[Ids]:
+    def _tokenize(self, texts: list[str]) -> list[Ids]:
         """The tokens of the consecutive parts of one text."""
         pairs = list(zip(texts, texts[1:], strict=False))
-        return tokenise_texts(texts[:1], self._tokenizer) + tokenise_answers(pairs, self._tokenizer)
+        return tokenize_texts(texts[:1], self._tokenizer) + tokenize_answers(pairs, self._tokenizer)

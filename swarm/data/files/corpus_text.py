@@ -7,7 +7,7 @@ from itertools import chain
 from pathlib import Path
 
 from swarm.data.base.sample import Sample
-from swarm.data.files.document_ends import DOC_TAGS, ONLY_OWN_LINE, Boundary, text_boundary
+from swarm.data.files.document_ends import DOC_TAGS, ONLY_OWN_LINE, DocumentEnd, text_boundary
 from swarm.data.files.file_content import ending, not_utf8, open_utf8
 from swarm.data.files.named_splits import SPLIT_ENDINGS, TEXTS
 from swarm.data.files.text_documents import LONGEST_PART, check_is_plain, has_zeros, split_text
@@ -49,7 +49,7 @@ def _blocks(text: io.TextIOWrapper) -> Iterator[str]:
     yield rest
 
 
-def _boundary(start: str, kind: str, ignored_marks: Marks) -> Boundary | None:
+def _boundary(start: str, kind: str, ignored_marks: Marks) -> DocumentEnd | None:
     """None if a file with this start and extension is one document."""
     if "document_ends" in ignored_marks:
         return ONLY_OWN_LINE if kind == ".txt" else None

@@ -17,22 +17,26 @@ _OWN_LINE = r"(?<![^\r\n])[ \t]*(?:{})[ \t]*(?![^\r\n])"
 _HEADING = re.compile(r"(?<![^\r\n]) = [^\r\n]{1,300} = (?![^\r\n])")
 
 
-class Boundary(NamedTuple):
+class DocumentEnd(NamedTuple):
     description: str
     pattern: re.Pattern[str]
     """Matches between two documents. What it matches belongs to neither."""
 
 
-SEPARATOR = Boundary("at each end-of-text token", re.compile(_TOKEN))
-SEPARATOR_LINE = Boundary("at each line that is an end-of-text token", re.compile(_OWN_LINE.format(f"{_TOKEN}|</s>")))
-ONLY_OWN_LINE = Boundary("at each line <|endoftext|>", re.compile(_OWN_LINE.format(r"<\|endoftext\|>")))
-TITLE = Boundary("before each line '= Title ='", re.compile(r"(?<![^\r\n])(?= = [^=\r\n]{1,300} = (?![^\r\n]))"))
-DOC_TAGS = Boundary("at each </doc>, and the tags are left out", re.compile(_OWN_LINE.format(r"<doc id=.*?>|</doc>")))
+SEPARATOR = DocumentEnd("at each end-of-text token", re.compile(_TOKEN))
+SEPARATOR_LINE = DocumentEnd(
+    "at each line that is an end-of-text token", re.compile(_OWN_LINE.format(f"{_TOKEN}|</s>"))
+)
+ONLY_OWN_LINE = DocumentEnd("at each line <|endoftext|>", re.compile(_OWN_LINE.format(r"<\|endoftext\|>")))
+TITLE = DocumentEnd("before each line '= Title ='", re.compile(r"(?<![^\r\n])(?= = [^=\r\n]{1,300} = (?![^\r\n]))"))
+DOC_TAGS = DocumentEnd(
+    "at each </doc>, and the tags are left out", re.compile(_OWN_LINE.format(r"<doc id=.*?>|</doc>"))
+)
 """As WikiExtractor writes them"""
-BLANK_ROW = Boundary("at each blank row", re.compile(r"\s*\Z"))
+BLANK_ROW = DocumentEnd("at each blank row", re.compile(r"\s*\Z"))
 
 
-def text_boundary(start: str, *, is_complete: bool) -> Boundary:
+def text_boundary(start: str, *, is_complete: bool) -> DocumentEnd:
     """The boundary in a text with this `start`. A few separators inside of lines are only mentions of that token."""
     if not any(mark in start for mark in ("<", " = ")):  # many times faster than the patterns
         return SEPARATOR
@@ -43,7 +47,7 @@ def text_boundary(start: str, *, is_complete: bool) -> Boundary:
     return SEPARATOR if inside_lines > max(on_own_lines, int(is_complete)) else SEPARATOR_LINE
 
 
-def row_boundary(cells: Iterable[object], *, is_only_column: bool) -> Boundary | None:
+def row_boundary(cells: Iterable[object], *, is_only_column: bool) -> DocumentEnd | None:
     """The boundary in a column whose cells are the lines of documents; None if they are documents themselves."""
     lines = []
     chars = 0
@@ -69,7 +73,7 @@ def row_boundary(cells: Iterable[object], *, is_only_column: bool) -> Boundary |
     return BLANK_ROW if is_only_column and blank_share >= FEWEST_BLANK_SHARE else None
 
 
-def join_lines(rows: Iterable[Row], column: str, boundary: Boundary, span: range = range(2**62)) -> Iterator[Row]:
+def join_lines(rows: Iterable[Row], column: str, boundary: DocumentEnd, span: range = range(2**62)) -> Iterator[Row]:
     """One row for each document that begins within `span`, with the number of its first row. `rows` begin with the
     span and continue beyond it, so that a document is the same however its file is divided."""
     first = None if span.start else 0

@@ -135,7 +135,7 @@ def _batches(path: Path, pick: Pick) -> Iterator[tuple[int, pyarrow.RecordBatch]
     import pyarrow.parquet
 
     start = 0
-    open_unpacked(path).close()  # recognises a Git LFS pointer
+    open_unpacked(path).close()  # recognizes a Git LFS pointer
     if compression_of(path):
         source = pyarrow.BufferReader(read_whole(path))
     else:

@@ -1,6 +1,6 @@
 """The running Python's standard library as training text: about 10 MB of code and prose on every machine, no download.
 
-With it, a demo swarm trains on real text without internet, licences or a shared folder.
+With it, a demo swarm trains on real text without internet, licenses or a shared folder.
 Peers with different Python versions read slightly different text. That is harmless: peers need not have the same
 training data, and what is held out depends on the *name* of a document (`swarm/data/sources/held_out_split.py`), so no
 peer trains on a document that another one holds out.

@@ -30,7 +30,7 @@ def has_zeros(where: str) -> ConfigError:
 def split_text(text: str, size: int) -> list[str]:
     """Parts of about `size` characters. The last one is not longer than that.
 
-    A part ends with a line whose neighbours have no other white space there. Tokenizers that take words one by one, as
+    A part ends with a line whose neighbors have no other white space there. Tokenizers that take words one by one, as
     those of GPT-2 and Llama 3 do, make the same tokens of the parts as of the whole."""
     parts, start = [], 0
     while len(text) - start > size:

@@ -35,7 +35,7 @@ class SharedSource(ManifestRecord):
     samples: Annotated[int, Field(ge=1, le=2**40)]
     """in `train`"""
     files: Annotated[list[Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]], Field(max_length=MAX_FILE_DIGESTS)] = []
-    """a digest of each file's samples, by which a peer recognises its own copy of that file"""
+    """a digest of each file's samples, by which a peer recognizes its own copy of that file"""
 
     @property
     def train_bytes(self) -> int:

@@ -44,7 +44,7 @@ def read_samples(
     path: Path, name: str, source: SourceConfig, note: Note = ignore_note
 ) -> Iterator[Sample | ConfigError]:
     """Yield each sample of a file, or an error for a bad one. Samples are named after `name`. `note` receives a remark
-    for each part of a row that is not learnt.
+    for each part of a row that is not learned.
 
     Raises ConfigError if the file cannot be read to its end."""
     try:

@@ -25,11 +25,11 @@ from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.text_cache import stamp_of
 from swarm.data.sources import hub, hub_files
 from swarm.data.sources.file_sections import ReadAll
-from swarm.data.sources.hub_files import HubFile, HubPart
+from swarm.data.sources.hub_files import HubDataFile, HubPart
 from swarm.data.text.cell_values import Note, ignore_note
 from swarm.errors import ConfigError, NetworkError, one_line
 from swarm.host.files import atomic_write, replace_path
-from swarm.model.weights.hub_download import Download, download_all
+from swarm.model.weights.hub_download import HubDownload, download_all
 
 
 class StoredSplit(NamedTuple):
@@ -72,11 +72,11 @@ def download_split(source: SourceConfig, cache: Path | None) -> StoredSplit | No
         return stored  # or else the library may have a copy, and reports the error if it has none
     if needs_library:
         return None
-    downloads = {file: _download_of(file) for file in files if isinstance(file, HubFile)}
+    downloads = {file: _download_of(file) for file in files if isinstance(file, HubDataFile)}
     download_all(f"the data set {source.hub}", list(downloads.values()))
     paths: dict[str, str] = {}
     for file in files:
-        path = downloads[file].path if isinstance(file, HubFile) else Path(str(file))
+        path = downloads[file].path if isinstance(file, HubDataFile) else Path(str(file))
         paths |= _unzip(path, str(file)) if file.suffix.lower() == hub_files.ZIP else {str(file): str(path)}
     stored = StoredSplit(paths, None if source.files else hub_files.validation_split(source, cache))
     for commit in {source.commit, ""} if downloads else ():  # a run that starts offline has no commit
@@ -101,9 +101,9 @@ def _read_list(source: SourceConfig) -> StoredSplit | None:
     return None
 
 
-def _download_of(file: HubFile) -> Download:
+def _download_of(file: HubDataFile) -> HubDownload:
     path = _cache_path(str(file), file.blob_id, file.size)
-    return Download(file.url(), 0, file.size, path, path.with_suffix(".lock"), sha256=file.sha256)
+    return HubDownload(file.url(), 0, file.size, path, path.with_suffix(".lock"), sha256=file.sha256)
 
 
 def _unzip(path: Path, location: str) -> dict[str, str]:

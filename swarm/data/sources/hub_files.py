@@ -54,7 +54,7 @@ _READER_OPTIONS = ("field", "names", "column_names", "skiprows", "filters")
 _ADDRESS = re.compile(r".*?/datasets/(?P<repository>[^@]+?)(?:(?:@|/resolve/)(?P<revision>[^/]+))/(?P<path>.+)")
 
 
-class HubFile(RangedFile):
+class HubDataFile(RangedFile):
     def __init__(self, repository: str, revision: str, entry: RepoFile) -> None:
         super().__init__(f"{repository}/{entry.path}", entry.size, self._fetch_range, is_remote=True)
         self.blob_id = entry.blob_id
@@ -94,7 +94,7 @@ class HubFile(RangedFile):
 
 
 @functools.lru_cache(CACHED_BEGINNINGS)
-def _cached_range(file: HubFile, start: int, end: int) -> bytes:
+def _cached_range(file: HubDataFile, start: int, end: int) -> bytes:
     return file.download_range(start, end)
 
 
@@ -282,7 +282,7 @@ def _remote_files(addresses: list[str]) -> list[RangedFile]:
     for (repository, revision), names in paths.items():
         entries = list_tree(repository, revision, posixpath.commonpath([posixpath.dirname(name) for name in names]))
         with hub_errors(repository):
-            files += [HubFile(repository, revision, entries[name]) for name in names]
+            files += [HubDataFile(repository, revision, entries[name]) for name in names]
     return files
 
 

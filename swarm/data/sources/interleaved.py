@@ -14,7 +14,7 @@ from swarm.data.sources.held_out_split import ReadSamples
 
 LARGE_BYTES = 2**24
 OPEN_SHARDS = 16
-TURN_CHARS = 2**18
+SLICE_CHARS = 2**18
 
 
 def interleave_if_large(shards: Sequence[Shard]) -> list[ReadSamples]:
@@ -26,15 +26,15 @@ def interleave_if_large(shards: Sequence[Shard]) -> list[ReadSamples]:
 
 def _interleave(shards: Sequence[Shard]) -> Iterator[Sample]:
     waiting = (shards[index].samples() for index in seeded_rng("interleaved").permutation(len(shards)))
-    turns = deque(islice(waiting, OPEN_SHARDS))
-    while turns:
-        samples = turns.popleft()
+    open_shards = deque(islice(waiting, OPEN_SHARDS))
+    while open_shards:
+        samples = open_shards.popleft()
         chars = 0
         for sample in samples:
             yield sample
             chars += len(sample.text)
-            if chars >= TURN_CHARS:
-                turns.append(samples)
+            if chars >= SLICE_CHARS:
+                open_shards.append(samples)
                 break
         else:
-            turns.extend(islice(waiting, 1))
+            open_shards.extend(islice(waiting, 1))

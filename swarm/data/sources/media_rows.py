@@ -1,4 +1,4 @@
-"""Recognizes chats about pictures, sounds or videos that are not in their text. A model that learnt the answers alone
+"""Recognizes chats about pictures, sounds or videos that are not in their text. A model that learned the answers alone
 would learn to describe what it has not seen."""
 
 import json
@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from swarm.data.text.cell_values import normalise_key, parse_cell
+from swarm.data.text.cell_values import normalize_key, parse_cell
 from swarm.data.text.chat_columns import QUESTIONS, ChatColumns
 from swarm.errors import ConfigError
 
@@ -27,9 +27,9 @@ _PLACEHOLDER = re.compile(rf"\A\s*(?:Picture \d+: )?(?:{_MARK})(?! [a-z])|(?:[?.
 
 def media_columns(chat: ChatColumns | None, fields: Sequence[str]) -> list[str]:
     """The columns that may hold what a question is about. Beside a title or a name, a picture is only metadata."""
-    if chat is None or not (chat.messages or normalise_key(chat.prompt) in QUESTIONS):
+    if chat is None or not (chat.messages or normalize_key(chat.prompt) in QUESTIONS):
         return []
-    return [name for name in fields if _NAME.fullmatch(normalise_key(name)) and name not in chat.names()]
+    return [name for name in fields if _NAME.fullmatch(normalize_key(name)) and name not in chat.names()]
 
 
 def refuse_media(row: dict[str, Any], columns: Sequence[str], chat_json: str, where: str) -> None:
@@ -62,6 +62,6 @@ def _is_media(name: str, value: object) -> bool:
     if isinstance(value, (list, dict)):
         return any(_is_media(name, item) for item in (value.values() if isinstance(value, dict) else value))
     if isinstance(value, str):
-        is_link = value.startswith(("http://", "https://")) and not normalise_key(name).startswith("file")
+        is_link = value.startswith(("http://", "https://")) and not normalize_key(name).startswith("file")
         return is_link or _FILE.search(value.strip()) is not None
     return isinstance(value, bytes)

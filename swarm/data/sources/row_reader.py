@@ -9,12 +9,12 @@ from itertools import chain, islice
 from swarm.config import SourceConfig
 from swarm.config.data import SourceWithColumns
 from swarm.data.base.sample import CHAT, Sample
-from swarm.data.files.document_ends import SAMPLED_ROWS, Boundary, join_lines, row_boundary
+from swarm.data.files.document_ends import SAMPLED_ROWS, DocumentEnd, join_lines, row_boundary
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.listing import remember
 from swarm.data.files.named_splits import is_split_column, split_named
 from swarm.data.sources.media_rows import media_columns, refuse_media
-from swarm.data.text.cell_values import Note, cell_text, is_verdict_column, normalise_key
+from swarm.data.text.cell_values import Note, cell_text, is_verdict_column, normalize_key
 from swarm.data.text.chat_columns import POSSIBLE_VERDICTS
 from swarm.data.text.chat_rows import as_json
 from swarm.data.text.json_values import is_chat_prompt
@@ -42,7 +42,7 @@ class RowReader:
         self._split_column = ""
         self._media: list[str] = []
         self._num_fields = 0
-        self.boundary: Boundary | None = None
+        self.boundary: DocumentEnd | None = None
         """Where documents end, if `detect_lines` has found that the rows are their lines"""
 
     def copy(self) -> RowReader:
@@ -76,7 +76,7 @@ class RowReader:
 
         self._columns = remember(("columns", tuple(fields), self._settings()), find)  # alike in many small files
         label = "" if self._columns.chat is None or "label" in named else self._columns.chat.verdict
-        if normalise_key(label) in POSSIBLE_VERDICTS and not self._holds_verdicts(label):
+        if normalize_key(label) in POSSIBLE_VERDICTS and not self._holds_verdicts(label):
             named = {**named, "label": ""}
             self._columns = find()
         self._media = media_columns(self._columns.chat, fields) if "media" not in source.ignored_marks else []

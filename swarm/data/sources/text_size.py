@@ -23,7 +23,7 @@ from swarm.data.sources.block_layout import sample_source
 from swarm.data.sources.shards import find_shards
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.messages import REASONING
-from swarm.data.text.tokenizer import start_ids, tokenise_texts
+from swarm.data.text.tokenizer import start_ids, tokenize_texts
 from swarm.model.architecture import architecture, max_positions
 
 SAMPLE_CHARS = 1_000_000
@@ -112,7 +112,7 @@ def measure_text(
     if run.objective.samples_answers:  # each prompt counts as one row
         return TextSize(documents, documents * run.train.sequence_length, run.train.sequence_length)
     markers = 1 + len(start_ids(tokenizer))
-    measured = list(_tokenise(excerpts, tokenizer))
+    measured = list(_tokenize(excerpts, tokenizer))
     ordinary = [one for one in measured if not is_oversize(one.excerpt)]
     num_ordinary = count - sum(one.weight for one in oversize)
     large = [one for one in measured if is_oversize(one.excerpt)]
@@ -150,7 +150,7 @@ def measure_longest(source: SourceConfig, tokenizer: PreTrainedTokenizerBase, fi
 
     drawn = spread_sample(examples(), RANDOM_EXAMPLES * EXCERPT_CHARS, size=lambda one: max(_chars(one), EXCERPT_CHARS))
     markers = 1 + len(start_ids(tokenizer))
-    measured = _tokenise(list({*drawn, *by_size.values()}), tokenizer)
+    measured = _tokenize(list({*drawn, *by_size.values()}), tokenizer)
     return min(limit, max((_fit(one, limit, source.cut_prompts).longest for one in measured), default=0) + markers)
 
 
@@ -231,7 +231,7 @@ class _Fit(NamedTuple):
     longest: int
 
 
-class _Turn(NamedTuple):
+class _TurnSize(NamedTuple):
     """Characters of a question and its answer."""
 
     prompt: int
@@ -239,7 +239,7 @@ class _Turn(NamedTuple):
 
 
 class _Oversize(NamedTuple):
-    turns: list[_Turn]
+    turns: list[_TurnSize]
     size: int
     weight: float
     """The number of examples that it stands for."""
@@ -258,7 +258,7 @@ def _count_oversize(
     return kept_bytes * _tokens_per_byte(measured), left_out
 
 
-def _tokenise(excerpts: list[Sample], tokenizer: PreTrainedTokenizerBase) -> Iterator[_Measured]:
+def _tokenize(excerpts: list[Sample], tokenizer: PreTrainedTokenizerBase) -> Iterator[_Measured]:
     template = ChatTemplate(tokenizer) if tokenizer.chat_template else None
     start = str(tokenizer.bos_token) if start_ids(tokenizer) else ""
     parts, lengths = [], []
@@ -266,7 +266,7 @@ def _tokenise(excerpts: list[Sample], tokenizer: PreTrainedTokenizerBase) -> Ite
         texts = [text.removeprefix(start) for text in _written(excerpt, template)]
         parts.append("".join(text[:EXAMPLE_CHARS] for text in texts)[:EXAMPLE_CHARS])
         lengths.append([*map(len, texts)] or [0])
-    tokenized = tokenise_texts(parts, tokenizer, starts=False)
+    tokenized = tokenize_texts(parts, tokenizer, starts=False)
     for excerpt, part, ids, chars in zip(excerpts, parts, tokenized, lengths, strict=True):
         density = len(ids) / max(1, len(part))
         yield _Measured(excerpt, _size(excerpt), round(density * sum(chars)), density, round(density * max(chars)))
@@ -282,7 +282,7 @@ def _fit(one: _Measured, limit: int, cut_prompts: bool) -> _Fit:
     return _fit_turns(_turns(one.excerpt), one.density, limit, cut_prompts)
 
 
-def _fit_turns(turns: Sequence[_Turn], density: float, limit: int, cut_prompts: bool) -> _Fit:
+def _fit_turns(turns: Sequence[_TurnSize], density: float, limit: int, cut_prompts: bool) -> _Fit:
     """For an example that is longer than a row, by the rules of chat_examples.py."""
     room, kept = limit / max(density, 1e-9), [0.0]
     for prompt, answer in turns:
@@ -293,17 +293,17 @@ def _fit_turns(turns: Sequence[_Turn], density: float, limit: int, cut_prompts: 
     return _Fit(sum(kept) / max(1, sum(map(sum, turns))), round(density * max(kept)))
 
 
-def _turns(sample: Sample) -> list[_Turn]:
+def _turns(sample: Sample) -> list[_TurnSize]:
     if sample.kind != "chat":
-        return [_Turn(len(sample.prompt), len(sample.text))]
+        return [_TurnSize(len(sample.prompt), len(sample.text))]
     chat = json.loads(sample.text)
     if "completion" in chat:
         given = chat["learnt"][0][0] + 1 if "learnt" in chat else len(chat["prompt"])
-        return [_Turn(given, len(chat["prompt"]) + len(chat["completion"]) - given)]
+        return [_TurnSize(given, len(chat["prompt"]) + len(chat["completion"]) - given)]
     turns, asked = [], 1
     for message in chat["messages"]:
         if message["role"] == "assistant":
-            turns.append(_Turn(asked, len(message["content"]) + len(message.get(REASONING, ""))))
+            turns.append(_TurnSize(asked, len(message["content"]) + len(message.get(REASONING, ""))))
             asked = 1
         else:
             asked += len(message["content"])

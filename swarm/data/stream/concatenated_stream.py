@@ -28,14 +28,14 @@ from swarm.data.shared.division import Division, Place
 from swarm.data.sources.held_out_split import SplitSample
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.special_tokens import document_separator
-from swarm.data.text.tokenizer import has_end, is_byte_tokenizer, start_ids, tokenise_texts
+from swarm.data.text.tokenizer import has_end, is_byte_tokenizer, start_ids, tokenize_texts
 from swarm.errors import ConfigError, NetworkError, StateError
 
 TEXTS_AT_ONCE, CHARS_AT_ONCE = 1_000, 2**21
 PART_CHARS = 2**19
-"""longer texts are tokenised in parts, since tokenizers need some 100 bytes a character"""
+"""longer texts are tokenized in parts, since tokenizers need some 100 bytes a character"""
 PREFIX_CHARS = 2**24
-"""A text with fewer tokens is tokenised before training starts, and is kept in memory"""
+"""A text with fewer tokens is tokenized before training starts, and is kept in memory"""
 REST_PATIENCE_S = 3.0
 """How long to wait for the rest of a longer text before training starts on its prefix"""
 COMPARED_PLACES = 256
@@ -72,7 +72,7 @@ def join_tokens(blocks: Iterable[Ids]) -> torch.Tensor:
     return torch.from_numpy(np.concatenate(found)) if found else torch.empty(0, dtype=torch.int32)
 
 
-def tokenise_parts(
+def tokenize_parts(
     parts: Iterable[tuple[str, bool]], tokenizer: PreTrainedTokenizerBase, source: SourceConfig | None = None
 ) -> Iterator[Ids]:
     """Yield the token ids of the documents, each followed by the separator, in blocks of uint16 or int32.
@@ -87,7 +87,7 @@ def tokenise_parts(
     needs_end = False
     for batch in _batches(parts):
         block: list[Ids] = []
-        found = tokenise_texts([text for text, _ in batch], tokenizer, starts=False)
+        found = tokenize_texts([text for text, _ in batch], tokenizer, starts=False)
         for ids, (text, is_first) in zip(found, batch, strict=True):
             if is_first and needs_end:
                 block.append(end)
@@ -256,7 +256,7 @@ def _check_length(tokens: TokenIds, sequence_length: int) -> None:
 
 
 class PartialTokenStream:
-    """Lets training start while a long text is still being tokenised into a file.
+    """Lets training start while a long text is still being tokenized into a file.
 
     Until the file is complete, the peer trains on the beginning of the text (the *prefix*), in separate epochs. It then
     switches to the whole text, at the start or at its saved position. Each batch is therefore determined by (seed,
@@ -330,7 +330,7 @@ def open_data(
     if store.path(_ENDING).exists():
         return open_file(store.path(_ENDING))
     parts = ((text.sample.text, text.is_first) for text in read_split(samples) if not text.is_held_out)
-    blocks, first = tokenise_parts(parts, tokenizer, source=samples.source), list[Ids]()
+    blocks, first = tokenize_parts(parts, tokenizer, source=samples.source), list[Ids]()
     while sum(map(len, first)) < (PREFIX_CHARS if is_byte_tokenizer(tokenizer) else PREFIX_CHARS // 4):
         if (block := next(blocks, None)) is None:
             return make_stream(join_tokens(first))

@@ -59,7 +59,7 @@ class DividedFeed(Feed):
             self._slot = self._choose_slot(place)
             block = self._slot // CHUNK_SLOTS
             if self._wanted[:1] != [block]:
-                self._turn_to(block, place)
+                self._switch_to(block, place)
             if self._loaded.get(block) != []:
                 return block in self._loaded
             place.split.mark_read(_slots_of(block))
@@ -81,7 +81,7 @@ class DividedFeed(Feed):
             place.split.mark_read((target, target + 1))
         return slot
 
-    def _turn_to(self, block: int, place: Place) -> None:
+    def _switch_to(self, block: int, place: Place) -> None:
         following = block + 1
         if not place.split.may_continue_at(following * CHUNK_SLOTS):
             following = place.jump_target(without=_slots_of(block)) // CHUNK_SLOTS

@@ -38,14 +38,14 @@ def format_samples(
         parts = parts_of_first(segments)
         yield f"sample {row + 1}, {sum(length for _, length in parts)} tokens"
         first = 0
-        for is_learnt, length in parts[:MAX_PARTS_SHOWN]:
+        for is_learned, length in parts[:MAX_PARTS_SHOWN]:
             text = ""
             for is_named, group in groupby(batch.tokens[row, first : first + length].tolist(), names.__contains__):
                 ids = list(group)
                 text += "".join(names[one] for one in ids) if is_named else str(tokenizer.decode(ids))
-            yield from _marked(f"  {'learnt' if is_learnt else 'given':<6} | ", text, width)
+            yield from _marked(f"  {'learnt' if is_learned else 'given':<6} | ", text, width)
             first += length
-        if hidden := sum(is_learnt for is_learnt, _ in parts[MAX_PARTS_SHOWN:]):
+        if hidden := sum(is_learned for is_learned, _ in parts[MAX_PARTS_SHOWN:]):
             yield f"  and {hidden} more {'answer' if hidden == 1 else 'answers'}"
         yield ""
 
@@ -67,11 +67,11 @@ def parts_of_first(segments: Sequence[Segment]) -> list[tuple[bool, int]]:
         if number and prefix >= 0:
             break
         given = length if length == 1 else abs(prefix)  # nothing is before a first token, from which to predict it
-        for is_learnt, size in ((False, given), (True, length - given)):
-            if parts and size and parts[-1][0] == is_learnt:
-                parts[-1] = is_learnt, parts[-1][1] + size
+        for is_learned, size in ((False, given), (True, length - given)):
+            if parts and size and parts[-1][0] == is_learned:
+                parts[-1] = is_learned, parts[-1][1] + size
             elif size:
-                parts.append((is_learnt, size))
+                parts.append((is_learned, size))
     return parts
 
 

@@ -1,4 +1,4 @@
-"""Builds the rows of one source for one objective: it renders, tokenises and packs the samples.
+"""Builds the rows of one source for one objective: it renders, tokenizes and packs the samples.
 
 Each block of samples (sample_blocks.py) is packed separately, and its rows depend only on its pass and number. So a
 checkpoint needs no partly packed rows.

@@ -1,7 +1,7 @@
 """One peer's rows of one shared source: those that no other peer has read in this pass.
 
 Each chunk has the same number of slots (pass_split.py), which its rows divide evenly. So peers can agree on who reads
-what without having tokenised, or even received, the chunks that others read. A peer reads only chunks that it has, and
+what without having tokenized, or even received, the chunks that others read. A peer reads only chunks that it has, and
 tells the store which ones it would like next.
 """
 
@@ -22,7 +22,7 @@ from swarm.data.examples.row_packing import PackedRow
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import SharedSource, TextChunk
 from swarm.data.shared.pass_split import PassSplit, ReadingReport, Slots
-from swarm.data.stream.concatenated_stream import tokenise_parts
+from swarm.data.stream.concatenated_stream import tokenize_parts
 from swarm.data.stream.row_source import make_read_settings, pack_rows
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.host.hardware.malloc import trim_heaps
@@ -143,7 +143,7 @@ class ChunkRows:
     def _windows(self, samples: list[Sample], rng: np.random.RandomState) -> _Windows:
         """Concatenate the documents into a ring and cut it from a random offset, so that no token is dropped."""
         parts = ((samples[index].text, True) for index in rng.permutation(len(samples)))
-        tokens = np.concatenate(list(tokenise_parts(parts, self._tokenizer, self._source)))
+        tokens = np.concatenate(list(tokenize_parts(parts, self._tokenizer, self._source)))
         shape = -(-len(tokens) // self._length), self._length
         windows = np.resize(np.roll(tokens, rng.randint(len(tokens))), shape)
         return _Windows(windows[rng.permutation(len(windows))])
@@ -250,7 +250,7 @@ class SplitReader:
         self._store.want(self._source.name, [self._chunk(block + ahead) for ahead in range(CHUNKS_AHEAD)])
 
     def _prepare(self, pass_number: int, chunk: TextChunk) -> None:
-        """Tokenise the next chunk while this one is trained on. Errors come again when it is read."""
+        """Tokenize the next chunk while this one is trained on. Errors come again when it is read."""
         with contextlib.suppress(Exception):
             self._source.rows(pass_number, chunk)
 

@@ -15,7 +15,7 @@ MAX_ROW_DEPTH = 64
 MAX_LITERAL_CHARS = 2**20
 """Limit on a Python literal in a cell, whose syntax tree takes a hundred times as much memory."""
 Note = Callable[[str], None]
-"""Receives a remark on a part of a row that is not learnt. Equal remarks are counted and reported once."""
+"""Receives a remark on a part of a row that is not learned. Equal remarks are counted and reported once."""
 _FALSE = frozenset({"false", "0", "0.0", "-1", "no", "bad", "wrong", "incorrect", "rejected", "undesirable"})
 _TRUE = frozenset({"true", "1", "1.0", "yes", "good", "right", "correct", "chosen", "desirable"})
 
@@ -28,7 +28,7 @@ def ignore_note(remark: str) -> None:
     """A `Note` for callers that report nothing."""
 
 
-def normalise_key(name: object) -> str:
+def normalize_key(name: object) -> str:
     """Normalize a column's name. "System Prompt" -> "system_prompt"."""
     return str(name).strip().lower().replace(" ", "_").replace("-", "_")
 

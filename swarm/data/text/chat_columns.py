@@ -5,7 +5,7 @@ taken."""
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from swarm.data.text.cell_values import normalise_key
+from swarm.data.text.cell_values import normalize_key
 from swarm.data.text.messages import WEIGHT_KEYS
 
 CHATGPT_TREE, CHATGPT_LEAF, CLAUDE_MESSAGES, GEMINI_MESSAGES = "mapping", "current_node", "chat_messages", "contents"
@@ -83,14 +83,14 @@ class ChatColumns:
     @property
     def is_completion(self) -> bool:
         """Whether a row is a text with its continuation, which no chat template changes."""
-        is_pair = (normalise_key(self.prompt), normalise_key(self.answer)) == ("prompt", "completion")
+        is_pair = (normalize_key(self.prompt), normalize_key(self.answer)) == ("prompt", "completion")
         return is_pair and {*self.names()} <= {self.prompt, self.answer, self.verdict} and not self.default_system
 
 
 def find_field(name: str, fields: Sequence[str]) -> str:
     """The field of this name, in the same or else in any letter case; "" if there is none."""
-    wanted = normalise_key(name)
-    return name if name in fields else next((field for field in fields if normalise_key(field) == wanted), "")
+    wanted = normalize_key(name)
+    return name if name in fields else next((field for field in fields if normalize_key(field) == wanted), "")
 
 
 class FreeColumns:
@@ -126,7 +126,7 @@ def find_chat_columns(fields: Sequence[str], format_name: str, named: Mapping[st
     if format_name == "prompts":
         answer = free.take(*TRUTHS, *CHOSEN, *answers, "correct", "label", part="answer")
     else:
-        completion = ["completion"] if normalise_key(prompt) == "prompt" and format_name != "pairs" else []
+        completion = ["completion"] if normalize_key(prompt) == "prompt" and format_name != "pairs" else []
         correct = ["correct"] if free.has("options") else []
         answer = free.take(*completion, *CHOSEN, *answers, *correct, part="answer")
     if not (prompt or messages or answer):
@@ -135,11 +135,11 @@ def find_chat_columns(fields: Sequence[str], format_name: str, named: Mapping[st
         messages = "" if pair else free.take("chat")
         answer = answer or (free.take(SEGMENTS) if format_name == "chat" and not messages else "")
     elif not (prompt or messages or named.get("answer")) and format_name == "prompts":
-        prompt = free.take(*(question for question, name in PAIRS if name == normalise_key(answer)))
+        prompt = free.take(*(question for question, name in PAIRS if name == normalize_key(answer)))
     if not (messages or (prompt if format_name == "prompts" and not named.get("answer") else answer)):
         return None
     # as in TRL, `prompt` holds all that is asked in pairs, in prompts for rewards, and before a `completion`
-    is_whole = normalise_key(prompt) == "prompt" and (is_scored or normalise_key(answer) == "completion")
+    is_whole = normalize_key(prompt) == "prompt" and (is_scored or normalize_key(answer) == "completion")
     extends = bool(prompt) and not is_whole and "prompt" not in named
     others = tuple(filter(None, map(free.take, CONTEXTS))) if prompt and "prompt" not in named else ()
     contexts = tuple(filter(None, [named["context"]])) if "context" in named else others if extends else ()

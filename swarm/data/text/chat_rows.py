@@ -20,7 +20,7 @@ from swarm.data.text.cell_values import (
     cell_text,
     ignore_note,
     is_too_deep,
-    normalise_key,
+    normalize_key,
     parse_cell,
     parse_verdict,
 )
@@ -68,8 +68,8 @@ def as_json(record: dict[str, Any] | None) -> str:
     return text if text.isascii() else text.encode("utf-8", "replace").decode()  # a cut emoji leaves a lone surrogate
 
 
-def is_learnt(message: Message) -> bool:
-    """Whether the assistant says something here that is to be learnt. A row can exclude a message by `weight: 0`."""
+def is_learned(message: Message) -> bool:
+    """Whether the assistant says something here that is to be learned. A row can exclude a message by `weight: 0`."""
     says = message["content"] or message.get("tool_calls")
     return message["role"] == "assistant" and bool(says) and message.get("weight") != 0
 
@@ -78,13 +78,13 @@ def reference_answers(column: str, value: object) -> list[str] | None:
     """The right answers in a cell of a question-answering set, such as SQuAD or TriviaQA. None for any other cell."""
     value = parse_cell(value)
     spans = value if isinstance(value, list) else [value]
-    if not all(isinstance(span, dict) for span in spans) or not (spans or normalise_key(column) == "answers"):
+    if not all(isinstance(span, dict) for span in spans) or not (spans or normalize_key(column) == "answers"):
         return None
     texts = []
     for span in spans:
         if "aliases" in span and "value" in span:
             texts += [span["value"], *(span["aliases"] if isinstance(span["aliases"], list) else ())]
-        elif "text" in span and ("answer_start" in span or normalise_key(column) == "answers"):
+        elif "text" in span and ("answer_start" in span or normalize_key(column) == "answers"):
             texts += span["text"] if isinstance(span["text"], list) else [span["text"]]
         else:
             return None
@@ -120,7 +120,7 @@ def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[st
         why = f"it has {len(messages):,}"
         raise ConfigError(f"a chat can have at most {MAX_MESSAGES:,} messages", why=why, do="split it into several")
     has_question = any(message["content"] for message in messages if message["role"] != "assistant")
-    if not has_question or not any(map(is_learnt, messages[1:])):
+    if not has_question or not any(map(is_learned, messages[1:])):
         note(NO_ANSWER)
         return None
     request = parse_cell(row.get(columns.prompt)) if asked else None  # OpenAI's preference pairs have tools there
@@ -135,7 +135,7 @@ def _prompt_and_answer(
     prompt, reply = row.get(columns.prompt), row.get(columns.answer)
     if "data_values" in columns.ignored_marks:
         return _as_messages(columns, prompt, note), _as_messages(columns, reply, note)
-    is_of_pair = bool(columns.rejected) or normalise_key(columns.answer) in CHOSEN
+    is_of_pair = bool(columns.rejected) or normalize_key(columns.answer) in CHOSEN
     asked = _as_messages(columns, prompt, note) if is_chat_prompt(prompt) else None
     if not is_chat_answer(reply, is_of_pair=is_of_pair):
         return asked, None
@@ -147,7 +147,7 @@ def _prompt_and_answer(
 
 
 def _join_segments(segments: list[tuple[str, bool]], note: Note) -> dict[str, Any] | None:
-    """The last learnt passage is the completion, and all before it the prompt."""
+    """The last learned passage is the completion, and all before it the prompt."""
     text, spans = "", []
     for is_marked, run in groupby(filter(itemgetter(0), segments), key=itemgetter(1)):
         start, text = len(text), text + "".join(part for part, _ in run)
@@ -210,7 +210,7 @@ def _text_of(messages: list[Message]) -> str:
 
 def _best_answer(column: str, value: object, note: Note) -> object:
     """The cell, or the answers in it if it has a structure of scored or reference answers."""
-    if normalise_key(column) in _SEVERAL_ANSWERS and (ranked := rank_answers(value)):
+    if normalize_key(column) in _SEVERAL_ANSWERS and (ranked := rank_answers(value)):
         if len(ranked) > 1:
             note(f"of several answers in {column!r}, only the best is learnt")
         return ranked[0][1]
@@ -223,7 +223,7 @@ def _conversation(columns: ChatColumns, row: dict[str, Any], note: Note) -> list
     ends_at_picture = "media" not in columns.ignored_marks
     if columns.leaf:
         return _join_turns(_chatgpt_turns(value, row[columns.leaf], note), ends_at_picture, note)
-    if normalise_key(columns.messages) == CLAUDE_MESSAGES and not _has_roles(value):
+    if normalize_key(columns.messages) == CLAUDE_MESSAGES and not _has_roles(value):
         return _join_turns(_claude_turns(value, note), ends_at_picture, note)
     if isinstance(value, list):
         return _read_messages(columns, [parse_cell(item) for item in value], note)
@@ -274,7 +274,7 @@ def _history(columns: ChatColumns, value: object, note: Note) -> list[Message]:
 def _context(columns: ChatColumns, row: dict[str, Any], asked: str) -> str:
     """What is appended to the question. `Dataset.map` leaves the columns from which a `prompt` was made beside it."""
     parts = [_lines(row[name]) for name in columns.contexts]
-    if normalise_key(columns.prompt) == "prompt":
+    if normalize_key(columns.prompt) == "prompt":
         parts = [part for part in parts if len(part) < MIN_REPEATED_CHARS or part.strip() not in asked]
     if columns.choices:
         parts.append(_choices(parse_cell(row[columns.choices]), row.get(columns.answer)))
@@ -299,12 +299,12 @@ def _choices(choices: object, answer: object) -> str:
 
 def _answer_text(columns: ChatColumns, value: object, note: Note) -> str:
     column = columns.answer
-    is_missing = not value and (columns.rejected or normalise_key(column) in (*_SEVERAL_ANSWERS, "completion", *CHOSEN))
+    is_missing = not value and (columns.rejected or normalize_key(column) in (*_SEVERAL_ANSWERS, "completion", *CHOSEN))
     if is_data_list(value) and not is_missing and "data_values" not in columns.ignored_marks:
         return cell_text(value)
-    if normalise_key(column) == "completions":  # the steps of one answer
+    if normalize_key(column) == "completions":  # the steps of one answer
         return _lines(parse_cell(value))
-    if normalise_key(column) == "answers" and isinstance(spans := parse_cell(value), dict):  # as in SQuAD
+    if normalize_key(column) == "answers" and isinstance(spans := parse_cell(value), dict):  # as in SQuAD
         value = spans.get("text", value)
     if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
         return _lines(value)
@@ -334,7 +334,7 @@ def _said(role: str, text: str) -> list[Message]:
     return [{"role": role, "content": text}] if text else []
 
 
-class _Turn(NamedTuple):
+class _ExportedMessage(NamedTuple):
     """A message of an exported conversation."""
 
     role: str
@@ -342,7 +342,7 @@ class _Turn(NamedTuple):
     has_picture: bool
 
 
-def _chatgpt_turns(nodes: Any, leaf: Any, note: Note) -> Iterable[_Turn]:
+def _chatgpt_turns(nodes: Any, leaf: Any, note: Note) -> Iterable[_ExportedMessage]:
     """The branch that ends at `leaf`. The others are answers that were regenerated, or questions that were edited."""
     said, seen = [], set()
     try:
@@ -357,13 +357,13 @@ def _chatgpt_turns(nodes: Any, leaf: Any, note: Note) -> Iterable[_Turn]:
             if len(texts) < len(parts):
                 note(_NOT_TEXT)
             has_picture = any(isinstance(part, dict) and "image" in part.get("content_type", "") for part in parts)
-            said.append(_Turn(role, "\n".join(texts), has_picture))
+            said.append(_ExportedMessage(role, "\n".join(texts), has_picture))
     except (LookupError, TypeError, AttributeError) as error:
         raise _damaged("ChatGPT", error) from None
     return reversed(said)
 
 
-def _claude_turns(items: Any, note: Note) -> Iterable[_Turn]:
+def _claude_turns(items: Any, note: Note) -> Iterable[_ExportedMessage]:
     said = []
     try:
         for item in items:
@@ -374,13 +374,13 @@ def _claude_turns(items: Any, note: Note) -> Iterable[_Turn]:
                 note(_NOT_TEXT)
             role = "user" if item["sender"] == "human" else "assistant"
             has_picture = any(map(is_media_part, parts)) or len(item.get("files") or ()) > len(attached)
-            said.append(_Turn(role, "\n\n".join(filter(None, [*attached, *texts])), has_picture))
+            said.append(_ExportedMessage(role, "\n\n".join(filter(None, [*attached, *texts])), has_picture))
     except (LookupError, TypeError, AttributeError) as error:
         raise _damaged("Claude", error) from None
     return said
 
 
-def _join_turns(said: Iterable[_Turn], ends_at_picture: bool, note: Note) -> list[Message]:
+def _join_turns(said: Iterable[_ExportedMessage], ends_at_picture: bool, note: Note) -> list[Message]:
     """A service splits one answer around its use of tools, while many templates require alternating roles."""
     messages: list[Message] = []
     for role, text, has_picture in said:

@@ -14,7 +14,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.data.templates.thought_tags import open_thought, think_block
 from swarm.data.text.cell_values import Note, ignore_note
-from swarm.data.text.chat_rows import is_learnt
+from swarm.data.text.chat_rows import is_learned
 from swarm.data.text.chat_tokens import BREAK, ChatTokens, Spans
 from swarm.data.text.messages import REASONING, Message, Turns
 from swarm.data.text.template_fitting import fit_chat
@@ -39,7 +39,7 @@ _HEADER_CHARS = 20
 
 class ChatText(NamedTuple):
     text: str
-    """Must be tokenised by `ChatTemplate.tokens`, since control tokens inside messages are escaped."""
+    """Must be tokenized by `ChatTemplate.tokens`, since control tokens inside messages are escaped."""
     answers: Spans
     """The character spans [first, last) of the assistant's turns, including their stop tokens."""
 
@@ -131,7 +131,7 @@ class ChatTemplate:
     def _write(self, messages: list[Message], tools: Any) -> list[ChatText]:
         found: list[ChatText] = []
         for index, message in enumerate(messages):
-            if index == 0 or not is_learnt(message):  # an initial greeting has no prompt
+            if index == 0 or not is_learned(message):  # an initial greeting has no prompt
                 continue
             asked, answer = self._prompt_and_answer(messages[:index], message, tools)
             text = asked + answer
@@ -189,10 +189,10 @@ class ChatTemplate:
 
     def _joined(self, blocks: list[ChatText], messages: list[Message], tools: Any) -> list[ChatText]:
         """The whole chat with the answers of its blocks; empty if the template does not write them the same there."""
-        learnt = [index for index, message in enumerate(messages) if index and is_learnt(message)]
-        if not learnt:
+        learned = [index for index, message in enumerate(messages) if index and is_learned(message)]
+        if not learned:
             return []
-        whole = "".join(self._prompt_and_answer(messages[: learnt[-1]], messages[learnt[-1]], tools))
+        whole = "".join(self._prompt_and_answer(messages[: learned[-1]], messages[learned[-1]], tools))
         answers: list[tuple[int, int]] = []
         for text, spans in blocks:
             begin = max(0, spans[0][0] - _HEADER_CHARS)

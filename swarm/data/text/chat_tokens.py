@@ -88,7 +88,7 @@ class ChatTokens:
 
     @cached_property
     def control(self) -> re.Pattern[str]:
-        """Tokens that mark texts and turns. Other added tokens are left alone: users add them to be learnt."""
+        """Tokens that mark texts and turns. Other added tokens are left alone: users add them to be learned."""
         tokenizer, plain = self._tokenizer, self._plain_chat()
         source = all_sources(tokenizer)
         # An exported system prompt may name the user's labels.

@@ -1,9 +1,9 @@
-"""Tells JSON that is data, such as extracted entities, from messages and their parts. Data is learnt as it is written,
+"""Tells JSON that is data, such as extracted entities, from messages and their parts. Data is learned as it is written,
 so a value is unpacked only if nothing in it is lost by that."""
 
 from typing import Any
 
-from swarm.data.text.cell_values import cell_text, normalise_key, parse_cell, parse_verdict
+from swarm.data.text.cell_values import cell_text, normalize_key, parse_cell, parse_verdict
 from swarm.data.text.messages import (
     CALL_PARTS,
     CONTENT_KEYS,
@@ -85,7 +85,7 @@ def _follows_convention(item: Any) -> bool:
         return False
     keys = by_key(item)
     if keys.keys().isdisjoint(ROLE_KEYS):
-        return _TYPES_OF_MESSAGES.get(normalise_key(keys["type"])) in keys
+        return _TYPES_OF_MESSAGES.get(normalize_key(keys["type"])) in keys
     return any(role in keys and not keys.keys().isdisjoint(contents) for role, contents in _CONVENTIONS)
 
 

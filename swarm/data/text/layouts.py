@@ -1,6 +1,6 @@
 """Columns that are derived from others: nested values, and the usual columns of data sets with a layout of their own.
 
-To add a layout, add a function to `_LAYOUTS` that recognises it by its columns and derives the usual ones."""
+To add a layout, add a function to `_LAYOUTS` that recognizes it by its columns and derives the usual ones."""
 
 import contextlib
 import math
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from swarm.data.text.cell_values import Note, cell_text, normalise_key, parse_cell
+from swarm.data.text.cell_values import Note, cell_text, normalize_key, parse_cell
 from swarm.data.text.chat_columns import CHOSEN, VERL_TRUTH, FreeColumns, find_field
 from swarm.errors import ConfigError
 
@@ -188,7 +188,7 @@ def rank_answers(value: object) -> list[tuple[float, Any]] | None:
     value. A `rank` counts as its negative."""
     items, ranked = parse_cell(value), []
     for item in items if isinstance(items, list) else ():
-        keys = {normalise_key(key): cell for key, cell in item.items()} if isinstance(item, dict) else {}
+        keys = {normalize_key(key): cell for key, cell in item.items()} if isinstance(item, dict) else {}
         scores = [_number(keys.get(key), math.nan) for key in _SCORES] + [-_number(keys.get("rank"), math.nan)]
         score = next((score for score in scores if not math.isnan(score)), None)
         text = next((keys[key] for key in _CANDIDATE_TEXTS if key in keys), None)

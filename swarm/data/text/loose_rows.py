@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from swarm.data.text.cell_values import Note, normalise_key, parse_cell
+from swarm.data.text.cell_values import Note, normalize_key, parse_cell
 from swarm.data.text.messages import CONTENT_KEYS, ROLE_KEYS, Message, is_plain
 from swarm.data.text.row_formats import Columns
 
@@ -44,7 +44,7 @@ def _with_roles(items: list[Any], note: Note) -> list[Any]:
 def _with_content(item: Any) -> Any:
     if not isinstance(item, dict):
         return item
-    keys = {normalise_key(key): value for key, value in item.items()}
+    keys = {normalize_key(key): value for key, value in item.items()}
     for key in _OTHER_CONTENT_KEYS:
         if key in keys and keys.keys().isdisjoint(CONTENT_KEYS):
             keys["content"] = keys.pop(key)

@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from swarm.data.text.cell_values import Note, cell_text, normalise_key, parse_cell, parse_verdict
+from swarm.data.text.cell_values import Note, cell_text, normalize_key, parse_cell, parse_verdict
 from swarm.errors import ConfigError
 
 Message = dict[str, Any]
@@ -53,7 +53,7 @@ def is_message(value: object) -> bool:
 
 def role_of(item: dict[str, Any]) -> str | None:
     """The usual spelling of a message's role, if it has a known one."""
-    return _ROLES.get(normalise_key(_pop(by_key(item), *ROLE_KEYS, "type")))
+    return _ROLES.get(normalize_key(_pop(by_key(item), *ROLE_KEYS, "type")))
 
 
 def part_kind(keys: dict[str, Any]) -> Any:
@@ -73,7 +73,7 @@ def is_plain(item: object) -> bool:
 
 
 def pop_mark(keys: dict[str, Any]) -> bool | None:
-    """Remove the marks of a message or a segment, and return whether it is to be learnt; None if it has none."""
+    """Remove the marks of a message or a segment, and return whether it is to be learned; None if it has none."""
     marks = [parse_verdict(keys.pop(key)) for key in (*WEIGHT_KEYS, "label") if key in keys]
     masks = [parse_verdict(keys.pop(key)) for key in _MASK_KEYS if key in keys]
     if False in marks or True in masks:
@@ -82,7 +82,7 @@ def pop_mark(keys: dict[str, Any]) -> bool | None:
 
 
 def read_segments(value: object) -> list[tuple[str, bool]] | None:
-    """(text, whether it is learnt) of each item of a list such as [{"label": false, "text": ..}], which is one text
+    """(text, whether it is learned) of each item of a list such as [{"label": false, "text": ..}], which is one text
     without a chat template. None for any other value."""
     items = parse_cell(value)
     if not isinstance(items, list) or not all(isinstance(item, dict) and not is_message(item) for item in items):
@@ -244,7 +244,7 @@ def _dictionaries(value: object, what: str) -> list[dict[str, Any]]:
 
 
 def _role(spelling: object) -> str:
-    role = _ROLES.get(normalise_key(spelling))
+    role = _ROLES.get(normalize_key(spelling))
     if role is None:
         raise ConfigError(
             "a message has no role" if spelling is None else f"a message of {str(spelling)[:60]!r}",
@@ -255,7 +255,7 @@ def _role(spelling: object) -> str:
 
 
 def by_key(item: dict[str, Any]) -> dict[str, Any]:
-    return {normalise_key(key): value for key, value in item.items() if value is not None}
+    return {normalize_key(key): value for key, value in item.items() if value is not None}
 
 
 def _pop(keys: dict[str, Any], *names: str) -> Any:
@@ -285,7 +285,7 @@ class Turns:
         return len(self._questions)
 
     def excerpt(self, first: int, last: int, *, context: int = 0) -> list[Message]:
-        """The system prompt and the turns [first, last), after up to `context` earlier ones that are not learnt."""
+        """The system prompt and the turns [first, last), after up to `context` earlier ones that are not learned."""
         begin, starts = max(0, first - context), self._starts
         given = self._messages[: starts[0]] + self._messages[self._questions[begin]]
         given += [{**message, "weight": 0} for message in self._messages[starts[begin] : starts[first]]]

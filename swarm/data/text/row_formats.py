@@ -12,7 +12,7 @@ from typing import Any
 
 from swarm.config.data import CHAT_FORMATS, FORMATS, TASK_COLUMNS, TASK_FORMATS, one_of
 from swarm.data.base.sample import CHAT, Sample
-from swarm.data.text.cell_values import Note, cell_text, ignore_note, normalise_key, parse_verdict
+from swarm.data.text.cell_values import Note, cell_text, ignore_note, normalize_key, parse_verdict
 from swarm.data.text.chat_columns import (
     ANSWERS,
     CHATS,
@@ -36,7 +36,7 @@ TASK_NAME_COLUMNS = ("task_name", "_task_name", "task", "dataset")
 """The first of these columns that a row has names its task."""
 _NAMED_LABELS = ("label_text", "label_name", *LABELS)
 LABEL_COLUMNS = (*_NAMED_LABELS, "category", "class", "intent", "sentiment")
-LABELLED_COLUMNS = ("text", "sentence", *QUESTIONS)
+LABELED_COLUMNS = ("text", "sentence", *QUESTIONS)
 """Tasks can also be rows with one column of each of these two lists."""
 ANSWER_COLUMNS = (*LABEL_COLUMNS, *ANSWERS, "summary")
 """Beside a column `text`, these hold its answer."""
@@ -187,7 +187,7 @@ def _find_task_columns(
             return replace(columns, task=task, definition=definition, chat=chat, is_task=True)
     free = FreeColumns(fields, {})
     label = free.take(*LABEL_COLUMNS)
-    text = free.take(*LABELLED_COLUMNS)
+    text = free.take(*LABELED_COLUMNS)
     if not (label and text):
         raise ConfigError(
             f"{where}: these are not tasks",
@@ -211,7 +211,7 @@ def _find_derived_columns(
     if prompt_field is not None:
         parts.setdefault("prompt", prompt_field)
     if text_field != "text" or (prompt_field not in (None, "text") and find_field("text", fields)):
-        is_chat = normalise_key(text_field) in (*CHATS, GEMINI_MESSAGES) and prompt_field is None
+        is_chat = normalize_key(text_field) in (*CHATS, GEMINI_MESSAGES) and prompt_field is None
         parts.setdefault("messages" if is_chat else "answer", text_field)
     derived = {} if parts.keys() & {"messages", "answer"} else derive_layout(fields, format_name)
     if not derived and "prompt_parts" not in ignored_marks:
@@ -251,7 +251,7 @@ def _describe_ignored(ignored: Sequence[str], columns: Columns, fields: Sequence
         answer = free.take(*_NAMED_LABELS)
     else:
         answer = free.take(*ANSWER_COLUMNS) or candidates[0][:60]
-    if not answer or (_PROVENANCE.fullmatch(normalise_key(answer)) and normalise_key(answer) not in ANSWER_COLUMNS):
+    if not answer or (_PROVENANCE.fullmatch(normalize_key(answer)) and normalize_key(answer) not in ANSWER_COLUMNS):
         return remark
     options = f"--prompt-field {shlex.quote(columns.text)} --text-field {shlex.quote(answer)}"
     return f"{remark}: to learn {answer!r} as the answer to {columns.text!r}, use {options}"
@@ -262,7 +262,7 @@ def _fields_are(fields: Sequence[str]) -> str:
 
 
 def _without_metadata(fields: Sequence[str]) -> list[str]:
-    return [name for name in fields if not _METADATA.fullmatch(normalise_key(name))]
+    return [name for name in fields if not _METADATA.fullmatch(normalize_key(name))]
 
 
 def _listed(names: Sequence[str]) -> str:
@@ -321,7 +321,7 @@ def _no_columns(
     found = _fields_are(fields)
     if is_chat:
         return OtherFormat(f"{where}: no text, but chats or instructions", "chat", why=found)
-    keys = {*map(normalise_key, fields)}
+    keys = {*map(normalize_key, fields)}
     if any({*pair} <= keys for pair in TASK_COLUMNS) and prompt_field is None:
         name = "natural-instructions" if "definition" in keys else "p3"
         return OtherFormat(f"{where}: no text, but tasks", name, why=found)
@@ -344,8 +344,8 @@ def to_sample(
     columns: Columns, row: dict[str, Any], where: str, *, name: str, task: str, note: Note = ignore_note
 ) -> Sample:
     """Turn a row into a sample. `name` and `task` are defaults for rows without such columns. The text is empty if the
-    row has no correct answer. `note` receives remarks on what is not learnt. Raises ConfigError for a value that is not
-    text."""
+    row has no correct answer. `note` receives remarks on what is not learned. Raises ConfigError for a value that is
+    not text."""
     if columns.remark:
         note(columns.remark)
     for column in columns.missing:
@@ -438,7 +438,7 @@ def derive_spellings(fields: Sequence[str]) -> dict[str, Derived]:
 
 def _pair(fields: Sequence[str]) -> dict[str, Derived]:
     """Two columns whose names differ only in a word such as chosen and rejected."""
-    columns = {normalise_key(name): name for name in fields}
+    columns = {normalize_key(name): name for name in fields}
     for words in () if columns.keys() & CHOSEN and columns.keys() & REJECTED else _OPPOSITES:
         for better, worse in (map(form.format, words) for form in _PAIR_FORMS):
             if better in columns and worse in columns:
@@ -448,7 +448,7 @@ def _pair(fields: Sequence[str]) -> dict[str, Derived]:
 
 def _choices(fields: Sequence[str]) -> Derived | None:
     """Columns that count up, such as A to D or option1 and option2. Each choice keeps the label of its column."""
-    matches = {name: match for name in fields if (match := _CHOICE.fullmatch(normalise_key(name)))}
+    matches = {name: match for name in fields if (match := _CHOICE.fullmatch(normalize_key(name)))}
     labels = sorted((match[2].upper(), name) for name, match in matches.items())
     counted = "".join(label for label, _ in labels)
     if len(counted) < 2 or not any(order.startswith(counted) for order in ("ABCDEFGHIJ", "0123456789", "123456789")):

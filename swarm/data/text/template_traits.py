@@ -245,8 +245,8 @@ class TemplateTraits:
 
 
 def add_generation_prompt(tokenizer: PreTrainedTokenizerBase) -> None:
-    """Complete each chat template that lacks a generation prompt. The assistant's header would otherwise be learnt, and
-    said, as the beginning of each answer."""
+    """Complete each chat template that lacks a generation prompt. The assistant's header would otherwise be learned,
+    and said, as the beginning of each answer."""
 
     def completed(name: str, source: str) -> str:
         with contextlib.suppress(ConfigError):  # a template that cannot write chats matters only when it is used

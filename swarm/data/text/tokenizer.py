@@ -124,7 +124,7 @@ def untrained_template(tokenizer: PreTrainedTokenizerBase) -> str | dict[str, st
 
 
 def spell_out_tokens(tokenizer: PreTrainedTokenizerBase, rows: int, *, template: str = "") -> None:
-    """Remove the added tokens beyond the `rows` of the embedding, so that their names are tokenised as ordinary text.
+    """Remove the added tokens beyond the `rows` of the embedding, so that their names are tokenized as ordinary text.
     Raises ConfigError if the chat `template` needs one."""
     core = json.loads(tokenizer.backend_tokenizer.to_str())
     beyond = [token["content"] for token in core["added_tokens"] if token["id"] >= rows]
@@ -243,7 +243,7 @@ def is_byte_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
     return len(tokenizer) == EOS_ID + 1 and tokenizer.eos_token == EOS and tokenizer.eos_token_id == EOS_ID
 
 
-def tokenise_texts(texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, starts: bool = True) -> list[Ids]:
+def tokenize_texts(texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, starts: bool = True) -> list[Ids]:
     """Token ids of each text, int32, without an end-of-text token. `starts`: each is the beginning of a text, so that
     it gets the start token unless it has one."""
     if is_byte_tokenizer(tokenizer):  # 100 times faster than calling it
@@ -252,14 +252,14 @@ def tokenise_texts(texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, 
     found: list[Ids] = []
     for batch in bounded_batches(texts):
         if utf8_size(batch[0]) > LONGEST_WHOLE_BYTES:
-            found.append(_tokenise_in_windows(batch[0], tokenizer))
+            found.append(_tokenize_in_windows(batch[0], tokenizer))
         else:
             ids = tokenizer(batch, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
             found += [np.asarray(one, np.int32) for one in ids]
     return [np.insert(ids, 0, before) if before and ids[:1].tolist() != before else ids for ids in found]
 
 
-def _tokenise_in_windows(text: str, tokenizer: PreTrainedTokenizerBase) -> Ids:
+def _tokenize_in_windows(text: str, tokenizer: PreTrainedTokenizerBase) -> Ids:
     """The first and last tokens of a window may differ from those of the whole text. So each window begins with the
     last tokens of the one before it, and takes over in their middle, at a character where both begin a token."""
 
@@ -293,15 +293,15 @@ def without_end(text: str, tokenizer: PreTrainedTokenizerBase, end: str = "") ->
     return (text.rstrip().removesuffix(end) or text) if has_end(text, tokenizer, end) else text
 
 
-def tokenise_answers(pairs: Sequence[tuple[str, str]], tokenizer: PreTrainedTokenizerBase) -> list[Ids]:
-    """Token ids of the answer of each (prompt, answer). They follow those of the prompt, which is tokenised by itself
+def tokenize_answers(pairs: Sequence[tuple[str, str]], tokenizer: PreTrainedTokenizerBase) -> list[Ids]:
+    """Token ids of the answer of each (prompt, answer). They follow those of the prompt, which is tokenized by itself
     as at inference, without anything in between."""
-    answers = tokenise_texts([answer for _, answer in pairs], tokenizer, starts=False)
+    answers = tokenize_texts([answer for _, answer in pairs], tokenizer, starts=False)
     if not _adds_space(tokenizer):
         return answers
 
     def encode(text: str) -> EncodedText:
-        return EncodedText(tokenise_texts([text], tokenizer, starts=False)[0].tolist(), [])
+        return EncodedText(tokenize_texts([text], tokenizer, starts=False)[0].tolist(), [])
 
     return [
         np.asarray(encode_continuation(answer, encode).ids, dtype=np.int32) if prompt else alone

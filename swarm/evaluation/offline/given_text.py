@@ -23,7 +23,7 @@ from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.found_format import holds_pairs, with_found_formats
 from swarm.data.sources.held_out_split import content_key
 from swarm.data.sources.shards import find_eval_shards, find_paths
-from swarm.data.stream.concatenated_stream import join_tokens, tokenise_parts
+from swarm.data.stream.concatenated_stream import join_tokens, tokenize_parts
 from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError, SwarmError
 from swarm.evaluation.accepted_answers import rows_with_lists, with_accepted_answers
@@ -60,7 +60,7 @@ class GivenText:
         if not texts:
             return []
         parts = ((one.text, not index or one.name != texts[index - 1].name) for index, one in enumerate(texts))
-        tokens = join_tokens(tokenise_parts(parts, tokenizer, self.source))
+        tokens = join_tokens(tokenize_parts(parts, tokenizer, self.source))
         return [Batch(window.long()[None]) for window in torch.split(tokens, length) if len(window) > 1]
 
     def count_trained(self, run: RunConfig, files: LocalFiles) -> int:
@@ -135,7 +135,7 @@ def read_given_text(
         prompt_field=prompt_field,
         text_field=text_field or SourceConfig.text_field,
         encoding=encoding,
-        # a model that has learnt 0.15 for a cell is not asked for 15%
+        # a model that has learned 0.15 for a cell is not asked for 15%
         ignored_marks=[mark for mark in _MARKS_OF_WORDING if any(mark in own.ignored_marks for own in own_sources)],
     )
     model = ModelConfig(source="any/model")

@@ -1,7 +1,7 @@
 """Runs tasks of lm-evaluation-harness on an export (`pip install "swarm-train[eval]"`).
 
-The harness scores answers by their likelihood in one causal pass over prompt and answer. What a model has learnt from a
-prefix objective shows only when it writes its answers, as in RAFT (task_accuracy.py).
+The harness scores answers by their likelihood in one causal pass over prompt and answer. What a model has learned from
+a prefix objective shows only when it writes its answers, as in RAFT (task_accuracy.py).
 """
 
 import importlib

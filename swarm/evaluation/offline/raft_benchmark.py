@@ -1,7 +1,7 @@
-"""The RAFT benchmark: eleven classification tasks with 50 labelled examples each, with the protocol of HELM.
+"""The RAFT benchmark: eleven classification tasks with 50 labeled examples each, with the protocol of HELM.
 
 RAFT: https://arxiv.org/abs/2109.14076; HELM: https://arxiv.org/abs/2211.09110, scenario `raft`. The test labels are
-secret, so HELM divides the 50 labelled rows: 10 are examples, 40 are questions. Each of three trials shows 5 of the 10,
+secret, so HELM divides the 50 labeled rows: 10 are examples, 40 are questions. Each of three trials shows 5 of the 10,
 with as many of each label as possible. The answer is the line that the model writes, at most 30 tokens.
 
 Rows come from the data set as it is published (raft_benchmark_files.py). The instructions that open each prompt are
@@ -33,7 +33,7 @@ FIELDS: Mapping[str, tuple[str, ...]] = {
 }
 """task -> its columns in the order in which prompts show them"""
 TASKS = tuple(FIELDS)
-LABEL, UNLABELLED = "Label", "Unlabeled"
+LABEL, UNLABELED = "Label", "Unlabeled"
 
 SHOWN_MAX, TRIALS, ANSWER_TOKENS_MAX = 5, 3, 30
 SPLIT_SEED, ASKED_SHARE = 42, 0.8

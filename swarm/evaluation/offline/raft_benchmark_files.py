@@ -1,4 +1,4 @@
-"""Reads the labelled rows of RAFT, from a folder with the published files of ought/raft, or from the hub.
+"""Reads the labeled rows of RAFT, from a folder with the published files of ought/raft, or from the hub.
 
     FOLDER/[data/]TASK/train.csv, task.json       the repository's own files: labels as text; task.json lists them all
     FOLDER/TASK/train/0000.parquet                the hub's revision refs/convert/parquet: labels as numbers, named
@@ -27,7 +27,7 @@ from swarm.data.files.text_encoding import find_encoding
 from swarm.data.sources.hub import PARQUET, converted_files
 from swarm.errors import ConfigError, one_line
 from swarm.evaluation.offline.card_note import CardNote
-from swarm.evaluation.offline.raft_benchmark import FIELDS, LABEL, TASKS, UNLABELLED, RaftRow, RaftTask, row_text
+from swarm.evaluation.offline.raft_benchmark import FIELDS, LABEL, TASKS, UNLABELED, RaftRow, RaftTask, row_text
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 
 HUB = "ought/raft"
@@ -94,7 +94,7 @@ def _task(name: str, table: Table, fields: Sequence[str], instructions: str) -> 
                 why=f"its columns are: {', '.join(map(str, values))}",
                 do="use the files as they are published, or correct the order of fields in the settings file",
             )
-        if not isinstance(values[LABEL], str) or values[LABEL] in ("", UNLABELLED):
+        if not isinstance(values[LABEL], str) or values[LABEL] in ("", UNLABELED):
             raise ConfigError(
                 f"row {number} of RAFT's {name} has no label",
                 why="the test rows are published without labels",
@@ -147,7 +147,7 @@ def _listed(path: Path) -> list[str]:
         return []
     try:
         labels = json.loads(path.read_text(encoding="utf-8-sig"))["label_columns"][LABEL]
-        return [str(label) for label in labels if label != UNLABELLED]
+        return [str(label) for label in labels if label != UNLABELED]
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ConfigError(f"cannot read the labels in {path}", why=repr(error), do="download it again") from None
 
@@ -191,7 +191,7 @@ def _named(rows: list[dict[str, Any]], names: Sequence[str], where: str) -> Tabl
                     do="use the parquet files of the hub, which hold the names, or the csv files",
                 )
             row[LABEL] = names[number]
-    return rows, [label for label in names if label != UNLABELLED]
+    return rows, [label for label in names if label != UNLABELED]
 
 
 def _settings(place: Path) -> tuple[Mapping[str, Sequence[str]], Mapping[str, str]]:

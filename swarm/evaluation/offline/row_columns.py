@@ -1,4 +1,4 @@
-"""Gives rows the columns of their files, which a user's metric reads. A sample keeps only what is learnt."""
+"""Gives rows the columns of their files, which a user's metric reads. A sample keeps only what is learned."""
 
 import contextlib
 import json

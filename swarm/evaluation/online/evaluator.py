@@ -26,7 +26,7 @@ from swarm.evaluation.generation import CACHE_BYTES, FIRST_BATCH_ROWS, Answer
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.measured_peer import MeasuredPeer
-from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
+from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModelScorer
 from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
 from swarm.evaluation.scorecard import Scorecard
 from swarm.evaluation.validation_set import ValidationSet
@@ -83,12 +83,12 @@ class Evaluator:
         tensors = (tensor for index in range(peer.run.fragments) for tensor in peer.tensors(index).values())
         self._device = next((tensor.device for tensor in tensors if not tensor.is_cpu), torch.device("cpu"))
         mode = peer.plan.planner.memory_mode if peer.plan else MemoryMode()
-        self._takes_turns = mode.takes_turns
+        self._offloads_layers = mode.offloads_layers
         self._validates_concurrently = mode.validates_concurrently
-        if mode.takes_turns:
+        if mode.offloads_layers:
             self._device = peer.device
         self._is_by_layer = validates_by_layer(
-            takes_turns=mode.takes_turns, in_files=mode.retention.in_files, adapters=mode.adapters
+            offloads_layers=mode.offloads_layers, in_files=mode.retention.in_files, adapters=mode.adapters
         )
         precision = peer.plan.precision if peer.plan else None
         may_halve = mode.uses_bf16 and self._device.type != "cpu" and precision is not None and precision.is_model_right
@@ -212,7 +212,7 @@ class Evaluator:
         peer, budget, subset = self._peer, self.budget, self.held_out.for_scorecard
         budget.is_training, end_s, trained = False, budget.spent_s + budget.scorecard_s, self.measurement(states)
         cache = BaseCache(peer.home.path, writable=False, say=lambda text: None)
-        stored = StoredModel(peer.run, states, peer.entry.base_folder, self._device, cache)
+        stored = StoredModelScorer(peer.run, states, peer.entry.base_folder, self._device, cache)
         free_bytes, model = self._free_main_bytes(), None
         with budget.spending("the result, by fragment") as on_progress:
             if peer.plan and peer.plan.planner.validates and all(map(peer.tensors, range(peer.run.fragments))):
@@ -287,7 +287,7 @@ class Evaluator:
         tensors = {name: tensor for index in layouts for name, tensor in peer.tensors(index).items()}
         return LayerwiseModel(peer.run, tensors, state_reader(layouts, states), device, dtype)
 
-    def _open(self, stored: StoredModel, free_bytes: float, *, is_original: bool = False) -> LocalModel | None:
+    def _open(self, stored: StoredModelScorer, free_bytes: float, *, is_original: bool = False) -> LocalModel | None:
         model = None if self._is_by_layer else stored.load(free_bytes, is_original=is_original)
         if model is not None:
             return LocalModel(model)
@@ -362,7 +362,7 @@ class Evaluator:
             run(losses, seconds)
 
     def _has_spare_cores(self) -> bool:
-        if self._takes_turns:  # the plan has no memory for a validation beside a turn
+        if self._offloads_layers:  # the plan has no memory for a validation beside a turn
             return False
         trainer = self._peer.trainer
         if trainer is not None and trainer.may_compile:  # tracing patches `nn.Module` for all threads

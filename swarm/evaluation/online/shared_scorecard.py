@@ -18,7 +18,7 @@ from swarm.evaluation.online.time_budget import QUIET_S
 from swarm.evaluation.scorecard import (
     MAX_CONTRIBUTORS,
     MAX_SCORECARD_BYTES,
-    Contributor,
+    ContributorShare,
     Scorecard,
     read_scorecard,
     write_scorecard,
@@ -134,9 +134,9 @@ class SharedScorecard:
             warnings = [*warnings, WORSE]
         self._keep(found.model_copy(update={**known, "warnings": warnings, "measured_by": self._peer.name}))
 
-    def _contributors(self) -> list[Contributor]:
+    def _contributors(self) -> list[ContributorShare]:
         rows = contributor_rows(*self._peer.contributors(), most=MAX_CONTRIBUTORS - 1)
-        return [Contributor(**row) for row in rows]
+        return [ContributorShare(**row) for row in rows]
 
     def _keep(self, card: Scorecard) -> None:
         self.card = card

@@ -46,7 +46,7 @@ _Activations = dict[int, list[torch.Tensor]]
 
 
 @dataclass(frozen=True)
-class StoredModel:
+class StoredModelScorer:
     run: RunConfig
     states: Sequence[GlobalState]
     base: str | None

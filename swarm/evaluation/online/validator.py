@@ -1,6 +1,6 @@
 """Measures the swarm's model while a peer trains, keeps the checkpoint that did best, and warns of overfitting.
 
-A lower training loss can be a worse model, as when a small text is memorised. So the global weights, which an export
+A lower training loss can be a worse model, as when a small text is memorized. So the global weights, which an export
 has, are measured on held-out text: the loss at the start and after each tenth of the run, and the answers at least once
 in each quarter. Peers with the same held-out text take one peer's results instead (shared_validation.py).
 """
@@ -75,7 +75,7 @@ class _Abandoned(Exception):
     """The peer is shutting down."""
 
 
-class _Snapshot(NamedTuple):
+class _ValidatedStates(NamedTuple):
     states: list[GlobalState]
     time: float
     """seconds since 1970"""
@@ -151,7 +151,7 @@ class Validator:
         self._is_starter = peer.config.new_swarm or noted_folder(peer.entry.store) == "/"
         self._start = self._snapshot()
         self._milestone = self._milestone_of(self._start)
-        self._waiting: deque[_Snapshot | None] = deque(maxlen=max(2, self._room - 1))
+        self._waiting: deque[_ValidatedStates | None] = deque(maxlen=max(2, self._room - 1))
         """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
         self._shared = SharedValidation(peer.run, peer.network, peer.entry.store)
         peer.bus.listen(self._on_event)
@@ -186,16 +186,16 @@ class Validator:
     def _say_not_measured(self, reason: str) -> None:
         self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
 
-    def _snapshot(self) -> _Snapshot:
+    def _snapshot(self) -> _ValidatedStates:
         assert self._peer.run_view is not None
-        return _Snapshot(self._peer.run_view.states(), round(time.time(), 1))
+        return _ValidatedStates(self._peer.run_view.states(), round(time.time(), 1))
 
-    def _is_rolled_back(self, snapshot: _Snapshot) -> bool:
+    def _is_rolled_back(self, snapshot: _ValidatedStates) -> bool:
         assert self._peer.run_view is not None
         newest = self._peer.run_view.changes().rollback_number
         return any(state.control.changes.rollback_number < newest for state in snapshot.states)
 
-    def _milestone_of(self, snapshot: _Snapshot) -> int:
+    def _milestone_of(self, snapshot: _ValidatedStates) -> int:
         return MILESTONES * snapshot.tokens // self._budget.total_tokens
 
     def _on_event(self, event: Event) -> None:
@@ -257,7 +257,7 @@ class Validator:
             self._wake.clear()
             self._check_open()
 
-    def _begin_record(self, snapshot: _Snapshot) -> None:
+    def _begin_record(self, snapshot: _ValidatedStates) -> None:
         """Find the result of the original model: in the record, at another peer, or by measuring it."""
         evaluator, shared, record = self._evaluator, self._shared, read_validations(self._peer.entry.store)
         is_untrained = not any(state.tokens for state in snapshot.states)
@@ -280,7 +280,7 @@ class Validator:
             seconds = self._budget.answers_s / 2 - self._budget.spent_s
             evaluator.measure(snapshot.states, evaluator.original, evaluator.held_out.for_scorecard, seconds)
 
-    def _validate(self, snapshot: _Snapshot, *, is_extra: bool, is_last: bool) -> bool:
+    def _validate(self, snapshot: _ValidatedStates, *, is_extra: bool, is_last: bool) -> bool:
         """Returns whether these weights have competed for the best checkpoint."""
         found = self._fetch(snapshot, is_last=is_last)
         if found is None and (not is_extra or self._budget.allows(self._last_s)):
@@ -306,7 +306,7 @@ class Validator:
             self._record(found.result, snapshot.states if may_write else None)
         return may_write
 
-    def _fits_write_budget(self, snapshot: _Snapshot, is_extra: bool) -> bool:
+    def _fits_write_budget(self, snapshot: _ValidatedStates, is_extra: bool) -> bool:
         size = _state_bytes(snapshot.states)
         now = time.monotonic()
         if not ALL_WRITES.allows(size) or (is_extra and size > BEST_BYTES_PER_S * (now - self._written_at)):
@@ -327,7 +327,7 @@ class Validator:
         verdict = shared.newest.result.verdict if shared.newest else ""
         self._peer.bus.emit(dataclasses.replace(found.result, verdict=verdict or found.result.verdict))
 
-    def _next(self, pause_s: float) -> tuple[_Snapshot, bool, bool]:
+    def _next(self, pause_s: float) -> tuple[_ValidatedStates, bool, bool]:
         """Waits for the next weights to measure: (weights, whether between milestones, whether final)."""
         deadline = time.monotonic() + pause_s
         while True:
@@ -340,7 +340,7 @@ class Validator:
                 return self._snapshot(), finished_at is None, finished_at is not None
             self._wake.wait(deadline - now)
 
-    def _fetch(self, snapshot: _Snapshot, *, is_last: bool) -> SharedResult | None:
+    def _fetch(self, snapshot: _ValidatedStates, *, is_last: bool) -> SharedResult | None:
         """Another peer's result in place of one for these weights. Commits of different fragments arrive in any order,
         so the weights of a milestone may differ slightly between peers. Only the final ones have to be the same."""
         total = self._budget.total_tokens
@@ -352,7 +352,7 @@ class Validator:
         )
 
     def _measure(
-        self, snapshot: _Snapshot, into: Measurement, *, is_last: bool = False, with_answers: bool = True
+        self, snapshot: _ValidatedStates, into: Measurement, *, is_last: bool = False, with_answers: bool = True
     ) -> Validation | None:
         first, began_s = self._shared.first, self._budget.spent_s
         result = self._evaluator.validate(snapshot.states, into, first, with_answers=with_answers)
@@ -373,7 +373,9 @@ class Validator:
         self._shared.first = first or result
         return result
 
-    def _samples(self, snapshot: _Snapshot, measured: Measurement, *, may_generate: bool) -> list[dict[str, str]]:
+    def _samples(
+        self, snapshot: _ValidatedStates, measured: Measurement, *, may_generate: bool
+    ) -> list[dict[str, str]]:
         """The answers to the same few prompts each time."""
         held_out, began_s = self._evaluator.held_out, self._budget.spent_s
         shown = Subset([], (held_out.for_validation.answers or held_out.for_scorecard.answers)[:MAX_SAMPLES])
@@ -397,7 +399,7 @@ class Validator:
         best = reader.states(best_model(self._peer.entry.store, Wanted(len(states), verify=reader.read)))
         if not best:
             return []
-        result = self._measure(_Snapshot(best, 0.0), self._evaluator.measurement(best))
+        result = self._measure(_ValidatedStates(best, 0.0), self._evaluator.measurement(best))
         return [result] if result and not is_loss_only(result, self._shared.first) else []
 
     def _record(self, result: Validation, states: list[GlobalState] | None) -> None:

@@ -48,7 +48,7 @@ def go_template(tokenizer: PreTrainedTokenizerBase, *, thinks: bool = False) -> 
     Raises ConfigError."""
     if not tokenizer.chat_template:
         return "{{ .Prompt }}", True
-    probe = _Probe(tokenizer)
+    probe = _TemplateProbe(tokenizer)
     alone, with_system = probe.between("user"), probe.between("system", "user")
     if not alone or not with_system:
         raise ConfigError(
@@ -86,7 +86,7 @@ def go_template(tokenizer: PreTrainedTokenizerBase, *, thinks: bool = False) -> 
     return "".join(parts), is_exact and ask == with_system[2]
 
 
-class _Probe:
+class _TemplateProbe:
     """Renders small chats. `openings` and `endings` map conditions in Go to the text for each."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:

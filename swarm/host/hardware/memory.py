@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 
 from swarm.errors import ConfigError
 from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES, KERNEL_BYTES, averaging_rows
+from swarm.host.hardware.offload_memory import offload_rows
 from swarm.host.hardware.reading_memory import loading_bytes, validation_rows
-from swarm.host.hardware.turn_memory import turn_rows
 from swarm.host.hardware.workload import BF16_BYTES, FP32_BYTES, StageSize, Workload
 from swarm.units import format_bytes, format_count
 
@@ -99,7 +99,7 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
 
     Without a GPU everything is in main memory. Averaging always is (I1: fp32 on the CPU). Rows of 0 bytes are left
     out."""
-    step = _step_in_turns(size, work) if work.takes_turns else _resident_step(size, work)
+    step = _offloaded_step(size, work) if work.offloads_layers else _resident_step(size, work)
     rows = [*_lasting(size, work), *step, *_averaging(size, work), *_validation(size, work)]
     rows.append(MemoryItem("extra for the precision check", _beyond_step(size, work), work.on_gpu))
     # a base is loaded before anything else is allocated
@@ -111,7 +111,7 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
 
 def _lasting(size: StageSize, work: Workload) -> list[MemoryItem]:
     """The program, and the tensors that the fragments own."""
-    on_gpu = work.on_gpu and not work.takes_turns
+    on_gpu = work.on_gpu and not work.offloads_layers
     optimizer = work.torch_optimizer or OPTIMIZER_LABELS[work.optimizer_bits]
     libraries = (EIGHT_BIT_BYTES if work.optimizer_bits == 8 else 0) + (CUDA_BYTES if work.on_gpu else 0)
     libraries += KERNEL_BYTES if size.num_parameters >= FEWEST_KERNEL_VALUES else 0
@@ -129,7 +129,7 @@ def _lasting(size: StageSize, work: Workload) -> list[MemoryItem]:
     ]
 
 
-def _one_turn(size: StageSize, work: Workload) -> list[MemoryItem]:
+def _active_fragments(size: StageSize, work: Workload) -> list[MemoryItem]:
     at_once = _graphs(work)[0]
     one_graph = replace(work, microbatches_in_flight=0, batch_sequences=at_once)
     block = work.block_bytes
@@ -139,18 +139,18 @@ def _one_turn(size: StageSize, work: Workload) -> list[MemoryItem]:
         new_gradient = _new_gradient(fragment, work) if work.sums_passes or work.autocast else 0
         in_pass = max(at_once * block.peak, in_loss) + new_gradient
         temporary_bytes.append(max(in_pass, _optimizer_step(fragment, work)))
-    rows = [MemoryItem(*row) for row in turn_rows(size, work, temporary_bytes)]
+    rows = [MemoryItem(*row) for row in offload_rows(size, work, temporary_bytes)]
     return [*rows, MemoryItem("attention masks", _masks(one_graph), work.on_gpu)]
 
 
-def _step_in_turns(size: StageSize, work: Workload) -> list[MemoryItem]:
+def _offloaded_step(size: StageSize, work: Workload) -> list[MemoryItem]:
     # Each microbatch of a pipeline keeps its inputs and a gradient until the step, which weights a copy of the latter.
     in_flight = work.microbatches_in_flight + work.overflow
     inputs = work.microbatch_sequences * work.sequence_length * work.hidden_size * work.value_bytes
     kept = in_flight * (2 * inputs + MESSAGES_IN_FLIGHT * work.message_bytes) + 3 * work.microbatches_per_step * inputs
     heap = int(HEAP_SHARE * _graphs(work)[0] * work.block_bytes.peak) + HEAP_BYTES_KEPT
     return [
-        *_one_turn(size, work),
+        *_active_fragments(size, work),
         MemoryItem("allocator cache", heap if work.keeps_heap else 0, False),
         MemoryItem(f"{in_flight} microbatches in flight, and those of a step", kept if in_flight else 0, False),
     ]
@@ -202,8 +202,8 @@ def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
     logits = _logits(size, replace(work, lm_head_slice=0, chunk_targets=0), sequences=1)
     forward = max(work.block_bytes.peak + _decoding(size, work), logits)
     # In turns, it may run between two steps, and so in the memory of a turn.
-    turn = _one_turn(size, work) if work.takes_turns and not work.validates_concurrently else []
-    freed = sum(row.num_bytes for row in turn if row.on_gpu == work.on_gpu)
+    active = _active_fragments(size, work) if work.offloads_layers and not work.validates_concurrently else []
+    freed = sum(row.num_bytes for row in active if row.on_gpu == work.on_gpu)
     return [MemoryItem(*row) for row in validation_rows(size, work, forward_bytes=forward, freed_bytes=freed)]
 
 
@@ -214,7 +214,7 @@ def precision_check_bytes(size: StageSize, work: Workload) -> int:
     block = work.block_bytes.peak * tokens // work.sequence_length * FP32_BYTES // BF16_BYTES
     layers = 1 if work.has_stages else size.num_blocks
     copy_bytes = FP32_BYTES if work.splits_weights else BF16_BYTES  # the weights in the other precision
-    if work.takes_turns and work.copies_turns:
+    if work.offloads_layers and work.copies_fragments:
         copy_bytes += work.weight_bytes
 
     def peak(fragment: StageSize) -> int:
@@ -232,8 +232,8 @@ def _beyond_step(size: StageSize, work: Workload) -> int:
     """The precision check runs between two passes, and so in their memory."""
     if not (work.uses_bf16 or work.autocast):
         return 0
-    if work.takes_turns:
-        freed = sum(row.num_bytes for row in _one_turn(size, work) if row.on_gpu == work.on_gpu)
+    if work.offloads_layers:
+        freed = sum(row.num_bytes for row in _active_fragments(size, work) if row.on_gpu == work.on_gpu)
     else:
         freed = activations(size, work) + temporaries(size, work)
     return max(0, precision_check_bytes(size, work) - freed)
@@ -262,7 +262,7 @@ def _new_gradient(size: StageSize, work: Workload) -> int:
     """A new gradient exists beside the sum that it is added to, and in 16 bits as well if it is converted."""
     is_converted = work.autocast or work.gradient_bytes < work.sum_bytes
     value_bytes = work.sum_bytes + BF16_BYTES * is_converted
-    if work.takes_turns and work.on_gpu and work.gradient_bytes < work.sum_bytes:
+    if work.offloads_layers and work.on_gpu and work.gradient_bytes < work.sum_bytes:
         return max(size.largest_tensor * BF16_BYTES, min(size.largest_tensor, LARGE_TABLE_VALUES) * value_bytes)
     return size.largest_tensor * value_bytes
 

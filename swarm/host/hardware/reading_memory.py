@@ -22,8 +22,8 @@ def pass_tokens(token_bytes: int) -> int:
     return min(PASS_TOKENS, PASS_BYTES // token_bytes)
 
 
-def validates_by_layer(*, takes_turns: bool, in_files: bool, adapters: bool) -> bool:
-    return (takes_turns or in_files) and not adapters
+def validates_by_layer(*, offloads_layers: bool, in_files: bool, adapters: bool) -> bool:
+    return (offloads_layers or in_files) and not adapters
 
 
 def validation_rows(
@@ -36,7 +36,7 @@ def validation_rows(
     in_files = work.retention.in_files
     version = 0 if in_files else size.num_parameters * (1 + work.buffers) * 4
     is_view = not (work.on_gpu or in_files)  # a CPU computes in fp32 on the global weights themselves
-    if validates_by_layer(takes_turns=work.takes_turns, in_files=in_files, adapters=work.adapters):
+    if validates_by_layer(offloads_layers=work.offloads_layers, in_files=in_files, adapters=work.adapters):
         value_bytes = work.value_bytes if work.on_gpu else 4
         token_bytes = work.hidden_size * value_bytes
         hidden = pass_tokens(token_bytes) * token_bytes

@@ -160,7 +160,7 @@ class Workload:
     panel_bytes: int = 0
     """of a second copy of the frozen base, with which a CPU computes faster"""
     streamed: StreamedBytes = StreamedBytes()
-    takes_turns: bool = False
+    offloads_layers: bool = False
     """as in `MemoryMode`, like the next two"""
     widens_weights: bool = False
     offloads_inputs: bool = False
@@ -168,7 +168,7 @@ class Workload:
     """in turns: sequences of a step"""
     has_stages: bool = True
     """whether the run's layers can be computed one by one"""
-    copies_turns: bool = False
+    copies_fragments: bool = False
     """whether a turn copies its fragment, which a CPU need not"""
 
     @property
@@ -197,7 +197,7 @@ class Workload:
     @property
     def sums_passes(self) -> bool:
         """Whether a gradient is the sum of several passes."""
-        if self.takes_turns and self.microbatches_in_flight:
+        if self.offloads_layers and self.microbatches_in_flight:
             return True
         return 0 < self.forward_sequences < (self.batch_sequences or self.microbatch_sequences)
 

@@ -1,7 +1,7 @@
 """Models on the hub that not everybody may download: finds out which these are, and uses a local copy in their place.
 
 A peer without access gets its config and tokenizer only from a folder that its user names. Passing them on is subject
-to the model's licence, so peers do that only if the owner has asked for it (launch/shared_model.py).
+to the model's license, so peers do that only if the owner has asked for it (launch/shared_model.py).
 """
 
 import functools

@@ -19,7 +19,7 @@ from swarm.config import ModelConfig, PeerConfig, RunConfig
 from swarm.data.base.sample import utf8_size
 from swarm.data.base.spread_sample import spread_sample
 from swarm.data.sources.text_size import SAMPLE_CHARS
-from swarm.data.text.tokenizer import load_tokenizer, tokenise_texts
+from swarm.data.text.tokenizer import load_tokenizer, tokenize_texts
 from swarm.data.text.tokenizer_files import files_digest
 from swarm.errors import ConfigError
 from swarm.export.hf_folder import new_folder
@@ -27,7 +27,7 @@ from swarm.home.saved_run import DISPOSABLE_MARKER
 from swarm.launch.chosen_text import with_tilde
 from swarm.launch.from_adapter import MERGED_MODELS
 from swarm.launch.new_model.earlier_plan import EarlierPlan
-from swarm.launch.new_model.pace import Pace, measure_pace
+from swarm.launch.new_model.pace import TrainingSpeed, measure_pace
 from swarm.launch.new_model.request import FINE_TUNE, check_enough_text
 from swarm.launch.new_model.tokenizer_training import FEWEST_TOKENS, CorpusSample, sample_corpus, train_tokenizer
 from swarm.launch.overrides import config_settings, given_settings, with_settings
@@ -132,7 +132,7 @@ def design_model(
     shape = planner.choose_shape(sample.corpus_bytes / USUAL_TOKEN_BYTES, vocabulary)
     files: dict[str, bytes] = {}
     if has_tokenizer:
-        text_tokens = _count_tokens(sample, lambda texts: tokenise_texts(texts, load_tokenizer(run), starts=False))
+        text_tokens = _count_tokens(sample, lambda texts: tokenize_texts(texts, load_tokenizer(run), starts=False))
     else:
         files, text_tokens = _train_and_count(sample, shape)
     if not planner.has_enough_text(shape, text_tokens):
@@ -220,7 +220,7 @@ class Planner:
             return True
         return 0 < self._seconds < pace.seconds_for(_fewest_tokens(shape))
 
-    def _required_pace(self, shape: Shape) -> Pace:
+    def _required_pace(self, shape: Shape) -> TrainingSpeed:
         if (pace := self._pace(shape)) is None:
             raise ConfigError(
                 f"a model of {format_count(shape.parameters)} parameters does not fit machines like this one",
@@ -229,7 +229,7 @@ class Planner:
             )
         return pace
 
-    def _measure(self, shape: Shape) -> Pace | None:
+    def _measure(self, shape: Shape) -> TrainingSpeed | None:
         upload = self._config.expected_upload or USUAL_SWARM.upload_bytes_per_s
         device, _, config = self._checked_device()
         return measure_pace(functools.partial(self._run_of, shape), _fewest_tokens(shape), config, device, upload)

@@ -20,7 +20,7 @@ REFINEMENTS = 3
 
 
 @dataclass(frozen=True)
-class Pace:
+class TrainingSpeed:
     run_of_length: Callable[[int], RunConfig]
     costs: Costs
     tokens_per_s: float
@@ -58,7 +58,7 @@ def measure_pace(
     config: PeerConfig,
     device: torch.device,
     upload_bytes_per_s: int,
-) -> Pace | None:
+) -> TrainingSpeed | None:
     """The pace of a run of about `tokens`. None if machines like this one cannot hold its model. Raises SwarmError."""
     run = run_of_length(tokens)
     config = replace(config, fragments="auto", max_fragments=None)  # the model outlasts what this peer holds today
@@ -74,4 +74,4 @@ def measure_pace(
     if not config.no_validation:
         speed *= 1 - SCORING_SHARE
     copies = max(1, (1 + (config.friends or 0)) // len(plans))
-    return Pace(run_of_length, costs, speed, len(plans), copies, upload_bytes_per_s)
+    return TrainingSpeed(run_of_length, costs, speed, len(plans), copies, upload_bytes_per_s)

@@ -1,7 +1,7 @@
 """Log-probabilities under a frozen head on a CPU, in one pass over its weights.
 
 A step has few targets, so reading the head from main memory costs about as much as the products with it. Each slice of
-the vocabulary is therefore used for the logits and for the gradient while it is in the cache. The softmax is normalised
+the vocabulary is therefore used for the logits and for the gradient while it is in the cache. The softmax is normalized
 online (https://arxiv.org/abs/1805.02867), so the logits never exist all at once, and a head in bfloat16 is never
 converted as a whole.
 """
@@ -38,7 +38,7 @@ def sliced_log_probs(lm_head: Any, hidden: torch.Tensor, ids: torch.Tensor) -> t
     return found
 
 
-class _Rows:
+class _HeadRows:
     """A slice of a head without panels, with the methods of `Panels`."""
 
     def __init__(self, rows: torch.Tensor) -> None:
@@ -62,7 +62,7 @@ class _LogProbs(torch.autograd.Function):
         scaled, panels = hidden * LOG2_E, panels_of(weight)
         for number, start in enumerate(range(0, len(weight), SLICE_ROWS)):
             span = slice(start, start + SLICE_ROWS)
-            rows: Panels | _Rows = panels[number] if panels else _Rows(weight[span])
+            rows: Panels | _HeadRows = panels[number] if panels else _HeadRows(weight[span])
             logits = rows.product(scaled)
             if bias is not None:
                 logits.add_(bias[span], alpha=LOG2_E)

@@ -86,7 +86,7 @@ def try_structure(config: PreTrainedConfig) -> Structure:
     """Run the trial. `find_structure` remembers its result."""
     try:
         with _plain_torch():
-            return _Trial(config).run()
+            return _ArchitectureTrial(config).run()
     except Exception as error:  # the families raise errors of any type
         log.info("the trial of the model has failed", exc_info=True)
         return Structure(failure=_describe(error))
@@ -163,7 +163,7 @@ def unused_targets(run: RunConfig) -> frozenset[str]:
     return frozenset(layers.values()) - {layers[layer] for layer in called}
 
 
-class _Trial:
+class _ArchitectureTrial:
     """Changes its model step by step, from that of transformers into the one that a peer trains."""
 
     def __init__(self, config: PreTrainedConfig) -> None:

@@ -42,7 +42,7 @@ install_hub_client()
 
 
 @dataclass(frozen=True)
-class Download:
+class HubDownload:
     """A local file that consists of `prefix` and the bytes [start, end) of `url`."""
 
     url: str
@@ -77,7 +77,7 @@ class Download:
             replace_path(self.partial, self.path)
 
 
-def download_all(what: str, downloads: Sequence[Download]) -> None:
+def download_all(what: str, downloads: Sequence[HubDownload]) -> None:
     """Complete the downloads, and report their progress. Raises SwarmError."""
     if all(one.path.is_file() for one in downloads):
         return
@@ -122,7 +122,7 @@ def prefetch_files(source: str, names: Iterable[str], *, revision: str | None) -
             url = hf_hub_url(source, name, revision=found.commit_hash)
             blob = cache / repository / "blobs" / found.etag
             lock = cache / ".locks" / repository / f"{found.etag}.lock"
-            downloads.append(Download(url, 0, found.size, blob, lock, sha256=found.etag if is_hash else None))
+            downloads.append(HubDownload(url, 0, found.size, blob, lock, sha256=found.etag if is_hash else None))
             if re.fullmatch("[0-9a-f]{40}", found.commit_hash or ""):
                 places[blob] = cache / repository / "snapshots" / str(found.commit_hash) / name
     download_all(source, downloads)

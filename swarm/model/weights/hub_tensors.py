@@ -19,7 +19,7 @@ from safetensors.torch import load
 
 from swarm.host.files import replace_path
 from swarm.host.safetensors_header import LENGTH_BYTES, Header, TensorEntry, encode_header, header_length
-from swarm.model.weights.hub_download import Download, download_all, request_range, stream_range, with_retries
+from swarm.model.weights.hub_download import HubDownload, download_all, request_range, stream_range, with_retries
 from swarm.model.weights.stored_tensor import StoredTensor, float_tensors
 from swarm.units import format_layers
 
@@ -28,7 +28,7 @@ WHOLE_BYTES = 500_000_000
 HEADER, TENSOR = "header.json", "tensor"
 
 
-class HubFile:
+class HubTensorFile:
     """A safetensors file on the hub, with the subset of the `safetensors.safe_open` interface that is needed here.
 
     `header` is from `_fetch_header`. Raises ValueError."""
@@ -39,7 +39,7 @@ class HubFile:
         self._begin: int = header["begin"]
         self._tensors = Header.parse(header["tensors"], self._begin).tensors
 
-    def __enter__(self) -> HubFile:
+    def __enter__(self) -> HubTensorFile:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -54,11 +54,11 @@ class HubFile:
         downloads = [self._download_of(name) for name in self.keys() if name in names]
         download_all(f"{format_layers(layers) if layers else 'a part'} of the model", downloads)
 
-    def _download_of(self, name: str) -> Download:
+    def _download_of(self, name: str) -> HubDownload:
         dtype, shape, span = self._tensors[name]
         path = self._folder / f"{span.start - self._begin}-{span.stop - self._begin}.safetensors"
         prefix = encode_header([(TENSOR, dtype, shape, len(span))])
-        return Download(self._url, span.start, span.stop, path, path.with_suffix(".lock"), prefix)
+        return HubDownload(self._url, span.start, span.stop, path, path.with_suffix(".lock"), prefix)
 
     def get_tensor(self, name: str) -> torch.Tensor:
         """Read a tensor, after downloading it if necessary. Raises SwarmError if it cannot be downloaded."""
@@ -78,11 +78,11 @@ class HubFile:
         size = sum(len(entry.span) for entry in self._tensors.values())
         return bool(2 * sum(file.stat().st_size for file in self._folder.glob("*.safetensors")) > size)
 
-    def get_slice(self, name: str) -> _Rows:
-        return _Rows(self._url, self._tensors[name])
+    def get_slice(self, name: str) -> _RemoteRows:
+        return _RemoteRows(self._url, self._tensors[name])
 
 
-class _Rows:
+class _RemoteRows:
     """Slices of a tensor's rows, which are fetched on every access and not cached."""
 
     def __init__(self, url: str, entry: TensorEntry) -> None:
@@ -100,7 +100,7 @@ class _Rows:
         return load(encode_header([(TENSOR, dtype, (last - first, *rest), len(content))]) + content)[TENSOR]
 
 
-def open_large(source: str, name: str, *, revision: str | None = None) -> HubFile | None:
+def open_large(source: str, name: str, *, revision: str | None = None) -> HubTensorFile | None:
     """Open the safetensors file `name` of the hub id `source`. None if it should be read whole: it is small or already
     cached, or the hub has no such file, cannot be reached, or does not serve ranges."""
     try:
@@ -117,7 +117,7 @@ def open_large(source: str, name: str, *, revision: str | None = None) -> HubFil
             fresh = folder / f"{HEADER}.{os.getpid()}"
             fresh.write_text(json.dumps(_fetch_header(url)), encoding="utf-8")
             replace_path(fresh, folder / HEADER)
-        return HubFile(url, folder, json.loads((folder / HEADER).read_text(encoding="utf-8")))
+        return HubTensorFile(url, folder, json.loads((folder / HEADER).read_text(encoding="utf-8")))
     except OSError, ValueError:
         return None
 

@@ -29,7 +29,7 @@ from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 from swarm.model.architecture import from_values, hub_error, is_folder, read_config, weights_mismatch_error
 from swarm.model.weights.hub_download import prefetch_files
-from swarm.model.weights.hub_tensors import HubFile, open_large
+from swarm.model.weights.hub_tensors import HubTensorFile, open_large
 from swarm.model.weights.new_rows import with_new_rows, with_new_stored_rows
 from swarm.model.weights.quantized_weights import Mxfp4Tensor, decode, fp8_block, group_stored_names
 from swarm.model.weights.stored_tensor import StoredTensor, float_tensors
@@ -106,9 +106,9 @@ class SafetensorsCheckpoint:
             )
         self.groups = group_stored_names(self.file_of)
         """Maps the name of a tensor to those of the stored ones, which are several if it is quantized."""
-        self._parts: dict[tuple[str, ...], dict[str, _Part]] = {}
+        self._parts: dict[tuple[str, ...], dict[str, _TensorGroup]] = {}
 
-    def parts(self, whole: PreTrainedModel) -> dict[str, _Part]:
+    def parts(self, whole: PreTrainedModel) -> dict[str, _TensorGroup]:
         """Name in the model -> stored tensors. `whole`: the model's skeleton. Raises SwarmError."""
         stored = whole.state_dict(keep_vars=True)
         if (names := tuple(stored)) not in self._parts:  # converted tensors are read one by one
@@ -166,7 +166,7 @@ class SafetensorsCheckpoint:
             with ExitStack() as stack:
                 file = self.open(name, stack)
                 try:
-                    if isinstance(file, HubFile):
+                    if isinstance(file, HubTensorFile):
                         found |= file.locate(keys)
                     elif path := self._find(name):
                         found |= {key: one for key, one in float_tensors(path).items() if self.file_of.get(key) == name}
@@ -218,7 +218,7 @@ class SafetensorsCheckpoint:
         return ConfigError(what, why=why, do=do)
 
 
-class _Part(NamedTuple):
+class _TensorGroup(NamedTuple):
     """The stored tensors from which one or several tensors of the model are made."""
 
     converter: Any
@@ -261,7 +261,7 @@ def read_tensors(
                 part = part_of[at]
                 for file in {checkpoint.file_of[key] for key in _stored_keys(checkpoint, part)} - files.keys():
                     files[file] = checkpoint.open(file, stack)
-                    if isinstance(files[file], HubFile):
+                    if isinstance(files[file], HubTensorFile):
                         files[file].download(wanted)
                 is_kept = keep_dtype and part.converter is None and isinstance(stored[name], torch.nn.Parameter)
                 values = _values(part, at, files, checkpoint, whole, keep_dtype=is_kept)
@@ -324,7 +324,7 @@ def read_stored(checkpoint: SafetensorsCheckpoint, key: str, rows: slice | None 
 
 
 def _values(
-    part: _Part,
+    part: _TensorGroup,
     name: str,
     files: dict[str, Any],
     checkpoint: SafetensorsCheckpoint,
@@ -362,18 +362,20 @@ def _values(
     return {key: values[0] if isinstance(values, list) else values for key, values in made.items()}
 
 
-def _stored_keys(checkpoint: SafetensorsCheckpoint, part: _Part) -> list[str]:
+def _stored_keys(checkpoint: SafetensorsCheckpoint, part: _TensorGroup) -> list[str]:
     return [key for name, _ in part.keys for key in checkpoint.groups[name]]
 
 
-def _match_parts(keys: Mapping[str, str], whole: PreTrainedModel, stored: dict[str, torch.Tensor]) -> dict[str, _Part]:
+def _match_parts(
+    keys: Mapping[str, str], whole: PreTrainedModel, stored: dict[str, torch.Tensor]
+) -> dict[str, _TensorGroup]:
     """Follows the library's convert_and_load_state_dict_in_model. `keys`: stored name -> that without a wrapper."""
     mapping = get_model_conversion_mapping(whole)
     renamings = [entry for entry in mapping if isinstance(entry, WeightRenaming)]
     converters = [entry for entry in mapping if isinstance(entry, WeightConverter)]
     converter_of = {pattern: entry for entry in converters for pattern in entry.source_patterns}
     prefix = whole.base_model_prefix
-    parts: dict[str, _Part] = {}
+    parts: dict[str, _TensorGroup] = {}
     for key in sorted(keys, key=dot_natural_key):  # the order matters to renamings that depend on each other
         name, pattern = rename_source_key(keys[key], renamings, converters, prefix, stored)
         if name not in stored and keys[key] in stored:
@@ -381,10 +383,10 @@ def _match_parts(keys: Mapping[str, str], whole: PreTrainedModel, stored: dict[s
         if name not in stored:
             continue
         if pattern is None:
-            parts.setdefault(name, _Part(None, [(key, key)], name))
+            parts.setdefault(name, _TensorGroup(None, [(key, key)], name))
             continue
         converter = converter_of[pattern]
-        part = parts.setdefault(name, _Part(converter, [], name))
+        part = parts.setdefault(name, _TensorGroup(converter, [], name))
         part.keys.append((key, pattern))
         for target in converter.target_patterns[1:]:  # one stored tensor that becomes several
             parts.setdefault(name.replace(converter.target_patterns[0], target), part)

@@ -1,6 +1,6 @@
 """Initial random weights that are the same for a part of a model as in the whole model.
 
-Each module has its own generator, seeded by the run's seed and the module's name, and the initialisation is the
+Each module has its own generator, seeded by the run's seed and the module's name, and the initialization is the
 library's. So a peer draws only the blocks that it holds, and a fragment's digest at version 0 is the same at all peers.
 """
 
@@ -17,7 +17,7 @@ def init_weights(model: PreTrainedModel, seed: int, *, includes_meta: bool = Fal
     """Set all parameters and buffers of `model` that have memory, except those of `set_tensors`.
 
     The others may be on the meta device, but must exist, since some rules of the library are for a whole list of
-    blocks. Tables that are not learnt, such as rotary ones, are also set here, since no file has them. torch's own
+    blocks. Tables that are not learned, such as rotary ones, are also set here, since no file has them. torch's own
     random state does not change. `includes_meta`: visit the modules without memory too, for a trace.
     """
     # devices=[] and the CPU's own generator, since torch.manual_seed would also reseed every GPU

@@ -3,7 +3,7 @@
     join: open      every peer that has the key in the run's address (address_keys.py), unless the owner has removed it
     join: invite    every peer that shows a ticket (tickets.py)
 
-Both rules also apply on links that this peer has dialled. A run without `access` is open, and has no owner.
+Both rules also apply on links that this peer has dialed. A run without `access` is open, and has no owner.
 
 The owner removes people with a signed notice, and the notice with the highest number applies. Peers keep it and pass it
 on (removal_notices.py), so it also holds while the owner is away.

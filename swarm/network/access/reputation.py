@@ -29,7 +29,7 @@ KEPT_RECORDS = 1024
 
 
 @dataclass
-class _Record:
+class _CheckResults:
     """The check results of one peer."""
 
     failures: int = 0
@@ -52,7 +52,7 @@ class Reputation:
     ) -> None:
         self._emit, self._clock = emit, clock
         self._names = names
-        self._records: OrderedDict[str, _Record] = OrderedDict()
+        self._records: OrderedDict[str, _CheckResults] = OrderedDict()
         self._accusations: OrderedDict[str, frozenset[str] | None] = OrderedDict()
         """accuser -> the peers that its last status named, or None if it is ignored because a peer that it accused was
         cleared. Kept apart from the records, so that many accusers cannot evict caught peers"""
@@ -118,7 +118,7 @@ class Reputation:
     def _accusers(self, peer_id: str) -> list[str]:
         return [accuser for accuser, named in self._accusations.items() if named and peer_id in named]
 
-    def _catch(self, peer_id: str, record: _Record, why: str) -> None:
+    def _catch(self, peer_id: str, record: _CheckResults, why: str) -> None:
         if record.caught_at is None:
             record.caught_at = self._clock()
             self._emit(
@@ -128,8 +128,8 @@ class Reputation:
                 )
             )
 
-    def _record(self, peer_id: str) -> _Record:
-        record = self._records.setdefault(peer_id, _Record())
+    def _record(self, peer_id: str) -> _CheckResults:
+        record = self._records.setdefault(peer_id, _CheckResults())
         self._records.move_to_end(peer_id)
         while len(self._records) > KEPT_RECORDS:
             self._records.popitem(last=False)

@@ -7,7 +7,7 @@ This is hivemind's Kademlia node, in this process and on its event loop, with si
     RUN_ID/peers        subkey = peer id -> Status            peers of the run; with more than 64: record_tree.py
     RUN_ID/holders/F    subkey = peer id -> Contact           holders of fragment F in large swarms: peer_directory.py
 
-In a large swarm only one neighbourhood reads and writes the first two keys (join.py).
+In a large swarm only one neighborhood reads and writes the first two keys (join.py).
 
 Only dictionary entries under the writer's own peer id are valid, so nobody can replace another peer's record.
 
@@ -267,7 +267,7 @@ class Dht:
         return await self._entries_or_none(key) or {}
 
     async def _entries_or_none(self, key: str) -> dict[str, str] | None:
-        had_neighbours = self._has_neighbours()  # one that calls during the look-up has not been asked
+        had_neighbors = self._has_neighbors()  # one that calls during the look-up has not been asked
         try:
             found = await asyncio.wait_for(self._node.get(key, latest=True), CALL_S)
         except Exception as error:
@@ -275,7 +275,7 @@ class Dht:
             return None
         if found is None or not isinstance(found.value, dict):
             # hivemind returns the same if nobody has answered
-            return {} if had_neighbours and self._has_neighbours() else None
+            return {} if had_neighbors and self._has_neighbors() else None
         key_bytes = DHTID.generate(source=key).to_bytes()
         entries = {}
         for peer_id, entry in found.value.items():
@@ -292,7 +292,7 @@ class Dht:
                     entries[peer_id] = payload
         return entries
 
-    def _has_neighbours(self) -> bool:
+    def _has_neighbors(self) -> bool:
         """Whether a node of the routing table has answered its last call."""
         return any(peer not in self._node.blacklist for peer in self._node.protocol.routing_table.peer_id_to_uid)
 
@@ -308,8 +308,8 @@ class Dht:
         return self.record_tree(_peers_key(run_id), depth_hint=self.depth_hint)
 
     async def statuses(self, run_id: str) -> dict[str, records.Status]:
-        """The statuses of a run's peers: of all in a small swarm, of this peer's neighbours in a large one."""
-        return _statuses_in(await self.peer_records(run_id).read_neighbours(), run_id)
+        """The statuses of a run's peers: of all in a small swarm, of this peer's neighbors in a large one."""
+        return _statuses_in(await self.peer_records(run_id).read_neighbors(), run_id)
 
     async def count_peers(self, run_id: str) -> PeerCount | None:
         """The number of a run's peers that have a record and are not leaving. None if the DHT does not answer."""

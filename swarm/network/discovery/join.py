@@ -209,7 +209,7 @@ def serve_run(endpoint: Endpoint, run: RunConfig, trusted: Sequence[str] = ()) -
 async def publish_run(dht: Dht, run: RunConfig, peers: list[str], my_peer_id: str) -> None:
     """Store the run's config in the DHT, so that newcomers find it. `peers`: those that this one knows.
 
-    Only the first neighbourhood of the record tree does this, which in a small swarm is everybody. All its peers check
+    Only the first neighborhood of the record tree does this, which in a small swarm is everybody. All its peers check
     the copies, and a few store one. If there is none, all store one, because strangers with low ids could store none.
     """
     tree = dht.peer_records(run.run_id)

@@ -33,7 +33,7 @@ class KeyExchange:
         self._endpoint, self._keys = endpoint, endpoint.membership.keys
         self._background = BackgroundTasks()
         endpoint.register_handler("keys", self._on_keys, rate=EXCHANGES)
-        endpoint.subscribe(on_dialled=lambda peer_id: self._background.spawn(self._exchange(peer_id)))
+        endpoint.subscribe(on_dialed=lambda peer_id: self._background.spawn(self._exchange(peer_id)))
 
     async def start(self) -> None:
         """Begin to exchange keys. Afterwards this peer has a key, if it needs one: that of the linked peers, or else a

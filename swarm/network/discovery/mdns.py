@@ -2,7 +2,7 @@
 
 An announcement has a random name, an address, a port, and the peer's id encrypted under each of its secrets. So a
 listener learns that some peer runs there, and recognizes it only if it knows that peer or its run. A peer that is found
-is dialled and admitted like any other.
+is dialed and admitted like any other.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ def read_properties(
     properties: Mapping[bytes, bytes | None], sought: Mapping[bytes, str | None], hosts: Iterable[str], port: int
 ) -> str | None:
     """The announced peer's id; None if no secret fits. `sought`: secret -> the only peer that it may announce, or None
-    for the secret of a run. Anybody can learn a peer's id, and must not get dialled by announcing under its secret."""
+    for the secret of a run. Anybody can learn a peer's id, and must not get dialed by announcing under its secret."""
     place = _place(hosts, port)
     for field in _FIELDS:
         for key, expected in sought.items():

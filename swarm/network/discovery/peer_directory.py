@@ -74,7 +74,7 @@ class FragmentHolders:
 
         RUN_ID/holders/F/01...     subkey = peer id -> Contact
 
-    This begins only when the run's peers have more than one neighbourhood. Until then all know each other, and each
+    This begins only when the run's peers have more than one neighborhood. Until then all know each other, and each
     record would cost its 20 stores for nothing. Addresses seldom change, so entries last long, and a few are renewed at
     a time."""
 
@@ -85,17 +85,17 @@ class FragmentHolders:
 
     async def publish(self, fragments: Sequence[int], *, maddrs: list[str], reach: str) -> None:
         """Leave this peer's addresses under some of the fragments that it holds, others each time."""
-        turn = next(self._published) % RENEWALS
+        offset = next(self._published) % RENEWALS
         payload = json.dumps(Contact(peer_id=self._me, maddrs=maddrs, reach=reach).model_dump(exclude_defaults=True))
-        for fragment in list(fragments)[turn::RENEWALS]:
-            await self._tree(fragment).read_neighbours()
+        for fragment in list(fragments)[offset::RENEWALS]:
+            await self._tree(fragment).read_neighbors()
             await self._tree(fragment).publish(payload, ttl_s=TTL_S)
 
     async def find(self, fragments: Sequence[int]) -> list[Contact]:
         """Some other holders of one of these fragments, of another fragment each time."""
         if not fragments:
             return []
-        found = await self._tree(fragments[next(self._looked) % len(fragments)]).read_neighbours()
+        found = await self._tree(fragments[next(self._looked) % len(fragments)]).read_neighbors()
         contacts = []
         for peer_id, payload in found.items():
             try:
@@ -185,7 +185,7 @@ class PeerDirectory(PeerTable):
 
     def estimated_peers(self) -> int:
         """Peers of the run including this one, without a network call. In a large swarm it is extrapolated from one
-        neighbourhood, and may be off by a third."""
+        neighborhood, and may be off by a third."""
         return max(len(self.alive()) + 1, self._dht.peer_records(self._run_id).estimated_peers)
 
     async def exchange_status(self, peer_id: str) -> None:
@@ -208,7 +208,7 @@ class PeerDirectory(PeerTable):
 
     async def addresses_to_dial(self, peer_id: str, maddrs: list[str]) -> list[str]:
         """Where to dial a peer now; `maddrs` for one that is not known here. Raises PeerGone if others have only
-        named it, and it was dialled since."""
+        named it, and it was dialed since."""
         known = self._known.get(peer_id)
         if known is None:
             return maddrs
@@ -223,8 +223,8 @@ class PeerDirectory(PeerTable):
 
     def forwarders_of(self, peer_id: str, *, rendezvous: Container[str]) -> list[str] | None:
         """The forwarders that a known peer names and that this one may contact: its own rendezvous peers, and peers of
-        the run. None if that peer is not to be dialled now."""
-        if not self.may_be_dialled(peer_id):
+        the run. None if that peer is not to be dialed now."""
+        if not self.may_be_dialed(peer_id):
             return None
         forwarders = forwarders_in(self.forwarded_maddrs(peer_id))
         for forwarder, maddr in forwarders:
@@ -262,7 +262,7 @@ class PeerDirectory(PeerTable):
             )
 
     async def refresh(self) -> None:
-        """Read the DHT and add the peers that are found: all of a small swarm; of a large one the neighbours, and some
+        """Read the DHT and add the peers that are found: all of a small swarm; of a large one the neighbors, and some
         holders of the fragments that this peer works with."""
         for peer_id, status in (await self._dht.statuses(self._run_id)).items():
             if status.role != "observer":
@@ -417,12 +417,12 @@ class PeerDirectory(PeerTable):
         ]
 
     def _is_reachable(self, peer_id: str, known: KnownPeer) -> bool:
-        return (self.may_be_dialled(peer_id) and self._should_dial(known)) or self._endpoint.is_linked(peer_id)
+        return (self.may_be_dialed(peer_id) and self._should_dial(known)) or self._endpoint.is_linked(peer_id)
 
     def _should_dial(self, known: KnownPeer) -> bool:
-        """A public peer needs no forwarder as long as every peer dials all that it learns of: it will be dialled."""
-        will_be_dialled = self.reach == PUBLIC and self._kept is None
-        return can_dial(self.reach, known.reach) or (bool(known.forwarded) and not will_be_dialled)
+        """A public peer needs no forwarder as long as every peer dials all that it learns of: it will be dialed."""
+        will_be_dialed = self.reach == PUBLIC and self._kept is None
+        return can_dial(self.reach, known.reach) or (bool(known.forwarded) and not will_be_dialed)
 
     async def _refresh_forever(self) -> None:
         for number in count():

@@ -1,6 +1,6 @@
 """The table of known peers: their addresses, their newest statuses, and which of them are alive.
 
-Anybody can invent any number of peers at any address. So a peer that others have only named is dialled once, and again
+Anybody can invent any number of peers at any address. So a peer that others have only named is dialed once, and again
 only when a living peer names it after `HEARSAY_S`. What a peer says of itself, and what the user has said, counts until
 it is forgotten.
 
@@ -66,8 +66,8 @@ class KnownPeer:
     hearsay_at: float = float("-inf")
     """when another peer last named it"""
     hearsay: Hearsay | None = None
-    """None if no peer has reported it, or it was dialled since"""
-    hearsay_dialled_at: float = float("-inf")
+    """None if no peer has reported it, or it was dialed since"""
+    hearsay_dialed_at: float = float("-inf")
     tried_at: float = float("-inf")
     """when it was last sent a heartbeat"""
     lost_at: float = float("-inf")
@@ -150,7 +150,7 @@ class PeerTable:
         }
 
     def heard_of_outbound(self) -> bool:
-        """Whether a peer that cannot be dialled, and may be unreachable from here, was reported in the last
+        """Whether a peer that cannot be dialed, and may be unreachable from here, was reported in the last
         `HEARSAY_S`."""
         now = self._clock()
         return any(
@@ -193,12 +193,12 @@ class PeerTable:
     def _is_worth_a_dial(self, known: KnownPeer, maddrs: list[str], source: str) -> bool:
         if known.hearsay is not None:
             return bool(maddrs and not known.hearsay.maddrs)
-        if known.hearsay_dialled_at == float("-inf"):
+        if known.hearsay_dialed_at == float("-inf"):
             return True
-        return self._clock() - known.hearsay_dialled_at >= HEARSAY_S and self._is_alive(source)
+        return self._clock() - known.hearsay_dialed_at >= HEARSAY_S and self._is_alive(source)
 
-    def may_be_dialled(self, peer_id: str) -> bool:
-        """Whether a peer is worth dialling. False if others have only named that peer, and it was dialled since. One
+    def may_be_dialed(self, peer_id: str) -> bool:
+        """Whether a peer is worth dialing. False if others have only named that peer, and it was dialed since. One
         behind a router may always be asked for: a third peer that is linked to it says where it is, or forwards the
         link."""
         known = self._known[peer_id]
@@ -210,7 +210,7 @@ class PeerTable:
         known = self._known[peer_id]
         hearsay, known.hearsay = known.hearsay, None
         if hearsay is not None:
-            known.hearsay_dialled_at = self._clock()
+            known.hearsay_dialed_at = self._clock()
         return hearsay
 
     def has_sent_status(self, peer_id: str) -> bool:

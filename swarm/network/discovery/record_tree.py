@@ -3,20 +3,20 @@
     KEY           up to 64 peers: everybody's entry
     KEY/01...     more peers: the entries of those whose hash begins with these bits
 
-Each peer has a hash: the first bits of the SHA-256 of its id. Peers whose hashes begin alike are neighbours. If more
-than `MAX_NEIGHBOURS` share a prefix, the next bit divides them. A peer that knows its neighbours therefore knows where
+Each peer has a hash: the first bits of the SHA-256 of its id. Peers whose hashes begin alike are neighbors. If more
+than `MAX_NEIGHBORS` share a prefix, the next bit divides them. A peer that knows its neighbors therefore knows where
 its own entry belongs; a swarm that doubles adds one bit, and a peer that joins or leaves moves only a few others. This
 is extendible hashing (Fagin et al., TODS 4(3), 1979), divided by the peers that are found, because nobody can count all
 of them.
 
-A peer writes its entry under the prefix of its neighbourhood. It reads there, and one bit above and below, so it finds
-its neighbours even while only some of them have moved to another depth. Now and then it reads at one more depth, in
-case groups have lost sight of each other; each key far above the leaves is read by one neighbourhood only. A newcomer
+A peer writes its entry under the prefix of its neighborhood. It reads there, and one bit above and below, so it finds
+its neighbors even while only some of them have moved to another depth. Now and then it reads at one more depth, in
+case groups have lost sight of each other; each key far above the leaves is read by one neighborhood only. A newcomer
 starts at the depth that its linked peers report, and searches the other prefixes of its hash if it finds nobody there.
 So the readers and writers of a key do not grow with the swarm, and no record says how large it is (peer_count.py
-estimates that). Peers learn of other neighbourhoods by gossip (peer_directory.py).
+estimates that). Peers learn of other neighborhoods by gossip (peer_directory.py).
 
-Anybody can generate keys until one falls into a chosen neighbourhood. What a neighbourhood decides must tolerate that
+Anybody can generate keys until one falls into a chosen neighborhood. What a neighborhood decides must tolerate that
 its peers chose it.
 """
 
@@ -26,10 +26,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Protocol
 
-MAX_NEIGHBOURS = 64
-"""peers of one neighbourhood"""
-MIN_NEIGHBOURS = 16
-"""A neighbourhood with fewer joins the one beside it again. 65 peers divide into two groups of 32, give or take 4, so
+MAX_NEIGHBORS = 64
+"""peers of one neighborhood"""
+MIN_NEIGHBORS = 16
+"""A neighborhood with fewer joins the one beside it again. 65 peers divide into two groups of 32, give or take 4, so
 they do not divide and join over and over"""
 MAX_DEPTH = 16
 """bits; enough for 4 million peers"""
@@ -50,11 +50,11 @@ def key_of_prefix(key: str, prefix: str) -> str:
 
 
 def settled_depth(my_bits: str, found: Mapping[int, Iterable[str]], *, depth: int) -> int:
-    """How many bits name this peer's neighbourhood, by the other peers that it finds under prefixes of its own hash.
+    """How many bits name this peer's neighborhood, by the other peers that it finds under prefixes of its own hash.
 
     `found`: depth -> peers whose entries are under the first `depth` bits of `my_bits`; `depth`: where this peer's own
-    entry has been so far. One more bit if there are more than `MAX_NEIGHBOURS`, one less if there would still be
-    few. A peer at a greater depth stands for as many peers as its neighbourhood is a part of, because it would not have
+    entry has been so far. One more bit if there are more than `MAX_NEIGHBORS`, one less if there would still be
+    few. A peer at a greater depth stands for as many peers as its neighborhood is a part of, because it would not have
     divided without them.
     """
     depth_of = {peer_id: level for level in sorted(found) for peer_id in found[level]}
@@ -66,9 +66,9 @@ def settled_depth(my_bits: str, found: Mapping[int, Iterable[str]], *, depth: in
             for peer_id, theirs in depth_of.items()
         )
 
-    while depth < MAX_DEPTH and estimate(depth) > MAX_NEIGHBOURS:
+    while depth < MAX_DEPTH and estimate(depth) > MAX_NEIGHBORS:
         depth += 1
-    while depth > 0 and estimate(depth - 1) < 2 * MIN_NEIGHBOURS:
+    while depth > 0 and estimate(depth - 1) < 2 * MIN_NEIGHBORS:
         depth -= 1
     return depth
 
@@ -96,7 +96,7 @@ class RecordTree:
         self.depth = depth_hint()
         """bits in this peer's key; 0 if the swarm is small, as far as it knows"""
         self.estimated_peers = 1
-        """on the whole tree, extrapolated from the neighbours at the last look"""
+        """on the whole tree, extrapolated from the neighbors at the last look"""
         self._num_looks = self._num_other_depths = 0
         self._is_small, self._has_published = True, False
 
@@ -104,12 +104,12 @@ class RecordTree:
         return key_of_prefix(self._key, hash_bits(self._me)[:depth])
 
     def is_first_below(self, depth: int) -> bool:
-        """Whether this peer's neighbourhood is the first of those under its key at `depth`. That neighbourhood does
+        """Whether this peer's neighborhood is the first of those under its key at `depth`. That neighborhood does
         the jobs that would overload one key if all peers did them."""
         return "1" not in hash_bits(self._me)[depth : self.depth]
 
-    async def read_neighbours(self) -> dict[str, str]:
-        """The entries of this peer and its neighbours: peer id -> payload. Also moves this peer to the right depth for
+    async def read_neighbors(self) -> dict[str, str]:
+        """The entries of this peer and its neighbors: peer id -> payload. Also moves this peer to the right depth for
         its next `publish`."""
         found = await self._read(self._depths_to_read())
         if (self.depth or not self._num_looks) and not self._has_others(found):
@@ -122,7 +122,7 @@ class RecordTree:
             self.depth = settled_depth(hash_bits(self._me), others, depth=self.depth)
         depth_of = {peer_id: depth for depth in sorted(others, reverse=True) for peer_id in others[depth]}
         self.estimated_peers = 1 + sum(1 << depth for depth in depth_of.values())
-        self._is_small = self.depth == 0 and len(depth_of) < MAX_NEIGHBOURS // 2
+        self._is_small = self.depth == 0 and len(depth_of) < MAX_NEIGHBORS // 2
         return {peer_id: payload for depth in sorted(found) for peer_id, payload in found[depth].items()}
 
     def _depths_to_read(self) -> set[int]:
@@ -135,7 +135,7 @@ class RecordTree:
         return depths
 
     async def _search(self) -> dict[int, dict[str, str]]:
-        """Look for neighbours at all greater depths, then upwards one key at a time: upper keys are shared by more
+        """Look for neighbors at all greater depths, then upwards one key at a time: upper keys are shared by more
         peers."""
         found = await self._read(range(self.depth + 2 if self.depth else 1, MAX_DEPTH + 1))
         for depth in reversed(range(self.depth - 1)):
@@ -147,7 +147,7 @@ class RecordTree:
         return any(peer_id != self._me for peers in found.values() for peer_id in peers)
 
     async def publish(self, payload: str, *, ttl_s: float) -> bool:
-        """Leave this peer's entry with those of its neighbours. False if no peer stored it. Raises ValueError if
+        """Leave this peer's entry with those of its neighbors. False if no peer stored it. Raises ValueError if
         it is too long."""
         self._has_published = True
         return await self._publish(self.key_at(self.depth), payload, ttl_s=ttl_s)

@@ -33,7 +33,7 @@ class RemovalNotices:
         self._endpoint, self._members, self._forget = endpoint, endpoint.membership, forget
         self._background = BackgroundTasks()
         endpoint.register_handler("notice", self._on_notice, rate=REMOVALS, max_body=MAX_NOTICE_BYTES)
-        endpoint.subscribe(on_dialled=lambda peer_id: self._background.spawn(self._exchange(peer_id)))
+        endpoint.subscribe(on_dialed=lambda peer_id: self._background.spawn(self._exchange(peer_id)))
         for peer_id in endpoint.linked_peers():
             self._background.spawn(self._exchange(peer_id))
 

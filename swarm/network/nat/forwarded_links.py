@@ -48,7 +48,7 @@ class ForwardedLinks:
     """Dials and accepts links through forwarders. Use it only on the network's event loop.
 
     `find_forwarders(peer_id, maddrs)`: ids of the forwarders that a peer is known to be connected to, for a caller that
-    has these addresses; None if that peer must not be dialled."""
+    has these addresses; None if that peer must not be dialed."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class ForwardedLinks:
         await asyncio.wait([direct], timeout=HEAD_START_S if named else None)
         if named is None or (direct.done() and not isinstance(direct.exception(), PeerGone)):
             return direct.result()
-        if link := self._endpoint.direct_link(peer_id):  # the other side has dialled meanwhile
+        if link := self._endpoint.direct_link(peer_id):  # the other side has dialed meanwhile
             return link
         problems = []
         linked = [*self._rendezvous.linked(), *self._endpoint.linked_forwarders()]

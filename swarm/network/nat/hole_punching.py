@@ -6,7 +6,7 @@
 
 Both routers have now seen an outgoing connection to the other side's address, and treat packets from there as its
 replies: a simultaneous open (RFC 9293, 3.5; RFC 5128, 3.4). This works with routers that keep a connection's port
-whatever its destination ("cone"). Both ends have dialled, but libp2p needs one that has listened. So the other peer
+whatever its destination ("cone"). Both ends have dialed, but libp2p needs one that has listened. So the other peer
 forwards its socket to the listening port of its own p2pd.
 
 libp2p's own method uses relays (https://libp2p.io/docs/dcutr/), but p2pd reserves a relay only once it has four
@@ -56,7 +56,7 @@ class HolePuncher:
             endpoint.register_handler("knock", self._on_knock, rate=INTRODUCTIONS)
 
     async def request_introduction(self, peer_id: str) -> str | None:
-        """The address at which `peer_id` can be dialled from now on; None if no peer could introduce us."""
+        """The address at which `peer_id` can be dialed from now on; None if no peer could introduce us."""
         thirds = [one for one in self._endpoint.linked_peers() if one != peer_id and self._endpoint.direct_link(one)]
         for third in thirds[:MAX_INTRODUCERS]:
             with contextlib.suppress(NetworkError):
@@ -92,10 +92,10 @@ class HolePuncher:
             raise PeerRefused("too many introductions at once")
         assert self._inside is not None
         try:
-            dialling = _socket_at(self._inside[1], host)
+            dialing = _socket_at(self._inside[1], host)
         except OSError as error:
             raise PeerRefused(f"cannot dial: {error.strerror or error}") from None
-        self._forwarding.spawn(_forward(dialling, (host, port), self._inside))
+        self._forwarding.spawn(_forward(dialing, (host, port), self._inside))
         await asyncio.sleep(0)  # run the task up to its first wait, which sends the SYN
         return {}, b""
 
@@ -103,13 +103,13 @@ class HolePuncher:
         await self._forwarding.stop()
 
 
-async def _forward(dialling: socket.socket, outside: tuple[str, int], inside: tuple[str, int]) -> None:
+async def _forward(dialing: socket.socket, outside: tuple[str, int], inside: tuple[str, int]) -> None:
     """Dial `outside` until it dials too, then forward the connection to `inside`."""
     writers: list[asyncio.StreamWriter] = []
     try:
-        with dialling:
-            await asyncio.wait_for(asyncio.get_running_loop().sock_connect(dialling, outside), KNOCK_S)
-            theirs, to_them = await asyncio.open_connection(sock=dialling)
+        with dialing:
+            await asyncio.wait_for(asyncio.get_running_loop().sock_connect(dialing, outside), KNOCK_S)
+            theirs, to_them = await asyncio.open_connection(sock=dialing)
             writers.append(to_them)
             ours, to_us = await asyncio.open_connection(*inside)
             writers.append(to_us)

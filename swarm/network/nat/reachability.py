@@ -8,7 +8,7 @@ other machines. Their answers give one of three results:
     punched    behind a router that keeps a connection's port whatever its destination ("cone"): others can dial it
                after a third peer has introduced them (hole_punching.py)
     outbound   behind a router that picks a new port for each destination ("symmetric"), or without a listening port: it
-               dials others and cannot be dialled. Others reach it through a forwarder (forwarder.py). It trains and
+               dials others and cannot be dialed. Others reach it through a forwarder (forwarder.py). It trains and
                contributes in full, and leaves opening rounds and reducing parts to public peers if there are any
 """
 
@@ -89,7 +89,7 @@ def can_dial(mine: str, theirs: str) -> bool:
 
 
 def serve(endpoint: Endpoint) -> None:
-    """Answer others that ask whether they can be dialled: one request at a time for each peer, so that none can scan
+    """Answer others that ask whether they can be dialed: one request at a time for each peer, so that none can scan
     the machines behind its own address through this one."""
     probing: set[str] = set()
 

@@ -1,6 +1,6 @@
 """Connections to rendezvous peers that belong to no run.
 
-Such a peer tells others whether they can be dialled, introduces them for hole punching, and forwards links. It is
+Such a peer tells others whether they can be dialed, introduces them for hole punching, and forwards links. It is
 outside every run: peers speak to it on an endpoint of its own, which sends no ticket or proof and has none of a run's
 methods, and it takes no part in the DHT. So it learns peer ids, addresses and amounts of traffic, and nothing about a
 run, unless it offers a mailbox (mailbox/server.py).

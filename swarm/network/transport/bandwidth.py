@@ -1,10 +1,10 @@
 """Estimates the bandwidth of this machine's internet connection, and the share of it that each stream may use.
 
-In a pipeline each line carries activations to one neighbour and gradients to the other, and receives as much. A sender
-that learns from delays how fast a body may leave (pacing.py) has sent the body before it has learnt the rate, and
+In a pipeline each line carries activations to one neighbor and gradients to the other, and receives as much. A sender
+that learns from delays how fast a body may leave (pacing.py) has sent the body before it has learned the rate, and
 starts over with the next one: four stages on lines of 50 Mbit/s reached 0.66 of what the lines allow, and 0.85 if each
 link was limited by hand to half the line. So each machine measures what passes while its line is busy, divides it by
-the number of active streams, and tells senders their share with each acknowledgement. A sender keeps to the smaller one
+the number of active streams, and tells senders their share with each acknowledgment. A sender keeps to the smaller one
 of that share and the share of its own line.
 
 The clock is an argument.

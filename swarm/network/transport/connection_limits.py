@@ -65,8 +65,8 @@ def has_capacity(peer_id: str, maddr: str, links: Iterable[PeerAddress], *, is_k
     network = network_of(maddr)
     if len(strangers) < ROOMY or network is None:
         return len(strangers) < MAX_STRANGERS
-    neighbours = sum(network_of(link.observed_maddr) == network for link in strangers)
-    return len(strangers) < MAX_STRANGERS and neighbours < MAX_OF_ONE_NETWORK
+    neighbors = sum(network_of(link.observed_maddr) == network for link in strangers)
+    return len(strangers) < MAX_STRANGERS and neighbors < MAX_OF_ONE_NETWORK
 
 
 @functools.lru_cache(maxsize=4 * MAX_LINKS)

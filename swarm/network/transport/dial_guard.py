@@ -1,4 +1,4 @@
-"""Decides which addresses received from other peers may be dialled.
+"""Decides which addresses received from other peers may be dialed.
 
 Any peer can claim any address for itself or for others. A peer on the internet must not make this one dial machines in
 its local network, or services of this machine. So an address must have at least the scope of the connection that
@@ -33,7 +33,7 @@ def reaches_as_far(host: str, *, seen: str | None) -> bool:
 
 
 def allowed_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpAddress]) -> list[str]:
-    """The addresses that may be dialled. `own`: this machine's addresses."""
+    """The addresses that may be dialed. `own`: this machine's addresses."""
     return [maddr for maddr in maddrs if (place := host_and_port(maddr)) is not None and _is_allowed(*place, seen, own)]
 
 

@@ -12,7 +12,7 @@ from swarm.network.wire.maddr import is_forwarded, without_peer_id
 DIAL_S = 10.0
 BLIND_S = 3.0
 """Deadline without an address. Only an open connection can carry the stream then, so it opens at once or never"""
-MAX_ADDRESSES_DIALLED = 8
+MAX_ADDRESSES_DIALED = 8
 WRONG_PROTOCOL = "protocols not supported"
 """Text in libp2p's error if the peer is reachable but does not support the protocol"""
 
@@ -29,7 +29,7 @@ async def open_stream(
         if places := [place for place in direct if place is not None]:
             try:
                 with closed_on_failure():
-                    await asyncio.wait_for(p2p._client.connect(target, places[:MAX_ADDRESSES_DIALLED]), DIAL_S)
+                    await asyncio.wait_for(p2p._client.connect(target, places[:MAX_ADDRESSES_DIALED]), DIAL_S)
             except Exception as error:  # its routing table may still know a better address
                 why = failure_reason(error)
         with closed_on_failure():

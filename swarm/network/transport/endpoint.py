@@ -1,4 +1,4 @@
-"""This peer's links to all others, dialled when they are needed, and the methods that others may call.
+"""This peer's links to all others, dialed when they are needed, and the methods that others may call.
 
 Every link starts with `hello` in both directions (greeting.py). Two processes with one identity would each get half of
 the streams, so the second one is refused here while the first is alive. Clocks are compared here because the DHT
@@ -27,7 +27,7 @@ from swarm.network.transport.greeting import (
     read_greeting,
     write_greeting,
 )
-from swarm.network.transport.incoming_requests import Answer, Method
+from swarm.network.transport.incoming_requests import Answer, RemoteMethod
 from swarm.network.transport.link import ByteWriter, Link
 from swarm.network.transport.throttle import Throttle
 from swarm.network.wire.background_tasks import BackgroundTasks
@@ -36,12 +36,12 @@ from swarm.network.wire.frames import ByteReader
 
 PROTOCOL = "/swarm/1"
 CROSSED = "handshake message"
-"""Words in libp2p's error after two peers dialled each other at the same moment. Both dial from the port that they
+"""Words in libp2p's error after two peers dialed each other at the same moment. Both dial from the port that they
 listen on, so they get one TCP connection, on which both begin the handshake"""
 BACKOFF = "dial backoff"
 """Words in libp2p's error soon after any dial that failed: the two DHTs' dials have crossed, or that peer is dead"""
 DIAL_AGAIN_S = (5.2, 6.2)
-"""delay before redialling after crossed dials, for the lower and the higher peer id; libp2p backs off for 5 s"""
+"""delay before redialing after crossed dials, for the lower and the higher peer id; libp2p backs off for 5 s"""
 MAX_DIALS_AGAIN = 3
 """dials can cross again, since the two peers may not have noticed it at the same time"""
 HELLO_S = 10.0
@@ -59,7 +59,7 @@ class Endpoint:
 
     `is_known(peer_id)`: whether that peer takes part in the run. `max_upload`: bytes per second, for all links
     together. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these addresses; it
-    raises PeerGone if that peer is not to be dialled."""
+    raises PeerGone if that peer is not to be dialed."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Endpoint:
         """peer id -> its clock minus the local one, reduced by the uncertainty that message delay causes"""
         self._find_maddrs, self._is_known = find_maddrs, is_known
         self._on_link_closed: list[Callable[[str], None]] = []
-        self._on_dialled: list[Callable[[str], None]] = []
+        self._on_dialed: list[Callable[[str], None]] = []
         self.membership = membership
         self.mismatches = mismatches or Mismatches()
         self.p2p, self._clock, self.protocol = daemon.p2p, clock, protocol
@@ -90,10 +90,10 @@ class Endpoint:
         self.dial: Dial = self.dial_directly
         """how `link_to` gets a new link; nat/dial_chain.py adds forwarders and the relay"""
         self._links: defaultdict[str, list[Link]] = defaultdict(list)
-        self._dialling: dict[str, asyncio.Future[Link]] = {}
+        self._dialing: dict[str, asyncio.Future[Link]] = {}
         self._backing_off: set[str] = set()
-        """peers that will be dialled again, with no caller waiting for it"""
-        self._methods: dict[str, Method] = {"hello": Method(self._on_hello, HELLOS)}
+        """peers that will be dialed again, with no caller waiting for it"""
+        self._methods: dict[str, RemoteMethod] = {"hello": RemoteMethod(self._on_hello, HELLOS)}
         self._budget, self._rates = budget, CallRates()
         self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
         self._closed_bytes = [0, 0]
@@ -124,15 +124,15 @@ class Endpoint:
             self.answered_bytes[method] += len(answer[1])
             return answer
 
-        self._methods[method] = Method(counting, rate, max_body, steady)
+        self._methods[method] = RemoteMethod(counting, rate, max_body, steady)
 
     def subscribe(
-        self, *, on_link_closed: Callable[[str], None] | None = None, on_dialled: Callable[[str], None] | None = None
+        self, *, on_link_closed: Callable[[str], None] | None = None, on_dialed: Callable[[str], None] | None = None
     ) -> None:
         """Register callbacks. `on_link_closed(peer_id)` is called when the last link to a peer has closed,
-        `on_dialled(peer_id)` when this peer has opened one."""
+        `on_dialed(peer_id)` when this peer has opened one."""
         self._on_link_closed += [on_link_closed] if on_link_closed is not None else []
-        self._on_dialled += [on_dialled] if on_dialled is not None else []
+        self._on_dialed += [on_dialed] if on_dialed is not None else []
 
     @property
     def bytes_sent(self) -> int:
@@ -152,7 +152,7 @@ class Endpoint:
     async def wait_to_forward(self, size: int) -> None:
         """Count bytes that are forwarded for other peers, and wait until the upload limit allows them."""
         now = asyncio.get_running_loop().time()
-        await asyncio.sleep(self._throttle.turn(size, now) - now)
+        await asyncio.sleep(self._throttle.reserve(size, now) - now)
         self.forwarded_bytes += size
 
     def direct_link(self, peer_id: str) -> Link | None:
@@ -261,26 +261,26 @@ class Endpoint:
         await link.notify(method, header, body, deadline_s=deadline_s)
 
     async def link_to(self, peer_id: str, *, maddrs: Iterable[str] = ()) -> Link:
-        """The link to a peer, which is dialled once even when many callers want it at the same time. Raises PeerGone
+        """The link to a peer, which is dialed once even when many callers want it at the same time. Raises PeerGone
         with the reason. `maddrs` are needed only for a peer that the directory does not know."""
         if link := self._best_link(peer_id):
             return link
-        if peer_id not in self._dialling:
-            self._start_dialling(peer_id, list(maddrs))
-        return await asyncio.shield(self._dialling[peer_id])
+        if peer_id not in self._dialing:
+            self._start_dialing(peer_id, list(maddrs))
+        return await asyncio.shield(self._dialing[peer_id])
 
-    def _start_dialling(self, peer_id: str, maddrs: list[str]) -> None:
-        """`_dialling` gets the link that is ready first: this one, or one that the other side has dialled."""
+    def _start_dialing(self, peer_id: str, maddrs: list[str]) -> None:
+        """`_dialing` gets the link that is ready first: this one, or one that the other side has dialed."""
         first: asyncio.Future[Link] = asyncio.get_running_loop().create_future()
-        self._dialling[peer_id] = first
+        self._dialing[peer_id] = first
         task = asyncio.create_task(self.dial(peer_id, maddrs))
         self._background.spawn(task)
 
-        def dialled(done: asyncio.Task[Link]) -> None:
+        def dialed(done: asyncio.Task[Link]) -> None:
             error = None if done.cancelled() else done.exception()
             if first.done():
                 return
-            del self._dialling[peer_id]
+            del self._dialing[peer_id]
             if done.cancelled():
                 first.cancel()
             elif error is not None:
@@ -289,7 +289,7 @@ class Endpoint:
             else:
                 first.set_result(done.result())
 
-        task.add_done_callback(dialled)
+        task.add_done_callback(dialed)
 
     async def dial_directly(self, peer_id: str, maddrs: list[str]) -> Link:
         """Open a new link without a forwarder. Raises PeerGone or PeerRefused."""
@@ -331,8 +331,8 @@ class Endpoint:
                 raise PeerRefused(self.mismatches.note(peer_id, number, observed_maddr)) from None
             self.membership.note_refusal(peer_id, str(error))
             raise
-        for on_dialled in self._on_dialled:
-            on_dialled(peer_id)
+        for on_dialed in self._on_dialed:
+            on_dialed(peer_id)
         return link
 
     async def _dial_again(self, peer_id: str, maddrs: list[str], tries: int = MAX_DIALS_AGAIN) -> Link:
@@ -381,14 +381,14 @@ class Endpoint:
     def _greeted(self, link: Link, header: dict[str, Any], now: float, *, unsure_s: float = 0.0) -> None:
         """`now`: the local time, give or take `unsure_s`, at which the other side read its own. On a busy
         machine an answer takes seconds, and clocks cannot be compared more exactly than that."""
-        greeting = read_greeting(header)  # after a refusal the dialler closes the link, or this side after `HELLO_S`
+        greeting = read_greeting(header)  # after a refusal the dialer closes the link, or this side after `HELLO_S`
         self.mismatches.forget(link.peer_id)
         link.ticket, link.hints = greeting.ticket, greeting.hints
         if reason := self.membership.admit_caller(link.peer_id, link.ticket):
             raise PeerRefused(f"{NOT_ADMITTED}: {reason}")
         link.session = greeting.session
         link.greeted = True
-        awaited = self._dialling.pop(link.peer_id, None)
+        awaited = self._dialing.pop(link.peer_id, None)
         if awaited is not None and not awaited.done():
             awaited.set_result(link)
         skew_s = greeting.time - now

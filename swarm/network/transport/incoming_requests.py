@@ -49,7 +49,7 @@ class RequestSender(BodySender, Protocol):
 
 
 @dataclass
-class Method:
+class RemoteMethod:
     """A method that other peers may call. `rate`: the limit per peer; `max_body`: the limit on a request's bytes,
     checked before anything is allocated; `steady`: its answers follow each other for hours (send_queue.py)."""
 
@@ -60,8 +60,8 @@ class Method:
 
 
 @dataclass
-class _Request:
-    method: Method | None
+class _IncomingRequest:
+    method: RemoteMethod | None
     """None if it was refused, and its body is read and dropped"""
     header: dict[str, Any]
     expected: int
@@ -78,14 +78,14 @@ class IncomingRequests:
         self,
         link: RequestSender,
         outbox: SendQueue,
-        methods: dict[str, Method],
+        methods: dict[str, RemoteMethod],
         membership: Membership,
         budget: BodyBudget,
         rates: CallRates,
     ) -> None:
         self._link, self._outbox, self._methods, self._membership = link, outbox, methods, membership
         self._budget, self._rates = budget, rates
-        self._requests: dict[int, _Request] = {}
+        self._requests: dict[int, _IncomingRequest] = {}
         self._answering: dict[int, asyncio.Task[None]] = {}
 
     def __len__(self) -> int:
@@ -113,12 +113,12 @@ class IncomingRequests:
         limit = MAX_DROPPED_BYTES if method is None else method.max_body
         if length > limit:
             raise BadMessage(f"{name[:40]!r}: a body of {length} bytes", why=f"the limit is {limit}")
-        self._requests[call] = _Request(method, header, length, asyncio.get_running_loop().time(), quiet)
+        self._requests[call] = _IncomingRequest(method, header, length, asyncio.get_running_loop().time(), quiet)
         if length:
             self._watch(call)
         self._maybe_answer(call)
 
-    def _reason_to_refuse(self, name: str, method: Method | None) -> str:
+    def _reason_to_refuse(self, name: str, method: RemoteMethod | None) -> str:
         """Why a request is refused before its handler sees it; empty if it is not."""
         known, rate = (name, method.rate) if method is not None else ("methods that do not exist", NO_METHOD)
         if not self._rates.allow(self._link.peer_id, known, rate, now=self._link.last_heard):
@@ -163,13 +163,13 @@ class IncomingRequests:
         else:
             request.timer = loop.call_at(ends, self._watch, call)
 
-    def _end_body(self, request: _Request) -> None:
+    def _end_body(self, request: _IncomingRequest) -> None:
         """Called when a body is complete or was abandoned."""
         if request.timer is not None:
             request.timer.cancel()
         self._budget.finish(self._link, len(request.body))
 
-    def _forget(self, request: _Request) -> None:
+    def _forget(self, request: _IncomingRequest) -> None:
         self._end_body(request)
         self._budget.free(self._link, len(request.body))
 
@@ -190,7 +190,7 @@ class IncomingRequests:
 
             task.add_done_callback(done)
 
-    async def _answer(self, call: int, request: _Request, method: Method) -> None:
+    async def _answer(self, call: int, request: _IncomingRequest, method: RemoteMethod) -> None:
         data, request.body = bytes(request.body), bytearray()  # one copy is enough
         try:
             header, body = await method.handler(self._link, request.header, data)

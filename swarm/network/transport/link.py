@@ -19,7 +19,7 @@ from swarm.network.access.membership import Membership
 from swarm.network.transport.bandwidth import BandwidthEstimator
 from swarm.network.transport.body_budget import BodyBudget
 from swarm.network.transport.call_backoff import CallBackoff
-from swarm.network.transport.incoming_requests import Answer, IncomingRequests, Method
+from swarm.network.transport.incoming_requests import Answer, IncomingRequests, RemoteMethod
 from swarm.network.transport.pacing import ACK_BYTES
 from swarm.network.transport.send_queue import STALL_S, SendQueue
 from swarm.network.transport.throttle import Throttle
@@ -43,7 +43,7 @@ class ByteWriter(Protocol):
 
 
 @dataclass
-class _Call:
+class _OutgoingCall:
     future: asyncio.Future[Answer]
     max_answer: int
     on_header: Callable[[dict[str, Any]], None]
@@ -64,7 +64,7 @@ class Link:
         peer_id: str,
         reader: frames.ByteReader,
         writer: ByteWriter,
-        methods: dict[str, Method],
+        methods: dict[str, RemoteMethod],
         observed_maddr: str = "",
         *,
         membership: Membership | None = None,
@@ -94,7 +94,7 @@ class Link:
             self, self._outbox, methods, membership or Membership(), budget or BodyBudget(), rates or CallRates()
         )
         self._bodies_received = self._acknowledged = 0
-        self._calls: dict[int, _Call] = {}
+        self._calls: dict[int, _OutgoingCall] = {}
         self._leaving: set[asyncio.Future[None]] = set()
         """one for each notification with a body: done when the body is sent"""
         self._next_call = 0
@@ -124,7 +124,7 @@ class Link:
         if self.closed.is_set():
             raise PeerGone(f"{method}: the link to {self.peer_id[-6:]} is closed")
         call = self._new_call()
-        waiting = _Call(asyncio.get_running_loop().create_future(), max_answer, on_header)
+        waiting = _OutgoingCall(asyncio.get_running_loop().create_future(), max_answer, on_header)
         self._calls[call] = waiting
         clock = asyncio.get_running_loop().time
         began = clock()

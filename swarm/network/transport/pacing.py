@@ -29,7 +29,7 @@ from collections import deque
 from dataclasses import dataclass
 
 ACK_BYTES = 64 * 1024
-"""The receiver sends one acknowledgement per this many body bytes. Smaller bodies get none and need none"""
+"""The receiver sends one acknowledgment per this many body bytes. Smaller bodies get none and need none"""
 MIN_WINDOW = 2 * ACK_BYTES
 FIRST_WINDOW = 4 * ACK_BYTES
 MAX_WINDOW = 64 * 1024 * 1024
@@ -55,7 +55,7 @@ GROWTH = 0.25
 trip of delay each time"""
 PACE, BURST_S = 1.25, 0.01
 """Once the path has been full, bytes leave at most `PACE` times as fast as it was then, or is now, in bursts of at most
-`BURST_S`. Without this, two peers that send to each other fall into step: the acknowledgement of one's bytes comes back
+`BURST_S`. Without this, two peers that send to each other fall into step: the acknowledgment of one's bytes comes back
 behind a whole window of the other's and releases a whole window at once, so that one of the lines is always empty. In a
 simulation of 100 Mbit/s both lines are three quarters full without it, and full with it, with a shorter queue"""
 SLOWEST, FASTEST = float(MIN_WINDOW), 1e12

@@ -41,7 +41,7 @@ class SendQueue:
         self.waiting_bytes = 0
         """bytes of bodies that are not yet sent"""
         self._line, self._throttle = line, throttle
-        self._turn: float | None = None
+        self._reserved_at: float | None = None
         self._control_frames: deque[bytes] = deque()
         self._bodies: deque[_BodyFrame] = deque()
         self._burst_bytes = 0
@@ -95,7 +95,7 @@ class SendQueue:
             await self._room.wait()
 
     async def wait_for_delivery(self) -> None:
-        """Wait for the acknowledgements that are due for the bytes sent so far, or until the link closes."""
+        """Wait for the acknowledgments that are due for the bytes sent so far, or until the link closes."""
         sent = self.pacing.sent
         while sent - self.pacing.arrived >= ACK_BYTES and not self._is_closed:
             self._acknowledged.clear()
@@ -113,7 +113,7 @@ class SendQueue:
             self._control_frames.clear()
             may_send = bool(self._bodies) and self.pacing.room() > 0
             now = loop.time()
-            pause_s = max(self.pacing.wait_s(now), self._turn_at(now) - now, 0.0) if may_send else 0.0
+            pause_s = max(self.pacing.wait_s(now), self._reserved_time(now) - now, 0.0) if may_send else 0.0
             if batch:
                 self._throttle.sent(sum(map(len, batch)), now)
             if may_send and not pause_s:
@@ -144,14 +144,14 @@ class SendQueue:
         self._control_frames.clear()
         self._bodies.clear()
 
-    def _turn_at(self, now: float) -> float:
+    def _reserved_time(self, now: float) -> float:
         """When the upload limit allows the next frame."""
-        if self._turn is None:
-            self._turn = self._throttle.turn(len(self._bodies[0].part), now)
-        return self._turn
+        if self._reserved_at is None:
+            self._reserved_at = self._throttle.reserve(len(self._bodies[0].part), now)
+        return self._reserved_at
 
     def _next_body_frame(self, now: float) -> bytes:
-        frame, self._turn = self._bodies.popleft(), None
+        frame, self._reserved_at = self._bodies.popleft(), None
         self._count_out(frame)
         self.pacing.is_steady = frame.steady and not self._burst_bytes
         self.pacing.on_sent(len(frame.part), now=now, own_share=self._line.share_bytes_per_s(self, now=now))

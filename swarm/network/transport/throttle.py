@@ -20,7 +20,7 @@ class Throttle:
     def set_rate(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
 
-    def turn(self, size: int, now: float) -> float:
+    def reserve(self, size: int, now: float) -> float:
         """Reserve the next free time for `size` bytes, and return when they may be sent. A link that only asked whether
         it may send now would always find that another one has just sent."""
         at = max(self._free_at, now - UPLOAD_BURST_S)
@@ -29,4 +29,4 @@ class Throttle:
 
     def sent(self, size: int, now: float) -> None:
         """Count bytes that were sent without waiting."""
-        self.turn(size, now)
+        self.reserve(size, now)

@@ -89,7 +89,7 @@ def host_of(maddr: str | None) -> str | None:
 
 
 def without_peer_id(maddr: str, peer_id: str) -> Multiaddr | None:
-    """The address at which `peer_id` can be dialled, from untrusted text. None if it is not a valid address, or
+    """The address at which `peer_id` can be dialed, from untrusted text. None if it is not a valid address, or
     another peer's."""
     address = maddr.removesuffix(f"/p2p/{peer_id}")
     if len(maddr) > MAX_MADDR_CHARACTERS or ("/p2p/" in address and not address.endswith("/p2p-circuit")):

@@ -38,7 +38,7 @@ TEXT_STATUS_S = 0.2
 SMALL_TEXT_BYTES = 5_000_000
 """Passes are counted only over smaller texts, since the text has to be read once more to measure it"""
 NO_BALANCE = "an open run weights each text by its peer's speed, so the model can neglect one; a private run does not"
-NO_TURNS = "members with different texts must be online together; the mailbox cannot replace that"
+NO_HANDOVER = "members with different texts must be online together; the mailbox cannot replace that"
 
 
 class PeerText:
@@ -163,7 +163,7 @@ class PeerText:
         event loop."""
         if self.shared is not None:
             self.shared.report_progress()
-        if self._watch is not None and self._watch.take_turn():
+        if self._watch is not None and self._watch.claim_step():
             self._looking = asyncio.ensure_future(asyncio.to_thread(self._watch.poll))
 
     def _name_hub_sources(self) -> None:
@@ -183,7 +183,7 @@ class PeerText:
         self.rows = self._read_rows()
         self.declared = self.rows.declared if self.rows is not None else None
         if self.declared is not None and entry.mailbox is not None and entry.mailbox.is_working:
-            self._emit(Check("texts", NO_TURNS, 0.0))
+            self._emit(Check("texts", NO_HANDOVER, 0.0))
 
     def _read_rows(self) -> OwnRows | None:
         hashes = RowHashes(self._entry.run.run_id)

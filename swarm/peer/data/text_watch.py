@@ -1,4 +1,4 @@
-"""Warns the user when the text has changed, and when the model may be memorising a small text."""
+"""Warns the user when the text has changed, and when the model may be memorizing a small text."""
 
 import json
 import shlex
@@ -57,7 +57,7 @@ class TextWatch:
             self._emit(Check("text", f"has changed since the last start ({changes}); training uses the new text", 0.0))
         self._store.text_files.write_soon(json.dumps(now))
 
-    def take_turn(self) -> bool:
+    def claim_step(self) -> bool:
         """Whether it is time for `poll`. If so, it is not again until that has been called."""
         is_due = self._used is not None and time.monotonic() >= self._due_at
         if is_due:

@@ -70,11 +70,11 @@ OFFER_CALLS = CallRate(0.5, burst=4)
 OFFER_S = 30.0
 
 
-class _Request(Strict):
+class _RollbackRequest(Strict):
     tokens: TokenCount
 
 
-class _Offer(Strict):
+class _RollbackOffer(Strict):
     tips: Annotated[list[Tip | None], Field(max_length=MAX_FRAGMENTS)]
 
     @property
@@ -110,17 +110,17 @@ class RollbackChoice:
                     chosen.setdefault(index, tip)
         return [chosen[index] for index in range(run.fragments)] if len(chosen) == run.fragments else None
 
-    async def _ask(self, peer_id: str, tokens: int) -> _Offer:
+    async def _ask(self, peer_id: str, tokens: int) -> _RollbackOffer:
         with contextlib.suppress(NetworkError):
             answer = await self._context.ask(peer_id, "good_checkpoint", {"tokens": tokens}, deadline_s=OFFER_S)
-            return records.parse(_Offer, answer)
-        return _Offer(tips=[])
+            return records.parse(_RollbackOffer, answer)
+        return _RollbackOffer(tips=[])
 
     async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        offer = await self._own_offer(records.parse(_Request, header).tokens)
+        offer = await self._own_offer(records.parse(_RollbackRequest, header).tokens)
         return offer.model_dump(), b""
 
-    async def _own_offer(self, tokens: int) -> _Offer:
+    async def _own_offer(self, tokens: int) -> _RollbackOffer:
         """A peer offers only what it can serve: fragments whose rounds it follows."""
         held = [] if self._averager.standby.is_dormant() else self._averager.held()
         newest = self._context.amendments.newest
@@ -135,10 +135,10 @@ class RollbackChoice:
         }
         good = [one for one in kept if one.path not in suspect and one.fragment in held]
         tips = {one.fragment: one.tip for one in sorted(good, key=lambda one: one.tip.tokens)}
-        return _Offer(tips=[tips.get(index) for index in range(self._context.run.fragments)])
+        return _RollbackOffer(tips=[tips.get(index) for index in range(self._context.run.fragments)])
 
 
-class Recovery:
+class LossRecovery:
     """Watches the loss, and recovers from a divergence or a collapse. Any thread may call `on_loss` and read the
     attributes. `poll` runs on the network's event loop.
 

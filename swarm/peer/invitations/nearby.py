@@ -30,7 +30,7 @@ class NearbyPeers:
         if run_id:
             sought[run_secret(run_id, network.membership.owner)] = None
         self._mdns = Mdns(self._on_found, sought=sought, listen=listen)
-        self._dialling: dict[str, tuple[list[str], asyncio.Task[None]]] = {}
+        self._dialing: dict[str, tuple[list[str], asyncio.Task[None]]] = {}
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._mdns.run_forever())
@@ -41,14 +41,14 @@ class NearbyPeers:
         self._mdns.announced = me, port, (peer_secret(me), secret)
 
     def _on_found(self, peer_id: str, maddrs: list[str]) -> None:
-        earlier, task = self._dialling.get(peer_id, ([], None))
-        is_full = task is None and len(self._dialling) >= MAX_NEARBY
+        earlier, task = self._dialing.get(peer_id, ([], None))
+        is_full = task is None and len(self._dialing) >= MAX_NEARBY
         if peer_id == self._network.peer_id or is_full or (task is not None and not task.done() and earlier == maddrs):
             return
         if task is not None:
             task.cancel()
         self._maddrs[:] = [*maddrs, *(maddr for maddr in self._maddrs if maddr not in (*earlier, *maddrs))]
-        self._dialling[peer_id] = maddrs, asyncio.create_task(self._dial(peer_id, maddrs))
+        self._dialing[peer_id] = maddrs, asyncio.create_task(self._dial(peer_id, maddrs))
 
     async def _dial(self, peer_id: str, maddrs: list[str]) -> None:
         network, endpoint, loop = self._network, self._network.endpoint, asyncio.get_running_loop()

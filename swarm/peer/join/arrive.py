@@ -68,7 +68,7 @@ MEET_S = 5.0
 """how long a newcomer waits until it knows a holder of every fragment"""
 LATE_S = 1.0
 """how long it waits for the status of every peer, once it knows enough, and for a link. A machine that has lost its
-power is in the DHT for another minute, and dialling it takes ten seconds"""
+power is in the DHT for another minute, and dialing it takes ten seconds"""
 RENDEZVOUS_S = 3.0
 """how long a peer that joins or resumes waits for its rendezvous peer"""
 REMEMBER_S = 600.0
@@ -396,7 +396,7 @@ class SwarmConnection:
         return Meeting(len(others), self.reachability, reachability_s)
 
     async def _find_reachability(self, run: RunConfig) -> float:
-        """Link to a few peers that can be dialled, and ask them. Returns the seconds that it took."""
+        """Link to a few peers that can be dialed, and ask them. Returns the seconds that it took."""
         network, began = self._network, time.monotonic()
         statuses = await network.dht.statuses(run.run_id)
         public = {p: s.maddrs for p, s in statuses.items() if s.maddrs and s.reach in (reachability.PUBLIC, "")}

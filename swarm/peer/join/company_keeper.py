@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.company import Company, CompanyRecord
+from swarm.averaging.company import CompanyRecord, LastActivePeers
 from swarm.averaging.spares.last_holders import Holder
 from swarm.checkpoint.autosave import Autosave
 from swarm.errors import HomeError, NobodyAnswers
@@ -48,7 +48,7 @@ class CompanyKeeper:
         self._needs_only_mailbox = not record.peers
         """Whether this peer knows of nobody who has trained on, unless through the mailbox"""
         is_removed = network.membership.is_removed
-        self.company = Company(averager, self._with_mailbox(record), is_removed, read_names(entry.store))
+        self.company = LastActivePeers(averager, self._with_mailbox(record), is_removed, read_names(entry.store))
 
     async def start(self, *, alone: bool) -> None:
         """Decide whether the peer may train, and keep its record up to date from now on. Raises HomeError."""
@@ -143,7 +143,7 @@ class CompanyKeeper:
         snapshot = self._entry.mailbox.snapshot if self._entry.mailbox is not None else None
         return snapshot is not None and snapshot.progress.is_ahead_of(self._progress())
 
-    def _has_turn_from_mailbox(self) -> bool:
+    def _has_handover_from_mailbox(self) -> bool:
         mailbox = self._entry.mailbox
         if mailbox is None or not mailbox.is_reachable or self._is_behind_mailbox():
             return False
@@ -157,7 +157,7 @@ class CompanyKeeper:
         company = self.company
         directory = self._network.directory
         mailbox = self._entry.mailbox
-        if company.is_returning and self._has_turn_from_mailbox():
+        if company.is_returning and self._has_handover_from_mailbox():
             company.release()
         absent = company.peers.keys() - directory.alive().keys()
         is_offline = lacks_network([maddr for peer_id in absent for maddr in directory.maddrs(peer_id)])

@@ -62,7 +62,7 @@ def plan_part(
 def _check_can_be_cut(plan: HoldingPlan) -> None:
     """A run's config can have several fragments although its layers cannot be computed one by one."""
     run = plan.planner.run
-    is_cut = plan.fragment_span != (0, run.fragments) or plan.planner.memory_mode.takes_turns
+    is_cut = plan.fragment_span != (0, run.fragments) or plan.planner.memory_mode.offloads_layers
     if is_cut and not find_structure(architecture(run)).has_stages:
         raise DoesNotFit(
             "this peer must hold the whole model, without offloading",

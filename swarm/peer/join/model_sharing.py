@@ -43,7 +43,7 @@ from swarm.peer.join.kept_model import has_base_digest, link_base, write_tokeniz
 from swarm.store import inputs
 from swarm.store.garbage import open_objects
 from swarm.store.pull import WRONG_DIGEST, Incoming, join_files, prepare_downloads, pull_bytes, pull_file, split_files
-from swarm.store.server import NOT_HERE, Shelf
+from swarm.store.server import NOT_HERE, ObjectSource
 from swarm.store.transfer import LARGE_BYTES, Patience
 from swarm.train.base_cache import BaseCache
 from swarm.train.fragment_tensors import split_fragments
@@ -77,7 +77,7 @@ def base_blob(
     return lazy_file(tensors, {}, lambda name, span: read(name, span, tensors[name].dtype))
 
 
-class ModelShelf(Shelf):
+class ModelObjectSource(ObjectSource):
     """Shares only what the run config names as shared. A base is read from memory, or else from a file.
 
     `base`: the folder where this machine has the run's model."""

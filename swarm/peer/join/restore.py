@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.keeper import OpenStart
 from swarm.averaging.spares.last_holders import UNKNOWN_HOLDER, Holder
 from swarm.averaging.state import outer_step
@@ -85,7 +85,13 @@ def _last_holders(store: RunStore, fragments: Collection[int], *, resumed: Colle
 
 
 def restore_state(
-    held: LocalWeights, context: Context, network: Network, store: RunStore, *, spare_disk: int | None, rebuilds: bool
+    held: LocalWeights,
+    context: RoundContext,
+    network: Network,
+    store: RunStore,
+    *,
+    spare_disk: int | None,
+    rebuilds: bool,
 ) -> RestoredState:
     """Bring the held fragments to the swarm's newest state. Raises SwarmError where a newer state exists and no peer
     can give it. `spare_disk`: bytes for spare copies, as in `PeerConfig`."""
@@ -181,7 +187,7 @@ def restore_state(
     held.states.clear()
     if saved is not None:
         saved.states.clear()  # or the disk space of its files would never be freed
-    one = " (no second peer could confirm it)" if averager.synchroniser.sources.attested_by_one else ""
+    one = " (no second peer could confirm it)" if averager.synchronizer.sources.attested_by_one else ""
     tokens = min(state.tokens for state in averager.states())
     model = f"the model after {format_count(tokens)} tokens" if tokens else "the initial model"
     summary = f"{model}: {origin}{one}\nversions of the fragments: {versions}"

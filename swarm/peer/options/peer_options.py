@@ -171,7 +171,7 @@ class _Yaml(BoundedYaml):
 
 
 class _ConfigFile(configargparse.ConfigFileParser):  # type: ignore[misc]
-    """Flat YAML whose keys have dashes or underscores. Unknown keys are errors, so that a misspelt limit is not
+    """Flat YAML whose keys have dashes or underscores. Unknown keys are errors, so that a misspelled limit is not
     ignored."""
 
     def get_syntax_description(self) -> str:

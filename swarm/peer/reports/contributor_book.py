@@ -12,7 +12,7 @@ from swarm.averaging.state.credit import Credit
 from swarm.home.run_store import RunStore
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
-from swarm.store.parcel import MAX_KEPT_NAMES
+from swarm.store.model_bundle import MAX_KEPT_NAMES
 lazy from swarm.averaging.catch_up.ask_credit import SwarmCredit
 lazy from swarm.averaging.run_view import RunView
 lazy from swarm.network.network import Network
@@ -42,7 +42,7 @@ class ContributorBook:
 
     def note_names(self, statuses: Mapping[str, Status]) -> None:
         """Remember the names of present peers, since one can contribute and leave between two calls of `save`."""
-        self._met = learnt_names(self._met, statuses, statuses)
+        self._met = learned_names(self._met, statuses, statuses)
 
     async def refresh(self, view: RunView | None) -> None:
         """Ask others about the fragments that this peer does not hold, while the page is being viewed. In a small
@@ -65,11 +65,11 @@ class ContributorBook:
         credit = self._credit.of_model(self._own)
         is_small = len(self._met) <= SMALL_SWARM  # a friend may earn all their credit while this peer is away
         met = {peer_id: name for peer_id, name in self._met.items() if is_small or peer_id in credit}
-        names = self._names = learnt_names({**self._names, **met}, statuses, credit)
+        names = self._names = learned_names({**self._names, **met}, statuses, credit)
         return credit, names
 
 
-def learnt_names(
+def learned_names(
     known: Mapping[str, str], statuses: Mapping[str, Status], contributors: Collection[str]
 ) -> dict[str, str]:
     """The known names and those of present contributors, by peer id. Names that were made from a peer id are left

@@ -130,7 +130,7 @@ class ProgressReporter:
             return Activity("waiting", "until a checkpoint can be written: free some disk space, or check the disk")
         if activity := trainer.waiting or trainer.scoring:
             return activity
-        backlog = peer.averager.synchroniser.backlog.text if peer.averager is not None else ""
+        backlog = peer.averager.synchronizer.backlog.text if peer.averager is not None else ""
         if peer.averager is not None and peer.averager.awaits_round():
             return Activity("waiting", "for an overdue round")
         if backlog:
@@ -369,7 +369,7 @@ def standby_activity(averager: Averager) -> Activity | None:
     if averager.standby.duty == "training":
         return Activity("waiting", f"for {averager.awaited_state()}")
     if averager.standby.surplus.is_returning:
-        return Activity("waiting", f"for {averager.synchroniser.backlog.text or 'the newest weights, to train again'}")
+        return Activity("waiting", f"for {averager.synchronizer.backlog.text or 'the newest weights, to train again'}")
     if averager.standby.surplus.stands_by:
         why = averager.standby.surplus.reason
         return Activity("waiting", f"for a trainer to leave, or for the finished model: {why}")

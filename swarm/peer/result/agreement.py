@@ -19,7 +19,7 @@ MAX_STRANGER_S = 1800.0
 
 
 @dataclass(frozen=True)
-class Agreement:
+class ResultAgreement:
     """What one peer knows at one moment about its own result and those of the others."""
 
     run: RunConfig

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Sequence
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.serving import MAX_ROOM_BYTES
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.layout import fragment_layout
@@ -37,7 +37,7 @@ class Collector:
 
     On the network's event loop."""
 
-    def __init__(self, context: Context, fragments: Sequence[FragmentSpec], store: RunStore) -> None:
+    def __init__(self, context: RoundContext, fragments: Sequence[FragmentSpec], store: RunStore) -> None:
         layouts = {fragment.index: fragment_layout(fragment) for fragment in fragments}
         self._store = store
         self._wanted = Wanted(len(layouts))
@@ -53,7 +53,7 @@ class Collector:
         self.averager = Averager(dataclasses.replace(context, trusted=()), layouts, {}, {}, spare_store=self._disk)
 
     @classmethod
-    async def create(cls, context: Context, fragments: Sequence[FragmentSpec], store: RunStore) -> Collector:
+    async def create(cls, context: RoundContext, fragments: Sequence[FragmentSpec], store: RunStore) -> Collector:
         return cls(context, fragments, store)
 
     def restore(self) -> None:

@@ -1,8 +1,8 @@
 """Delivers a member's newest checkpoint of a private run to that run's owner, whichever run the two are in now.
 
-Each request has a ticket of the owner or of its guest, which selects the run. `refs` makes the member pack a parcel
-(store/parcel.py), and only that parcel and its objects can be pulled. Both peers hold leases on the objects, so either
-may be restarted. A member that cannot save its newest weights sends them from memory.
+Each request has a ticket of the owner or of its guest, which selects the run. `refs` makes the member pack a bundle
+(store/model_bundle.py), and only that bundle and its objects can be pulled. Both peers hold leases on the objects, so
+either may be restarted. A member that cannot save its newest weights sends them from memory.
 """
 
 import asyncio
@@ -41,11 +41,9 @@ from swarm.network.wire.records import Digest, Strict, parse
 from swarm.peer.data.own_text import has_private_scores, shares_scores
 from swarm.peer.invitations.access_file import load_access
 from swarm.store.garbage import RunObjects, open_objects
-from swarm.store.models import Wanted, newest_model, stored_progress
-from swarm.store.objects import DELIVERY
-from swarm.store.parcel import (
+from swarm.store.model_bundle import (
     CHECKPOINT,
-    MAX_PARCEL_BYTES,
+    MAX_BUNDLE_BYTES,
     DamagedCheckpoint,
     export_command,
     in_group,
@@ -53,9 +51,11 @@ from swarm.store.parcel import (
     pack,
     wants_model,
 )
-from swarm.store.pull import CALL_S, Incoming, join_files, pull_bytes, pull_file, pull_parcel, split_files
+from swarm.store.models import Wanted, newest_model, stored_progress
+from swarm.store.objects import DELIVERY
+from swarm.store.pull import CALL_S, Incoming, join_files, pull_bundle, pull_bytes, pull_file, split_files
 from swarm.store.references import Files, describe
-from swarm.store.server import Header, Shelf
+from swarm.store.server import Header, ObjectSource
 from swarm.store.transfer import Patience
 from swarm.units import printable
 
@@ -67,22 +67,22 @@ ASK_AGAIN_S = 600.0
 log = logging.getLogger(__name__)
 
 
-class _Request(Strict):
+class _DeliveryRequest(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
     digest: str = ""
     is_done: bool = False
     """The owner needs nothing more of the last offer"""
 
 
-class _Offer(Strict):
+class _DeliveryOffer(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
     """The member's own"""
     progress: StateProgress
-    parcel: Digest
+    bundle: Digest
     sizes: dict[SnapshotFileName, Annotated[int, Field(ge=0, lt=2**53)]]
 
 
-class DeliveryShelf(Shelf):
+class DeliveryObjectSource(ObjectSource):
     """The member's side. `write_checkpoint` saves the `states` of the run that the peer is training."""
 
     def __init__(
@@ -97,12 +97,12 @@ class DeliveryShelf(Shelf):
         """For each run, what its last offer has that is in no file, by digest"""
 
     async def refs(self, link: Link, header: Header) -> Answer:
-        return {}, await asyncio.to_thread(self._offer, link.peer_id, parse(_Request, header))
+        return {}, await asyncio.to_thread(self._offer, link.peer_id, parse(_DeliveryRequest, header))
 
     async def find(self, link: Link, header: Header) -> Blob:
-        return await asyncio.to_thread(self._offered, link.peer_id, parse(_Request, header))
+        return await asyncio.to_thread(self._offered, link.peer_id, parse(_DeliveryRequest, header))
 
-    def _offer(self, caller: str, request: _Request) -> bytes:
+    def _offer(self, caller: str, request: _DeliveryRequest) -> bytes:
         preparing = operations.track("preparing the model for its owner", topic=operations.CHECKPOINT)
         with self._run_of(caller, request) as (run, store), self._packing, preparing:
             self.forget_hashes()
@@ -111,7 +111,7 @@ class DeliveryShelf(Shelf):
                 RunObjects(store).release(DELIVERY)
                 return b""
             if states := self._unsaved_states(run):
-                parcel = in_group(CHECKPOINT, describe(states, run.fragments))
+                bundle = in_group(CHECKPOINT, describe(states, run.fragments))
                 self._in_memory[run.run_id] = {state.digest: state_blob(state) for state in states}
                 tokens = sum(state.tokens for state in states) // len(states)
                 progress = StateProgress(rollback=states[0].control.changes.rollback_number, tokens=tokens)
@@ -120,13 +120,13 @@ class DeliveryShelf(Shelf):
                 newest = newest_model(store, Wanted(run.fragments))
                 if newest.checkpoint is None or len(newest.states) < run.fragments:
                     return b""
-                parcel = pack(store, run, newest.checkpoint, with_scores=shares_scores(run, store))
-                objects.lease(DELIVERY, listed_objects(store, parcel).values())
+                bundle = pack(store, run, newest.checkpoint, with_scores=shares_scores(run, store))
+                objects.lease(DELIVERY, listed_objects(store, bundle).values())
                 progress = StateProgress.of(newest)
-            digest = sha256_of(content := join_files(parcel))
+            digest = sha256_of(content := join_files(bundle))
             self._in_memory[run.run_id][digest] = content
-            sizes = {name: len(self._blob(run, store, one)) for name, one in listed_objects(store, parcel).items()}
-            offer = _Offer(ticket=load_access(store).ticket, progress=progress, parcel=digest, sizes=sizes)
+            sizes = {name: len(self._blob(run, store, one)) for name, one in listed_objects(store, bundle).items()}
+            offer = _DeliveryOffer(ticket=load_access(store).ticket, progress=progress, bundle=digest, sizes=sizes)
             return offer.model_dump_json().encode()
 
     def _unsaved_states(self, run: RunConfig) -> Sequence[GlobalState]:
@@ -140,7 +140,7 @@ class DeliveryShelf(Shelf):
                 return states
         return []
 
-    def _offered(self, caller: str, request: _Request) -> Blob:
+    def _offered(self, caller: str, request: _DeliveryRequest) -> Blob:
         with self._run_of(caller, request) as (run, store):
             return self._blob(run, store, request.digest)
 
@@ -154,7 +154,7 @@ class DeliveryShelf(Shelf):
         return open_blob(objects.path(digest))
 
     @contextlib.contextmanager
-    def _run_of(self, caller: str, request: _Request) -> Iterator[tuple[RunConfig, RunStore]]:
+    def _run_of(self, caller: str, request: _DeliveryRequest) -> Iterator[tuple[RunConfig, RunStore]]:
         """All failures get one answer, which reveals neither local paths nor the runs of other owners."""
         with contextlib.suppress(SwarmError, OSError):
             ticket = decode(request.ticket)[0]
@@ -186,8 +186,8 @@ async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, s
 
 
 class _Delivery:
-    """The owner's side, and a `ParcelSource`. Its methods return the description of a model that was installed, or an
-    empty string."""
+    """The owner's side, and a `ModelBundleSource`. Its methods return the description of a model that was installed, or
+    an empty string."""
 
     holder = "from-member"
     activity = "receiving a friend's model"
@@ -203,24 +203,24 @@ class _Delivery:
     async def finish_earlier(self) -> str:
         """A member that trains has another model at each request, so an interrupted delivery is completed first."""
         with contextlib.suppress(KeyError, PeerRefused, BadMessage, DamagedCheckpoint):
-            parcel = self._store.offer.read(split_files) or {}
-            offer = parse(_Offer, parse_json(parcel.pop(self._member)))
+            bundle = self._store.offer.read(split_files) or {}
+            offer = parse(_DeliveryOffer, parse_json(bundle.pop(self._member)))
             if await self._is_wanted(offer):
-                return await self._receive(offer, parcel)
+                return await self._receive(offer, bundle)
             await asyncio.to_thread(RunObjects(self._store).release, self.holder)
             self._store.offer.delete()
         return ""
 
     async def fetch_newest(self) -> str:
         answer = await self._ask_for_offer()
-        if not answer or not await self._is_wanted(offer := parse(_Offer, parse_json(answer))):
+        if not answer or not await self._is_wanted(offer := parse(_DeliveryOffer, parse_json(answer))):
             return ""
         content = await pull_bytes(
-            self._endpoint, self._member, self._which | {"digest": offer.parcel}, MAX_PARCEL_BYTES
+            self._endpoint, self._member, self._which | {"digest": offer.bundle}, MAX_BUNDLE_BYTES
         )
-        parcel = {name: file for name, file in split_files(content).items() if "/" in name}
-        await asyncio.to_thread(self._store.offer.write, join_files(parcel | {self._member: answer}))
-        return await self._receive(offer, parcel)
+        bundle = {name: file for name, file in split_files(content).items() if "/" in name}
+        await asyncio.to_thread(self._store.offer.write, join_files(bundle | {self._member: answer}))
+        return await self._receive(offer, bundle)
 
     async def pull(self, file: Incoming, patience: Patience) -> None:
         await patience.repeat(partial(pull_file, self._endpoint, self._member, self._which, file, patience))
@@ -239,16 +239,16 @@ class _Delivery:
         finally:
             await cancel_and_wait([answer])
 
-    async def _is_wanted(self, offer: _Offer) -> bool:
+    async def _is_wanted(self, offer: _DeliveryOffer) -> bool:
         members = Membership()
         members.enter(self._run, load_access(self._store))
         refusal = members.admit(self._member, offer.ticket)
         return not refusal and await asyncio.to_thread(wants_model, self._store, self._run, offer.progress.rank)
 
-    async def _receive(self, offer: _Offer, parcel: Files) -> str:
+    async def _receive(self, offer: _DeliveryOffer, bundle: Files) -> str:
         run, store = self._run, self._store
         self.sizes = offer.sizes
-        adopted = await pull_parcel(store, run, parcel, self, with_scores=not has_private_scores(run, store))
+        adopted = await pull_bundle(store, run, bundle, self, with_scores=not has_private_scores(run, store))
         store.offer.delete()
         kept = f". Your previous one is kept: {export_command(adopted.kept)}" if adopted.kept else ""
         return f"the model of {run.run_id} after {offer.progress.tokens:,} tokens{kept}"

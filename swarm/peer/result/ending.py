@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from swarm.peer.result.agreement import Agreement
+    from swarm.peer.result.agreement import ResultAgreement
 
 RETURN_S = 5.0
 """A complete peer that is started again stays at least this long, so that peers behind routers can dial it"""
@@ -27,7 +27,7 @@ class Action(Enum):
     EXCHANGE = auto()
     """Exchange statuses and results with the live peers"""
     FETCH = auto()
-    """Download and adopt the first of `Agreement.candidates` that is available"""
+    """Download and adopt the first of `ResultAgreement.candidates` that is available"""
     SIGN = auto()
     WAIT = auto()
     """Pause before the next exchange"""
@@ -54,7 +54,7 @@ REPEATED_ACTIONS = frozenset({Action.EXCHANGE, Action.FETCH, Action.SIGN})
 
 @dataclass(frozen=True)
 class EndingView:
-    agreement: Agreement | None
+    agreement: ResultAgreement | None
     """None until this peer has proposed a result, which a peer without a seat never does"""
     has_returned: bool = False
     """It has started with a stored result that others may need"""
@@ -89,7 +89,7 @@ def next_action(view: EndingView, done: Set[Action]) -> Action:
     return Action.REJOIN if agreement.is_obsolete else Action.EXIT
 
 
-def _agree(view: EndingView, agreement: Agreement, done: Set[Action]) -> Action:
+def _agree(view: EndingView, agreement: ResultAgreement, done: Set[Action]) -> Action:
     if Action.FETCH_BASE not in done:
         return Action.FETCH_BASE
     if Action.SCORE not in done:
@@ -104,7 +104,7 @@ def _agree(view: EndingView, agreement: Agreement, done: Set[Action]) -> Action:
     return Action.SUMMARIZE
 
 
-def _serve(view: EndingView, agreement: Agreement, done: Set[Action]) -> Action:
+def _serve(view: EndingView, agreement: ResultAgreement, done: Set[Action]) -> Action:
     stays = view.stays or view.waits_for_owner or bool(agreement.surplus_peers())
     if Action.SERVE not in done:
         return Action.SERVE if stays else Action.CONCLUDE
@@ -113,7 +113,7 @@ def _serve(view: EndingView, agreement: Agreement, done: Set[Action]) -> Action:
     return Action.CONCLUDE
 
 
-def _exchange(view: EndingView, agreement: Agreement, done: Set[Action], *, stays: bool) -> Action | None:
+def _exchange(view: EndingView, agreement: ResultAgreement, done: Set[Action], *, stays: bool) -> Action | None:
     """The next step of exchanging results, or None once there is no reason to go on."""
     if view.is_interrupted:
         return None

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from swarm.averaging.catch_up.download import StateShape, download
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import GlobalState
 from swarm.checkpoint.checkpoint import Checkpoint
 from swarm.config import RunConfig
@@ -17,13 +17,13 @@ from swarm.events import Check, Warning
 from swarm.home.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
-from swarm.peer.result.agreement import Agreement
+from swarm.peer.result.agreement import ResultAgreement
 from swarm.peer.result.result_exchange import ResultExchange
 from swarm.peer.result.result_file import RunResult, load_result, save_result
 from swarm.peer.result.result_server import ResultServer
 from swarm.peer.result.stored_weights import StoredWeights
 from swarm.store.checkpoints import paths_in
-from swarm.store.parcel import export_command
+from swarm.store.model_bundle import export_command
 from swarm.store.pull import InFile
 from swarm.store.transfer import Patience
 
@@ -45,14 +45,14 @@ class Handover:
     """Exchanges the result of a complete run with other peers. Its methods block, so do not call them on the network's
     thread.
 
-    `store` is that of the run, and `wants_all` is as in `Agreement`."""
+    `store` is that of the run, and `wants_all` is as in `ResultAgreement`."""
 
     server: ResultServer
 
     def __init__(
         self,
         result: RunResult,
-        context: Context,
+        context: RoundContext,
         exchange: ResultExchange,
         network: Network,
         store: RunStore,
@@ -89,12 +89,12 @@ class Handover:
             if load_result(self._store, self._run) != self.result:
                 save_result(self._store, self.result)
 
-    def agreement(self) -> Agreement:
+    def agreement(self) -> ResultAgreement:
         """What this peer knows now."""
         now = time.monotonic()
         changes = self.server.changes()
         receivers = self._receivers if now - self._served_at < RECONNECT_S else {}
-        return Agreement(
+        return ResultAgreement(
             self._run,
             self._network.peer_id,
             self.result,

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.latecomers import Latecomers
-from swarm.averaging.catch_up.state_sync import Synchroniser
+from swarm.averaging.catch_up.state_sync import Synchronizer
 from swarm.averaging.commits.history import CommitHistory
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.handlers import RequestHandlers
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import Changes
@@ -25,21 +25,21 @@ class ResultServer(RunView):
     """Serves a complete run's result. Its request handlers replace those of an earlier averager, and answer from it as
     from `StoredStates`. Create it on the network's event loop."""
 
-    def __init__(self, context: Context, final: Checkpoint, best: Sequence[GlobalState]) -> None:
+    def __init__(self, context: RoundContext, final: Checkpoint, best: Sequence[GlobalState]) -> None:
         self.context = context
         self.duty: Duty = "training"
         """As in the peer's status"""
         self.is_serving = True
         self.serve(final, best)
-        synchroniser = Synchroniser(context, appliers=list)
-        self.amendment_exchange = AmendmentExchange(context, synchroniser, states=list)
+        synchronizer = Synchronizer(context, appliers=list)
+        self.amendment_exchange = AmendmentExchange(context, synchronizer, states=list)
         handlers = RequestHandlers(
             context,
             fragments={},
             is_serving=lambda: self.is_serving,
             spares=lambda: self,
             latecomers=Latecomers(),
-            backlog=synchroniser.backlog,
+            backlog=synchronizer.backlog,
         )
         handlers.register()
         context.own_tips = self.tips
@@ -47,7 +47,7 @@ class ResultServer(RunView):
         context.states.resize([])  # frees the buffers of rounds
 
     @classmethod
-    async def create(cls, context: Context, final: Checkpoint, best: Sequence[GlobalState]) -> ResultServer:
+    async def create(cls, context: RoundContext, final: Checkpoint, best: Sequence[GlobalState]) -> ResultServer:
         return cls(context, final, best)
 
     def serve(self, final: Checkpoint, best: Sequence[GlobalState]) -> None:

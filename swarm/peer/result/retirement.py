@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Sequence
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
@@ -46,7 +46,7 @@ class Retirement:
         """Accept results from now on, so that one is known even if its peer leaves before this one has finished."""
         self._exchange.serve()
 
-    def resume(self, context: Context, follow: Callable[[ResultServer], None]) -> Handover | None:
+    def resume(self, context: RoundContext, follow: Callable[[ResultServer], None]) -> Handover | None:
         """Serve the stored result of a complete run, unless other peers know that its owner has continued it.
         `follow` installs a server, and asks the other peers for amendments."""
         result = resumable_result(self._run, self._store)
@@ -103,7 +103,7 @@ class Retirement:
         ]
         return sorted([*states, *spares], key=lambda state: state.fragment)
 
-    def _serve(self, result: RunResult, context: Context) -> Handover:
+    def _serve(self, result: RunResult, context: RoundContext) -> Handover:
         folder = self._store.folder
         wants_all = self._is_owner or self._weights.model_bytes <= spare_budget_bytes(self._spare_disk, folder)
         handover = Handover(

@@ -27,7 +27,7 @@ lazy from swarm.evaluation.online.shared_scorecard import SharedScorecard
 lazy from swarm.evaluation.scorecard import Scorecard
 lazy from swarm.export.runtimes.gguf_export import ollama_options
 lazy from swarm.peer.join.company_file import missed_end_note
-lazy from swarm.peer.result.agreement import Agreement
+lazy from swarm.peer.result.agreement import ResultAgreement
 lazy from swarm.peer.result.whole_base import fetch_whole_base, missing_base_fragments
 lazy from swarm.private_data.late_texts import LateTexts
 
@@ -169,7 +169,7 @@ class RunEnding(PeerEffects):
                 super().perform(action, view)
         self._exchanging_since = time.monotonic()
 
-    def _awaits_extension(self, agreement: Agreement | None) -> bool:
+    def _awaits_extension(self, agreement: ResultAgreement | None) -> bool:
         """Scripts expect an exit, and the members of a group are restarted for them."""
         config = self._config
         if not is_attended(config) or config.wait_for_owner == "no" or FOLLOWING_VARIABLE in os.environ:
@@ -182,7 +182,7 @@ class RunEnding(PeerEffects):
         with contextlib.suppress(Interrupted, HomeError), self._stop.at_once():
             fetch_whole_base(self._peer.entry, self._peer.network, self._home, self._config.spare_disk, self._bus.emit)
 
-    def _score(self, agreement: Agreement) -> None:
+    def _score(self, agreement: ResultAgreement) -> None:
         if not agreement.is_obsolete and self._scores.begin(agreement.result.best or agreement.result.final):
             with contextlib.suppress(Interrupted), self._stop.at_once():
                 self._scores.finish()
@@ -196,14 +196,14 @@ class RunEnding(PeerEffects):
             self._bus.emit(self._summary(notes, self._scores.card))
         self._on_summary()
 
-    def _rescore(self, agreement: Agreement) -> None:
+    def _rescore(self, agreement: ResultAgreement) -> None:
         self._score(agreement)
         assert self._summarized.agreement is not None
         before = self._summarized.agreement.result
         if before.signature and agreement.result.final != before.final:  # swarm status shows the last summary
             self._bus.emit(self._summary([], self._scores.card))
 
-    def _conclude(self, agreement: Agreement) -> None:
+    def _conclude(self, agreement: ResultAgreement) -> None:
         if self._summarized.waits_for_owner and not agreement.owner_lacks_result:
             who = "this peer" if agreement.is_owner else self._name(agreement.owner)
             self._bus.emit(Check("result", f"{who} has the finished model", 0.0))
@@ -217,7 +217,7 @@ class RunEnding(PeerEffects):
                 )
             )
 
-    def _show_wait(self, agreement: Agreement) -> None:
+    def _show_wait(self, agreement: ResultAgreement) -> None:
         awaited = agreement.awaited_peers() or agreement.surplus_peers()
         if self._is_serving and agreement.owner_lacks_result:
             self._show(Activity("waiting", f"for {self._absent(agreement)}; Ctrl+C quits"))
@@ -229,7 +229,7 @@ class RunEnding(PeerEffects):
         elif self._is_serving and self._shown is not None:
             self._show(Activity("complete"))
 
-    def _report_further(self, agreement: Agreement) -> None:
+    def _report_further(self, agreement: ResultAgreement) -> None:
         """Anyone can claim a further model in an open run, so its owner decides whether to take it."""
         if agreement.is_owner and not self._has_reported_further and (tokens := agreement.further_tokens):
             self._has_reported_further = True
@@ -241,12 +241,12 @@ class RunEnding(PeerEffects):
                 )
             )
 
-    def _absent(self, agreement: Agreement) -> str:
+    def _absent(self, agreement: ResultAgreement) -> str:
         if agreement.is_owner:
             return f"a peer with {format_stage(agreement.missing_fragments, self._blocks)} of the finished model"
         return f"{self._name(agreement.owner)} to fetch the finished model"
 
-    def _notes(self, agreement: Agreement, *, waits: bool) -> list[str]:
+    def _notes(self, agreement: ResultAgreement, *, waits: bool) -> list[str]:
         """What the summary says about people who lack the result, or may have a further one."""
         if not agreement.owner_lacks_result:
             is_open = agreement.is_owner and agreement.may_be_overtaken

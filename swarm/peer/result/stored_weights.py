@@ -22,10 +22,10 @@ from swarm.network.wire.records import Tip
 from swarm.peer.result.result_file import RunResult
 from swarm.store.checkpoints import references
 from swarm.store.garbage import open_objects, require_room
+from swarm.store.model_bundle import BEST, CHECKPOINT, adopt, in_group, note_name
 from swarm.store.models import Wanted, best_model, newest_model
-from swarm.store.parcel import BEST, CHECKPOINT, adopt, in_group, note_name
 from swarm.store.pull import InFile
-from swarm.store.references import Entry, Files, Reference, describe, spare_states
+from swarm.store.references import Files, Reference, ReferenceEntry, describe, spare_states
 from swarm.store.state_file import file_bytes
 from swarm.store.transfer import LARGE_BYTES
 lazy from swarm.model.fragments import fragments_of
@@ -83,28 +83,28 @@ class StoredWeights:
         are there. Raises HomeError and StateError; what has arrived is kept for the next call."""
         store, run = self._store, self._run
         best = result.best if len(fragments) == run.fragments else []
-        parcel = self._scores(result)
-        entries: set[Entry] = set()
+        bundle = self._scores(result)
+        entries: set[ReferenceEntry] = set()
         try:
             objects = open_objects(store)
             for group, tips, stored in (CHECKPOINT, result.final, newest_model), (BEST, best, best_model):
                 needed = {entry for entry in _entries(tips) if entry.fragment in fragments}
-                if needed and needed - set(map(Entry.of, stored(store, Wanted(run.fragments)).states)):
+                if needed and needed - set(map(ReferenceEntry.of, stored(store, Wanted(run.fragments)).states)):
                     listed = self._listed(tips)
                     needed |= {entry for entry in listed if objects.has_intact(entry.digest)}
                     commits = {entry.fragment: found.commits(entry.fragment) for entry, found in listed.items()}
-                    parcel |= in_group(group, describe(sorted(needed), run.fragments, commits=commits))
+                    bundle |= in_group(group, describe(sorted(needed), run.fragments, commits=commits))
                     entries |= needed
             if entries or is_new:
                 objects.lease(RESULT, {one.digest for one in objects.leases(RESULT)} | {one.digest for one in entries})
                 missing = [entry for entry in sorted(entries) if not objects.has_intact(entry.digest)]
                 self._fetch(SavedFiles(objects), missing, download)
-                adopt(store, parcel, run, result=result.model_dump_json().encode())
+                adopt(store, bundle, run, result=result.model_dump_json().encode())
                 objects.release(RESULT)
         except OSError as error:
             raise HomeError(f"cannot write to {store.folder}", why=str(error), do="free some disk space") from None
 
-    def _fetch(self, saved: SavedFiles, missing: Sequence[Entry], download: Download) -> None:
+    def _fetch(self, saved: SavedFiles, missing: Sequence[ReferenceEntry], download: Download) -> None:
         total = sum(file_bytes(self._numels[entry.fragment], self._num_buffers) for entry in missing)
         files = [saved.file_for(entry.digest) for entry in missing]
         require_room(self._store.folder, total - folder_bytes(self._store.objects / file.name for file in files))
@@ -113,7 +113,7 @@ class StoredWeights:
                 shape = StateShape(entry.fragment, self._numels[entry.fragment], self._num_buffers)
                 saved.complete(file, download(shape, entry.digest, file))
 
-    def _listed(self, tips: Sequence[Tip | None]) -> dict[Entry, Reference]:
+    def _listed(self, tips: Sequence[Tip | None]) -> dict[ReferenceEntry, Reference]:
         """Those of these states that a checkpoint lists, each with the newest one that does."""
         checkpoints = list(references(self._store, self._store.checkpoints, self._store.best))
         newest = {entry: checkpoint for checkpoint in reversed(checkpoints) for entry in checkpoint.entries}
@@ -128,5 +128,5 @@ class StoredWeights:
         return {note_name(self._store.validation): dataclasses.replace(record, best=best).to_json().encode()}
 
 
-def _entries(tips: Sequence[Tip | None]) -> list[Entry]:
-    return [Entry(index, tip.version, tip.tokens, tip.digest) for index, tip in enumerate(tips) if tip]
+def _entries(tips: Sequence[Tip | None]) -> list[ReferenceEntry]:
+    return [ReferenceEntry(index, tip.version, tip.tokens, tip.digest) for index, tip in enumerate(tips) if tip]

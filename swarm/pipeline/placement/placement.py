@@ -97,13 +97,13 @@ class PlacementState:
 class PlacementAction(Enum):
     STAY = "stay"
     CLAIM = "claim"
-    """publish `Decision.claim`, and decide again soon"""
+    """publish `PlacementDecision.claim`, and decide again soon"""
     GO = "go"
     """move to the claim's stage now, and withdraw the claim"""
 
 
 @dataclass(frozen=True)
-class Decision:
+class PlacementDecision:
     act: PlacementAction
     memory: PlacementState
     claim: Claim | None = None
@@ -135,7 +135,7 @@ def decide(
     now_s: float,
     load_s: float,
     absences: Absences | None = None,
-) -> Decision:
+) -> PlacementDecision:
     """Decide whether this peer moves. Call it every one or two heartbeats; most calls are quick.
 
     `load_s`: the time that this peer needs to load one fragment; `now_s`: a monotonic clock.
@@ -150,16 +150,18 @@ def decide(
             claim = None
     else:
         if now_s - max(memory.moved_at_s, memory.looked_at_s) < decision_interval_s(len(snapshot)):
-            return Decision(PlacementAction.STAY, memory if memory.claim is None else replace(memory, claim=None))
+            return PlacementDecision(
+                PlacementAction.STAY, memory if memory.claim is None else replace(memory, claim=None)
+            )
         memory = replace(memory, looked_at_s=now_s, claim=None)
         if now_s - memory.moved_at_s < REST_S:
-            return Decision(PlacementAction.STAY, memory)
+            return PlacementDecision(PlacementAction.STAY, memory)
         claim = _lengthening(snapshot, me) or _extension(snapshot, me) or _gainful(snapshot, me, load_s=load_s)
         wanted = claim.stage if claim is not None else None
         if wanted is None or wanted != memory.wanted:
-            return Decision(PlacementAction.STAY, replace(memory, wanted=wanted))
+            return PlacementDecision(PlacementAction.STAY, replace(memory, wanted=wanted))
     if claim is None:
-        return Decision(PlacementAction.STAY, replace(memory, claim=None, wanted=None, ahead=()))
+        return PlacementDecision(PlacementAction.STAY, replace(memory, claim=None, wanted=None, ahead=()))
     claim_s = HEAL_S if claim.heals else CLAIM_S
     gives_up_text = me.text_share and claim.stage[0] > 0  # then a peer that notices the loss later should go first
     if claim.heals and missing <= absences.lost and not gives_up_text:
@@ -169,7 +171,7 @@ def decide(
 
 def _pursue(
     snapshot: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, claim: Claim, *, now_s: float, claim_s: float
-) -> Decision:
+) -> PlacementDecision:
     """Claim the move, carry it out after `claim_s`, or yield to a peer that claims a larger gain."""
     if memory.claim is not None and (memory.claim.stage, memory.claim.heals) == (claim.stage, claim.heals):
         claim = memory.claim  # all must compare the same gains, or two peers could each find their own the larger
@@ -182,12 +184,12 @@ def _pursue(
     memory = replace(memory, ahead=ahead)
     movers = 1 if claim.heals else 1 + len(snapshot) // PEERS_PER_MOVER
     if sum(now_s - since_s < PATIENCE_S for _, since_s in ahead) >= movers:
-        return Decision(PlacementAction.STAY, replace(memory, claim=None))
+        return PlacementDecision(PlacementAction.STAY, replace(memory, claim=None))
     if claim != memory.claim:
-        return Decision(PlacementAction.CLAIM, replace(memory, claim=claim, claimed_at_s=now_s), claim)
+        return PlacementDecision(PlacementAction.CLAIM, replace(memory, claim=claim, claimed_at_s=now_s), claim)
     if now_s - memory.claimed_at_s < claim_s:
-        return Decision(PlacementAction.CLAIM, memory, claim)
-    return Decision(PlacementAction.GO, PlacementState(moved_at_s=now_s, looked_at_s=now_s), claim)
+        return PlacementDecision(PlacementAction.CLAIM, memory, claim)
+    return PlacementDecision(PlacementAction.GO, PlacementState(moved_at_s=now_s, looked_at_s=now_s), claim)
 
 
 def decision_interval_s(num_peers: int) -> float:

@@ -1,4 +1,4 @@
-"""The throughput of a set of stages in microbatches per second, and the objective that placement maximises.
+"""The throughput of a set of stages in microbatches per second, and the objective that placement maximizes.
 
 A microbatch may enter and leave a stage at any fragment boundary, so a peer can divide its time over the fragments of
 its stage in any way. The highest rate of the whole model is a bad guide for placement: it shows neither a second

@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from swarm.testing.gpu.meter import meter
 
-capturing: list[Graph] = []
+capturing: list[CudaGraph] = []
 
 
 class _Memory:
@@ -29,7 +29,7 @@ class _View(NamedTuple):
     layout: tuple[Any, ...]
 
 
-class Graph:
+class CudaGraph:
     def __init__(self) -> None:
         self._kernels: list[tuple[Callable[..., Any], Any, Any]] = []
         self._memories: dict[int, _Memory] = {}
@@ -101,7 +101,7 @@ class Pool:
 
 
 @contextmanager
-def capture(graph: Graph, pool: Pool, stream: Any, capture_error_mode: str) -> Iterator[None]:
+def capture(graph: CudaGraph, pool: Pool, stream: Any, capture_error_mode: str) -> Iterator[None]:
     """Replaces `torch.cuda.graph`. The block allocates in the pool, so that is free meanwhile."""
     pool_bytes = pool.resize(0)
     before = meter.allocated_bytes

@@ -85,7 +85,7 @@ def _kernel(operator: Any, name: str, on_cpu: Callable[..., Any] | None = None) 
     wants_tensor = [str(argument.type) == "Tensor" and not takes_numbers for argument in operator._schema.arguments]
 
     def run(*args: Any, **kwargs: Any) -> Any:
-        call = _Call(args)
+        call = _KernelCall(args)
         with _C._DisableTorchDispatch(), _C.DisableTorchFunction(), _C._AutoDispatchBelowADInplaceOrView():
             lowered = [  # torch unwraps numbers on their way to a Python kernel
                 torch.tensor(one) if wanted and isinstance(one, (int, float)) else _map(call.lower, one)
@@ -183,7 +183,7 @@ def _waits(name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
     return name in WAITS or (name == "repeat_interleave" and kwargs.get("output_size") is None)
 
 
-class _Call:
+class _KernelCall:
     """Turns the operands of one call into CPU tensors with the same memory, and its results back."""
 
     def __init__(self, args: Sequence[Any]) -> None:

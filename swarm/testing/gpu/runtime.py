@@ -103,7 +103,7 @@ def _install_card() -> None:
     if meter.kind == "cuda":
         _patch(torch.backends.cuda, is_flash_attention_available=lambda: True)
         _patch(torch._C, _cuda_getCurrentRawStream=lambda index: 0)
-        _patch(module, CUDAGraph=graphs.Graph, graph=graphs.capture, graph_pool_handle=graphs.Pool)
+        _patch(module, CUDAGraph=graphs.CudaGraph, graph=graphs.capture, graph_pool_handle=graphs.Pool)
     _patch(
         module,
         _lazy_init=lambda: None,

@@ -49,7 +49,7 @@ BF16 = CpuPrecision(torch.bfloat16)
 MIXED = CpuPrecision(torch.bfloat16, has_fp32_attention=True)
 
 
-class _Trial(NamedTuple):
+class _TimedStep(NamedTuple):
     seconds: float
     gradient: torch.Tensor
 
@@ -93,7 +93,7 @@ def _fastest(heads: int, length: int, base: str | None) -> CpuPrecision:
     return min(seconds, key=seconds.__getitem__)
 
 
-def _try(run: RunConfig, precision: CpuPrecision) -> _Trial:
+def _try(run: RunConfig, precision: CpuPrecision) -> _TimedStep:
     precision.apply()
     mode = fastest_mode(run, CPU)
     if mode.adapters and not mode.uses_bf16:
@@ -103,4 +103,4 @@ def _try(run: RunConfig, precision: CpuPrecision) -> _Trial:
     batch = Batch(torch.randint(LARGE_VOCABULARY, shape, generator=torch.Generator().manual_seed(0)))
     seconds = timeit.repeat(lambda: inner.forward_backward(batch), timer=thread_seconds, repeat=3, number=1)
     gradients = [one.grad.flatten() for one in inner.parameters.values() if one.grad is not None]
-    return _Trial(min(seconds), torch.cat(gradients))
+    return _TimedStep(min(seconds), torch.cat(gradients))

@@ -44,7 +44,7 @@ from swarm.model.compute.comparison import HALF_TOLERANCE, mismatch, relative_er
 from swarm.train.checks.feature_checks import check_features, check_varlen_attention
 from swarm.train.checks.precision_check import PrecisionCheck
 from swarm.train.memory.memory_modes import MemoryMode, memory_modes
-from swarm.train.memory.turn_modes import weight_formats
+from swarm.train.memory.offload_modes import weight_formats
 from swarm.train.optim.muon import orthogonal
 from swarm.train.step.training_step import TrainingStep
 from swarm.version import VERSION
@@ -59,7 +59,7 @@ CHECK_MODEL = {
     "num_key_value_heads": 1,
     "vocab_size": CHECK_VOCABULARY,
 }
-TURNS_MODEL = {
+OFFLOADED_MODEL = {
     "model_type": "gptj",
     "n_embd": 256,
     "n_head": 1,
@@ -96,7 +96,7 @@ class _Case(NamedTuple):
     """the segments of each row"""
     shape: tuple[int, int] = (2, 64)
     streamed_layers: int = 0
-    takes_turns: bool = False
+    offloads_layers: bool = False
 
 
 CHECK_CASES = (
@@ -104,7 +104,7 @@ CHECK_CASES = (
     _Case(lora=True, texts=((1, 40), (8, 24))),
     # a causal text, short texts and a long prefix, which each take another path through attention
     _Case(lora=True, texts=((1, 2), (-590, 598), *[(60, 64)] * 8, (930, 936)), shape=(1, 2048), streamed_layers=3),
-    _Case(lora=False, texts=((1, 40), (8, 24)), takes_turns=True),
+    _Case(lora=False, texts=((1, 40), (8, 24)), offloads_layers=True),
 )
 
 
@@ -149,7 +149,7 @@ def _check_all_cases(device: torch.device, weights: str) -> DeviceCheck:
     largest = 0.0
     for case in CHECK_CASES:
         check = _check_case(case, device, weights)
-        if check.problem and case.takes_turns and has_own_memory(device) and not fault_of(device, COPY_STREAMS):
+        if check.problem and case.offloads_layers and has_own_memory(device) and not fault_of(device, COPY_STREAMS):
             avoid(device, COPY_STREAMS, f"with offloading {check.problem}")
             check = _check_case(case, device, weights)
         if check.problem:
@@ -164,7 +164,7 @@ def _check_case(case: _Case, device: torch.device, weights: str) -> DeviceCheck:
         mode = fastest_mode(_run_of(case), device, weights=weights)
         if case.streamed_layers and has_own_memory(device):
             mode = dataclasses.replace(mode, recompute=True, streamed_layers=case.streamed_layers)
-        if case.takes_turns:
+        if case.offloads_layers:
             mode = dataclasses.replace(
                 weight_formats(mode, PeerConfig(weights=weights), device)[0], offloads_inputs=True
             )
@@ -252,13 +252,13 @@ def training_step_on(run: RunConfig, device: torch.device, mode: MemoryMode) -> 
 
 
 def _run_of(case: _Case) -> RunConfig:
-    if case.takes_turns:
-        config = {**TURNS_MODEL, "n_layer": 2}
+    if case.offloads_layers:
+        config = {**OFFLOADED_MODEL, "n_layer": 2}
     else:
         config = {**CHECK_MODEL, "num_hidden_layers": case.streamed_layers or 2}
     model = ModelConfig(config=config, lora=LoraConfig() if case.lora else None)
     train = TrainConfig(sequence_length=case.shape[1], batch_sequences=case.shape[0], ramp_steps=1)
-    return RunConfig("check", model, DataConfig(stdlib=True), fragments=2 if case.takes_turns else 1, train=train)
+    return RunConfig("check", model, DataConfig(stdlib=True), fragments=2 if case.offloads_layers else 1, train=train)
 
 
 @functools.cache
@@ -272,7 +272,7 @@ def _outcome(case: _Case, device: torch.device, mode: MemoryMode) -> _Outcome:
     tokens = torch.randint(model.config.vocab_size, case.shape, generator=torch.Generator().manual_seed(0))
     batch = Batch(tokens, None if case.texts is None else (case.texts,) * len(tokens))
     with torch.no_grad(), half_autocast(device, mode.autocast):
-        logits = torch.empty(0) if case.takes_turns else _decoded_logits(model, tokens[:, :8].to(device))
+        logits = torch.empty(0) if case.offloads_layers else _decoded_logits(model, tokens[:, :8].to(device))
     gradients: dict[str, torch.Tensor] = {}
 
     def keep_and_step(complete: Collection[int]) -> None:

@@ -45,7 +45,7 @@ from swarm.model.stage import Stage
 from swarm.model.structure import structure_of
 from swarm.pipeline.graph_store import GraphStore
 from swarm.pipeline.span import Microbatch, SpanCompute
-from swarm.train.checks.precision_verdict import Difference, Verdict, read_verdict, write_verdict
+from swarm.train.checks.precision_verdict import Difference, PrecisionVerdict, read_verdict, write_verdict
 from swarm.train.checks.span_comparison import SpanComparison
 from swarm.train.memory.memory_modes import MemoryMode
 from swarm.units import format_layers
@@ -161,11 +161,11 @@ class PrecisionCheck:
         if stage not in self._prepared:
             self._prepare(stage)
 
-    def stored_verdict(self, layers: range) -> Verdict | None:
+    def stored_verdict(self, layers: range) -> PrecisionVerdict | None:
         home = self._home()
         return read_verdict(home, self._key(layers)) if home else None
 
-    def report(self, verdict: Verdict, seconds: float) -> None:
+    def report(self, verdict: PrecisionVerdict, seconds: float) -> None:
         """Tell the user the verdict. Raises ConfigError if the verdict has no remedy."""
         if not verdict.is_right:
             self.error = ConfigError(
@@ -225,7 +225,7 @@ class PrecisionCheck:
         self._unchecked.update(layers)
         self.is_model_right = False
 
-    def _adopt(self, stage: Stage, layers: range, verdict: Verdict, *, seconds: float) -> None:
+    def _adopt(self, stage: Stage, layers: range, verdict: PrecisionVerdict, *, seconds: float) -> None:
         if verdict.widens or self._unchecked or not self._due_at:
             self.report(verdict, round(seconds, 1))
         self._unchecked.difference_update(layers)
@@ -234,14 +234,14 @@ class PrecisionCheck:
         self._needs_all_fp32 |= verdict.is_all_fp32
         self.is_model_right = not self._parts_of(stage.model) and len(layers) == stage.num_blocks
 
-    def _trusted_verdict(self, layers: range) -> Verdict | None:
+    def _trusted_verdict(self, layers: range) -> PrecisionVerdict | None:
         """In an open run, a stranger may have chosen the row of a later stage, so its verdict ends with the peer."""
         return self.stored_verdict(layers) if layers.start == 0 or self._run.is_private else None
 
     def _prepare(self, stage: Stage) -> None:
         use_fp32_parts(stage.model, self._parts_of(stage.model))
         has_room = self._has_room_for_float16 and stage.is_first and stage.is_last
-        if self._uses_float16 and not (has_room or self._mode.takes_turns):
+        if self._uses_float16 and not (has_room or self._mode.offloads_layers):
             recompute_blocks(stage.model)
         if self._compute is not None:
             self._set_precision(self._compute)
@@ -261,7 +261,7 @@ class PrecisionCheck:
 
     def _find_verdict(
         self, stage: Stage, layers: range, inputs: torch.Tensor, row: Batch, *, is_repeated: bool
-    ) -> Verdict | None:
+    ) -> PrecisionVerdict | None:
         """Compare the passes, and try remedies from the cheapest on. Returns None if a repeated check finds that the
         present one still suffices. Raises FloatingPointError if fp32 gives nothing to compare with."""
         is_cut = self._run.fragments > 1 and structure_of(stage.model).has_stages
@@ -290,7 +290,7 @@ class PrecisionCheck:
                 compute.dtype = torch.float32
                 widened = comparison.overall(all_modules(stage.model, torch.float32))
         name = self._run.model.source or stage.model.config.model_type
-        verdict = Verdict(
+        verdict = PrecisionVerdict(
             subject=f"{name}, {format_layers(layers)}, on {device_name(self._device)}",
             precision="float16" if self._mode.uses_fp16 else "bfloat16",
             planned=planned,

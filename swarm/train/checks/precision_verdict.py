@@ -36,7 +36,7 @@ class Difference(BaseModel):
         return f"the gradient differs from fp32 by {100 * self.gradient:,.0f} %{loss}"
 
 
-class Verdict(BaseModel):
+class PrecisionVerdict(BaseModel):
     model_config = ConfigDict(ser_json_inf_nan="constants")
 
     subject: str
@@ -77,19 +77,19 @@ class Verdict(BaseModel):
         return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 
-def read_verdict(home: Path, key: str) -> Verdict | None:
+def read_verdict(home: Path, key: str) -> PrecisionVerdict | None:
     with contextlib.suppress(OSError, ValueError):
-        return Verdict.model_validate_json((_folder(home) / key).read_bytes())
+        return PrecisionVerdict.model_validate_json((_folder(home) / key).read_bytes())
     return None
 
 
-def write_verdict(home: Path, key: str, verdict: Verdict) -> None:
+def write_verdict(home: Path, key: str, verdict: PrecisionVerdict) -> None:
     with contextlib.suppress(OSError, SwarmError):  # then the next start checks again
         _folder(home).mkdir(parents=True, exist_ok=True)
         atomic_write(_folder(home) / key, verdict.model_dump_json().encode())
 
 
-def stored_verdicts(home: Path) -> list[Verdict]:
+def stored_verdicts(home: Path) -> list[PrecisionVerdict]:
     """The newest first."""
     files = sorted(_folder(home).glob("[!.]*"), key=lambda file: -file.stat().st_mtime)
     return [verdict for file in files if (verdict := read_verdict(home, file.name))]

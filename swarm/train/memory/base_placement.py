@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from swarm.host.hardware.turn_memory import PINNED_BYTES
+from swarm.host.hardware.offload_memory import PINNED_BYTES
 from swarm.host.hardware.workload import StreamedBytes
 from swarm.model.adapters.linear import FrozenLayer, LoraLinear
 from swarm.model.base import cpu_panels, streaming

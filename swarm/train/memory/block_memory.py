@@ -141,7 +141,7 @@ def _first_prime(numbers: Iterable[int], sizes: set[int]) -> int:
     return next(prime for prime in primes if all(size % prime for size in sizes))
 
 
-class _Call(NamedTuple):
+class _BlockCall(NamedTuple):
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
 
@@ -180,14 +180,14 @@ def _trace(model: Any, setting: BlockSetting, mask: torch.dtype | None) -> list[
 
 def _calls_of(
     blocks: list[nn.Module], model: Any, setting: BlockSetting, inputs: dict[str, Any]
-) -> dict[nn.Module, _Call]:
+) -> dict[nn.Module, _BlockCall]:
     """The arguments that the model gives to these blocks. No block is computed."""
-    calls: dict[nn.Module, _Call] = {}
+    calls: dict[nn.Module, _BlockCall] = {}
 
     def record(block: nn.Module, *args: Any, **kwargs: Any) -> torch.Tensor:
-        first = next(iter(calls.values()), _Call(args, kwargs))
+        first = next(iter(calls.values()), _BlockCall(args, kwargs))
         hidden: torch.Tensor = first.args[0] if first.args else first.kwargs["hidden_states"]
-        calls[block] = _Call((hidden, *args[1:]), {key: kwargs[key] for key in kwargs if key != "hidden_states"})
+        calls[block] = _BlockCall((hidden, *args[1:]), {key: kwargs[key] for key in kwargs if key != "hidden_states"})
         if block is blocks[-1]:
             raise _CallsDone
         return hidden
@@ -201,7 +201,7 @@ def _calls_of(
     return calls
 
 
-def _measure_call(model: Any, block: nn.Module, call: _Call, setting: BlockSetting, batch: _Batch) -> BlockBytes:
+def _measure_call(model: Any, block: nn.Module, call: _BlockCall, setting: BlockSetting, batch: _Batch) -> BlockBytes:
     hidden = call.args[0].detach().requires_grad_()
     weights = dict(block.named_parameters()) | _weights_of(block, model, setting)
     leaves = [hidden, *(weight for weight in weights.values() if weight.requires_grad)]

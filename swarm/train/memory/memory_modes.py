@@ -2,7 +2,7 @@
 
 Each peer chooses for itself; the others notice only how fast it is. It takes the fastest mode that fits: fewer
 sequences at once cost the least speed, then fewer bits, then recomputation, and last keeping the layers in main
-memory (turn_modes.py, or streaming for a frozen base). Adapters and their moments are small, and stay in fp32. A
+memory (offload_modes.py, or streaming for a frozen base). Adapters and their moments are small, and stay in fp32. A
 precision that would be many times slower on this device is used only on request.
 """
 
@@ -37,7 +37,7 @@ from swarm.train.memory.base_placement import add_base_panels
 from swarm.train.memory.microbatches import GPU_FORWARD_TOKENS, forward_sizes, microbatch_sequences
 from swarm.train.optim.moments import eight_bit_problem
 from swarm.train.step.fragment_set import FragmentSet
-from swarm.train.step.training_step import TurnSettings
+from swarm.train.step.training_step import OffloadSettings
 
 ROOMY_CHUNK_TARGETS = 2048
 """on a GPU with memory to spare: fewer launches, and fewer passes over the head and its gradient"""
@@ -79,7 +79,7 @@ class MemoryMode:
     """a CPU keeps a second copy of the frozen base, in the layout of its matrix kernel"""
     streamed_layers: int = 0
     """layers of the frozen base that stay in main memory (base_placement.py). `build_held_model` must know it"""
-    takes_turns: bool = False
+    offloads_layers: bool = False
     """the trained layers take turns on the device"""
     widens_weights: bool = False
     """in turns: weights are stored as with `uses_bf16`, and each layer computes with an fp32 copy"""
@@ -97,7 +97,7 @@ class MemoryMode:
 
     def weights_device(self, device: torch.device) -> torch.device:
         """Where the working weights are stored if the peer computes on `device`."""
-        return torch.device("cpu") if self.takes_turns else device
+        return torch.device("cpu") if self.offloads_layers else device
 
     def build_model(self, run: RunConfig, device: torch.device, **options: Any) -> HeldModel:
         """Call `build_held_model` with the weights stored as this mode needs them to compute on `device`."""
@@ -115,7 +115,7 @@ class MemoryMode:
         """The arguments of a `TrainingStep` in this mode."""
         dtype = torch.bfloat16 if self.uses_bf16 else torch.float32
         return {
-            "turns": TurnSettings(device, dtype, self.offloads_inputs) if self.takes_turns else None,
+            "offloading": OffloadSettings(device, dtype, self.offloads_inputs) if self.offloads_layers else None,
             "optimizer_bits": self.optimizer_bits,
             "at_once": self.forward_sequences,
             "autocast": self.autocast,
@@ -137,7 +137,7 @@ class MemoryMode:
 
     def prepare_blocks(self, model: CausalModel, device: torch.device) -> None:
         """Prepare a model that was assembled from prepared parameters, and so needs no conversion."""
-        if self.recompute and not self.takes_turns:
+        if self.recompute and not self.offloads_layers:
             recompute_blocks(model)
         if self.autocast:
             cast_adapters_by_block(model, is_recomputed=self.recompute)
@@ -155,7 +155,7 @@ class MemoryMode:
             words[0] = "fp32 adapters on bfloat16"
         if self.autocast and not self.uses_bf16:
             words.append(f"products in {'float16 with loss scaling' if self.uses_fp16 else 'bfloat16'}")
-        if self.takes_turns:
+        if self.offloads_layers:
             words.append("layers offloaded")
         elif self.recompute:
             words.append("activation recomputation")
@@ -348,12 +348,12 @@ class NextMode:
         self._fragments = fragments
         self._recomputed = weakref.WeakSet[CausalModel]()
         self._may_use_eight_bits = mode.may_use_eight_bits
-        self._may_offload_inputs = may_offload_inputs and mode.takes_turns and has_own_memory(fragments.device)
+        self._may_offload_inputs = may_offload_inputs and mode.offloads_layers and has_own_memory(fragments.device)
 
     def __call__(self) -> str:
         """Switch, on the training thread, and describe the change. Returns "" if no mode is left."""
         model = self._model()
-        if not (self._mode.recompute or self._mode.takes_turns) and model not in self._recomputed:
+        if not (self._mode.recompute or self._mode.offloads_layers) and model not in self._recomputed:
             self._recomputed.add(model)
             set_chunk_targets(model, 0)
             recompute_blocks(model)

@@ -251,7 +251,7 @@ class MemoryPlanner:
             tokens=(in_flight + overflow) * work.microbatch_sequences * work.sequence_length,
             multiple={"cpu": 1, "mps": METAL_LENGTH_MULTIPLE}.get(self.device_type, GPU_LENGTH_MULTIPLE),
             # Only then are the sum of the gradients and a copy of the old weights planned beside the graphs.
-            overlaps=in_flight + overflow > 1 and not mode.takes_turns,
+            overlaps=in_flight + overflow > 1 and not mode.offloads_layers,
         )
 
     def _whole_pieces(self, held: Collection[int], in_flight: int, overflow: int) -> int:
@@ -301,7 +301,7 @@ class MemoryPlanner:
 
     @cached_property
     def _recomputing(self) -> MemoryPlanner:
-        return self if self.memory_mode.takes_turns else self.with_mode(recompute=True)
+        return self if self.memory_mode.offloads_layers else self.with_mode(recompute=True)
 
     def fragments(self) -> FragmentCosts:
         return FragmentCosts(self.fragment_work)
@@ -353,11 +353,11 @@ class MemoryPlanner:
             spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
             panel_bytes=self.base.panel_bytes if mode.has_panels and is_whole else 0,
             streamed=self._streamed(held),
-            takes_turns=mode.takes_turns,
+            offloads_layers=mode.offloads_layers,
             widens_weights=mode.widens_weights,
             offloads_inputs=mode.offloads_inputs,
             step_sequences=mode.step_sequences or self.run.train.batch_sequences,
-            copies_turns=self.device_type != "cpu",
+            copies_fragments=self.device_type != "cpu",
         )
         return sum(sizes[1:], start=sizes[0]), work
 

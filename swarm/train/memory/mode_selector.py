@@ -28,7 +28,7 @@ from swarm.train.memory.microbatches import (
     own_in_flight,
     sends_steps,
 )
-from swarm.train.memory.turn_modes import turn_modes
+from swarm.train.memory.offload_modes import offload_modes
 
 
 class MemoryModeSelector:
@@ -52,8 +52,8 @@ class MemoryModeSelector:
         round_bytes = encoded_result_bytes(run, largest)
         self._round_bytes = round_bytes
         self._modes = memory_levels(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
-        self._turn_modes = partial(
-            turn_modes,
+        self._offload_modes = partial(
+            offload_modes,
             run=run,
             config=config,
             device=device,
@@ -120,14 +120,14 @@ class MemoryModeSelector:
 
     def _offloading_stages(self) -> list[MemoryPlanner]:
         if not self._may_stream:
-            return self._in_turns
+            return self._offloading_planners
         layers = len(self._planner.base.blocks)
         return [planner.with_mode(streamed_layers=layers) for planner in self._all() if planner.memory_mode.recompute]
 
     @cached_property
-    def _in_turns(self) -> list[MemoryPlanner]:
+    def _offloading_planners(self) -> list[MemoryPlanner]:
         fastest = next(self._all()).memory_mode
-        return [replace(self._planner, memory_mode=mode) for mode in self._turn_modes(fastest)]
+        return [replace(self._planner, memory_mode=mode) for mode in self._offload_modes(fastest)]
 
     def _for_stage(self, stage: StageSpan) -> Iterator[MemoryPlanner]:
         """The planners in the order of preference."""
@@ -166,7 +166,7 @@ class MemoryModeSelector:
         """A base is streamed with recomputation, which needs no further copies and saves more memory."""
         everything = range(len(self._planner.sizes))
         for least in (1, 0) if self._planner.is_needed else (0,):
-            yield from ((replace(planner, validates=validates), least) for planner in self._in_turns)
+            yield from ((replace(planner, validates=validates), least) for planner in self._offloading_planners)
             for planner in self._all() if self._may_stream else ():
                 if planner.memory_mode.recompute:
                     streaming = replace(planner, validates=validates).with_fewest_streamed(least)

@@ -113,7 +113,7 @@ def _plan(
         plan = _in_bfloat16_if_needed(plan, base, config, device, why)
     fits = plan.memory_plan.fits and run.fragments <= base.max_fragments
     has_pipeline = has_stages or previous not in (NO_STAGE, everything)
-    if fits and (prefers_whole or not (plan.planner.memory_mode.takes_turns and has_pipeline)):
+    if fits and (prefers_whole or not (plan.planner.memory_mode.offloads_layers and has_pipeline)):
         return plan
     speed = peer_snapshot.median_speed(run, statuses)
     first_allowed = 1 if text.missing_option else 0

@@ -50,9 +50,9 @@ def added_tokens_per_s(plan: HoldingPlan, machine: MachineSpeed) -> float:
 
 
 def repeated_passes(plan: HoldingPlan) -> int:
-    """The further work of recomputation or turns, in forward passes (train/step/stage_in_turns.py)."""
+    """The further work of recomputation or turns, in forward passes (train/step/offloaded_stage.py)."""
     mode = plan.planner.memory_mode
-    if not mode.takes_turns:
+    if not mode.offloads_layers:
         return int(mode.recompute)
     first, end = plan.fragment_span
     for_next_stage = 1 if end < len(plan.planner.sizes) else 0
@@ -63,7 +63,7 @@ def repeated_passes(plan: HoldingPlan) -> int:
 def copy_s_per_token(plan: HoldingPlan) -> float:
     """The time of the copies for turns. They overlap with computing, so the longer of the two counts."""
     size, work = plan.planner.workload_of(range(*plan.fragment_span), 0)
-    if not work.takes_turns or not work.copies_turns:
+    if not work.offloads_layers or not work.copies_fragments:
         return 0.0
     first, end = plan.fragment_span
     weights = size.num_parameters * (2 if work.splits_weights else 4)

@@ -30,7 +30,7 @@ NO_MOMENTS = 0
 _Elementwise = PlainAdamW | StridedAdamW | Adafactor | TorchOptimizer
 
 
-class _Group(NamedTuple):
+class _ParameterGroup(NamedTuple):
     indices: list[int]
     optimizer: MatrixOptimizer | _Elementwise
     rate_factor: float = 1.0
@@ -73,15 +73,15 @@ class FragmentOptimizer:
         separates_vectors = is_lean or train.vector_rate != 1
         vectors = [index for index in others if separates_vectors and self._parameters[index].ndim < 2]
         others = sorted(set(others) - set(vectors))
-        self._groups: list[_Group] = []
+        self._groups: list[_ParameterGroup] = []
         if kind and matrices:
             self._groups.append(
-                _Group(matrices, kind([self._parameters[index] for index in matrices], train, bits=bits))
+                _ParameterGroup(matrices, kind([self._parameters[index] for index in matrices], train, bits=bits))
             )
         if others:
-            self._groups.append(_Group(others, elementwise_of(others)))
+            self._groups.append(_ParameterGroup(others, elementwise_of(others)))
         if vectors:
-            self._groups.append(_Group(vectors, elementwise_of(vectors), train.vector_rate))
+            self._groups.append(_ParameterGroup(vectors, elementwise_of(vectors), train.vector_rate))
         self._scale = 1.0
         self._embedding_norms: dict[int, float] = {}
         """of their clipped gradients, by index of the parameter"""

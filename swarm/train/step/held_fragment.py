@@ -56,10 +56,10 @@ class HeldFragment:
     def prefetch(self, *, will_step: bool, with_low_bits: bool) -> None:
         """Begin to copy what the next turn needs."""
 
-    def begin_turn(self) -> None:
+    def load_on_device(self) -> None:
         """Wait until `weights` are on the device."""
 
-    def end_turn(self) -> None:
+    def unload_from_device(self) -> None:
         """Free the memory that only a turn needs."""
         self.optimizer.zero_grad()
 
@@ -97,13 +97,13 @@ class OffloadedFragment(HeldFragment):
         self._homes = [tensor.data for tensor in self._moved]
         self._fetch = self._copier.to_device(self._homes)
 
-    def begin_turn(self) -> None:
+    def load_on_device(self) -> None:
         assert self._fetch is not None
         for tensor, copy in zip(self._moved, self._fetch.result(), strict=True):
             tensor.data = copy
 
-    def end_turn(self) -> None:
-        super().end_turn()
+    def unload_from_device(self) -> None:
+        super().unload_from_device()
         if self._fetch is not None:
             self._fetch.exception()  # after an error, a retry needs the memory of a copy that is still running
         for tensor, home in zip(self._moved, self._homes, strict=True):

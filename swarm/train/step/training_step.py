@@ -3,7 +3,7 @@
 A step visits spans of layers. All microbatches pass one span before the next, and each fragment is updated as soon as
 its gradient is complete. That is exact, because each fragment is clipped by its own norm. A model that fits the device
 is a single span, which makes this the usual step with gradient accumulation. In a larger model each layer is a span
-(turns.py), so only one fragment has a gradient, and the weights cross to the device twice per step however many
+(spans.py), so only one fragment has a gradient, and the weights cross to the device twice per step however many
 microbatches it has. The order is that of GreedySnake (https://arxiv.org/abs/2512.17570).
 """
 
@@ -29,8 +29,8 @@ from swarm.pipeline.graphs import all_finite
 from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.pipeline.span import Microbatch, Span, SpanCompute, add_to_large_gradients_in_place, sum_gradients_in_fp32
 from swarm.train.step.fragment_set import FragmentSet
+from swarm.train.step.spans import LayerInputs, OffloadedLayers, OneSpan, Spans
 from swarm.train.step.step_input import StepInput
-from swarm.train.step.turns import LayerInputs, OneSpan, Spans, Turns
 
 PASSES = "passes"
 
@@ -39,7 +39,7 @@ Update = Callable[[Collection[int]], object]
 
 
 @dataclass(frozen=True)
-class TurnSettings:
+class OffloadSettings:
     device: torch.device
     dtype: torch.dtype = torch.float32
     """Of the hidden states"""
@@ -58,8 +58,8 @@ class StepResult:
 class TrainingStep:
     """Computes the gradient of a step, and updates the weights with it.
 
-    Without `turns`, the weights must be on the device. `at_once` limits the rows of a microbatch, `between` is called
-    before each microbatch of a single span, and `warn` receives messages for the user."""
+    Without `offloading`, the weights must be on the device. `at_once` limits the rows of a microbatch, `between` is
+    called before each microbatch of a single span, and `warn` receives messages for the user."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class TrainingStep:
         fragments: Sequence[FragmentSpec],
         run: RunConfig,
         *,
-        turns: TurnSettings | None = None,
+        offloading: OffloadSettings | None = None,
         optimizer_bits: int = 32,
         at_once: int = 0,
         autocast: bool = False,
@@ -77,19 +77,19 @@ class TrainingStep:
     ) -> None:
         self.stage = stage
         self.loss = loss_of(run)
-        self.turns = turns
+        self.offloading = offloading
         self.between = between
         prepare_for_loss(stage.model, self.loss)
         parameters = dict(stage.model.named_parameters())
-        device = turns.device if turns else parameters[fragments[0].tensors[0].name].device
-        dtype = turns.dtype if turns else hidden_dtype(stage.model)
+        device = offloading.device if offloading else parameters[fragments[0].tensors[0].name].device
+        dtype = offloading.dtype if offloading else hidden_dtype(stage.model)
         splitter = OomSplitter(max_sequences=at_once or run.train.batch_sequences, warn=warn)
         self.compute = SpanCompute(device, dtype, autocast=autocast, oom_splitter=splitter, trials=trials)
         self.fragments = FragmentSet(run.train, device, bits=optimizer_bits, trials=trials, warn=warn)
         for fragment in fragments:
             self.fragments.add(fragment, parameters)
         self.parameters = self.fragments.parameters
-        self.fragments.offloads_inputs = turns is not None and turns.offloads_inputs
+        self.fragments.offloads_inputs = offloading is not None and offloading.offloads_inputs
         self._input_copier = Copier(device)
 
     def run(self, batch: Batch, update: Update) -> StepResult:
@@ -173,14 +173,14 @@ class TrainingStep:
             # The remainder of a step changes its size with the speed of a slow peer.
             if len(values) == len(inputs[0]):
                 self.compute.try_compiling(span, part.with_inputs(values))
-        if len(parts) > 1 and self.turns is not None:
+        if len(parts) > 1 and self.offloading is not None:
             add_to_large_gradients_in_place(span.weights)
 
     def spans(self, stage: Stage, indices: Sequence[int], *, has_loss: bool, will_step: bool) -> Spans:
         fragments = [self.fragments[index] for index in indices]
-        if self.turns is None:
+        if self.offloading is None:
             return OneSpan(stage, fragments)
-        return Turns(stage, fragments, self.compute.dtype, has_loss=has_loss, will_step=will_step)
+        return OffloadedLayers(stage, fragments, self.compute.dtype, has_loss=has_loss, will_step=will_step)
 
     def close(self) -> None:
         """Abort work that may take long. Any thread may call it."""
@@ -193,7 +193,7 @@ class TrainingStep:
 
     def forward_backward(self, batch: Batch) -> float:
         """The first half of `train`, which leaves the gradients in the parameters. It needs a single span."""
-        assert self.turns is None
+        assert self.offloading is None
         return self.run(batch, lambda complete: None).loss
 
     def step(self, learning_rate: float) -> bool:

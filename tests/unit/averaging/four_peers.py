@@ -1,4 +1,4 @@
-"""Four peers in a made-up world that have met and have each learnt something; nobody opens rounds by itself."""
+"""Four peers in a made-up world that have met and have each learned something; nobody opens rounds by itself."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -18,7 +18,7 @@ RunScenario = Callable[[Scenario], None]
 
 
 def play_four(run: RunConfig, layout: FragmentLayout, keys: list[Keypair], scenario: Scenario) -> None:
-    """They have learnt 100, 200, 300 and 400 tokens."""
+    """They have learned 100, 200, 300 and 400 tokens."""
 
     async def told() -> None:
         world = World(run, layout, seed=5)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarm.averaging import company
-from swarm.averaging.company import AWAKE_S, UNKNOWN_FRIENDS, Company, CompanyRecord
+from swarm.averaging.company import AWAKE_S, UNKNOWN_FRIENDS, CompanyRecord, LastActivePeers
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.network.wire.keys import Keypair
@@ -115,14 +115,14 @@ class Person:
             states=lambda: [self._state()],
             held=lambda: [0],
             rebuilt=[],
-            synchroniser=SimpleNamespace(
+            synchronizer=SimpleNamespace(
                 sources=SimpleNamespace(has_only_unknown_holders=lambda index: False),
                 is_switching_history=lambda index: False,
             ),
             swarm_tokens=lambda: self._state().tokens,
             total_tokens=lambda: TOTAL_TOKENS,
         )
-        self.company = Company(self.averager, self.record, self.room.removed.__contains__)
+        self.company = LastActivePeers(self.averager, self.record, self.room.removed.__contains__)
 
     def hear(self, statuses):
         self._alive = statuses
@@ -432,7 +432,7 @@ def test_peer_names_a_stranger_who_has_taken_its_layers_over():
     room.people["bob"].record, room.people["bob"].saved_version = CompanyRecord({}), 50
     room.start("bob")
     room.people["ada"].start()
-    room.people["ada"].averager.synchroniser.sources.has_only_unknown_holders = lambda index: True
+    room.people["ada"].averager.synchronizer.sources.has_only_unknown_holders = lambda index: True
     room.start("owner")
     assert room.awaited_by("ada") == "bob" and room.people["ada"].company.strangers_ahead
 

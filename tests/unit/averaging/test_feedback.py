@@ -1,10 +1,10 @@
-"""Error feedback: what quantising loses in one round is said in the next, so nothing is lost over many."""
+"""Error feedback: what quantizing loses in one round is said in the next, so nothing is lost over many."""
 
 import pytest
 import torch
 
 from swarm.codec import compress
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES, QuantizedVector
 from tests.unit.averaging.reduce.support import combine, reduce_part
 from tests.unit.codec.support import round_trip
 
@@ -124,12 +124,12 @@ def test_the_reducer_keeps_the_old_feedback_until_it_is_told_otherwise() -> None
 
 @pytest.mark.slow
 def test_two_bits_both_ways_with_feedback_as_it_is_kept() -> None:
-    """In a byte a value, at both sides (`QuantisedVector`). Of blocks of very different size, in a part with fine
+    """In a byte a value, at both sides (`QuantizedVector`). Of blocks of very different size, in a part with fine
     ones: what the averages say in all is within a round's worth of the truth after few rounds, and no further after
     many."""
     scales = torch.tensor([1e-5, 1e-4, 3e-7]).repeat_interleave(BLOCK_VALUES)
-    sender = {name: QuantisedVector.of(torch.zeros(NUM_BLOCKS * BLOCK_VALUES)) for name in "abcd"}
-    reducer = QuantisedVector.of(torch.zeros(NUM_BLOCKS * BLOCK_VALUES))
+    sender = {name: QuantizedVector.of(torch.zeros(NUM_BLOCKS * BLOCK_VALUES)) for name in "abcd"}
+    reducer = QuantizedVector.of(torch.zeros(NUM_BLOCKS * BLOCK_VALUES))
     told, true = torch.zeros(2, NUM_BLOCKS * BLOCK_VALUES, dtype=torch.float64)
     tokens = {"a": 100, "b": 100, "c": 150, "d": 80}
     missing = []
@@ -140,10 +140,10 @@ def test_two_bits_both_ways_with_feedback_as_it_is_kept() -> None:
             offered = values[name] + sender[name].read()
             data, said = round_trip(offered, NUM_FINE, 2)
             received[name] = compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, 2)
-            sender[name] = QuantisedVector.of(offered - said)
+            sender[name] = QuantizedVector.of(offered - said)
         true += combine(values, tokens).double()
         data, left, _ = reduce_part(received, tokens, reducer.read(), num_fine=NUM_FINE, bits=2)
-        reducer = QuantisedVector.of(left)
+        reducer = QuantizedVector.of(left)
         told += compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, 2).double()
         each = true.view(NUM_BLOCKS, BLOCK_VALUES).norm(dim=1) / (seed + 1)
         missing.append((told - true).view(NUM_BLOCKS, BLOCK_VALUES).norm(dim=1) / each)

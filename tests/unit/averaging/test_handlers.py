@@ -29,7 +29,7 @@ BY_FRAGMENT = ("push", "resend", "reduce", "reduced", "abort", "commits", "manif
 
 @pytest.fixture
 def run_scenario(make_run: MakeRun, keys: list[Keypair], no_threads: None) -> Callable[[Scenario], None]:
-    """A {0}, B {0, 1}, C {1, 2}, D {2} have met and have each learnt something; nobody opens rounds by itself."""
+    """A {0}, B {0, 1}, C {1, 2}, D {2} have met and have each learned something; nobody opens rounds by itself."""
 
     async def told(scenario: Scenario) -> None:
         world = make_world(make_run, keys, seed=1)

@@ -60,7 +60,7 @@ def test_in_a_crowd_an_opener_that_fails_at_once_waits_for_its_turn_again(make_r
         peers[0].learn(10**6)
         exchange_statuses(peers)
         scheduler, fragment = peers[0].averager._scheduler, peers[0].averager._fragments[0]
-        monkeypatch.setattr(scheduler, "_turns", lambda *_: [peers[1].id, peers[0].id])
+        monkeypatch.setattr(scheduler, "_opening_order", lambda *_: [peers[1].id, peers[0].id])
         monkeypatch.setattr(fragment.rounds.opener, "open", failing := AsyncMock(return_value=None))
         for _ in range(50):
             exchange_statuses(peers)
@@ -98,7 +98,9 @@ async def one_round(peers: list[Peer]) -> Commit | None:
         peer.learn(100)
     exchange_statuses(peers)
     beating, averager = asyncio.ensure_future(beat()), peers[0].averager
-    opener = peers[0].world.peers[averager._scheduler._turns(averager._fragments[0], [peer.id for peer in peers])[0]]
+    opener = peers[0].world.peers[
+        averager._scheduler._opening_order(averager._fragments[0], [peer.id for peer in peers])[0]
+    ]
     invited = invited_by(opener)
     commit = await opener.averager._fragments[0].rounds.opener.open(
         invited, [opener.id, *invited], crowded=len(invited) < len(peers) - 1

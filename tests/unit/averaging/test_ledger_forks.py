@@ -18,7 +18,7 @@ BITS = 4
 
 
 class Peer:
-    """One peer's ledger, and an exact record of what it learnt and what it sent."""
+    """One peer's ledger, and an exact record of what it learned and what it sent."""
 
     def __init__(self) -> None:
         generator = torch.Generator().manual_seed(1)
@@ -27,7 +27,7 @@ class Peer:
             "b": torch.nn.Parameter(torch.randn(30, generator=generator)),
         }
         self.ledger = Ledger(initial_state(0, LAYOUT.flatten(self.parameters), 1), Drift(LAYOUT, self.parameters))
-        self.learnt = torch.zeros(LAYOUT.numel, dtype=torch.float64)
+        self.learned = torch.zeros(LAYOUT.numel, dtype=torch.float64)
         self.generator = generator
 
     def train(self, tokens: int) -> None:
@@ -35,15 +35,15 @@ class Peer:
         with torch.no_grad():
             for name, change in step.items():
                 self.parameters[name] -= change
-        self.learnt += LAYOUT.flatten(step).double()
+        self.learned += LAYOUT.flatten(step).double()
         self.ledger.trained(tokens)
 
     def commit(self, key: str) -> torch.Tensor:
         """A round of which this peer's contribution is a part; returns what it told the others."""
         contribution = self.ledger.contribute(key, self.ledger.state.version + 1)
-        data = quantise.quantise_values(contribution.values, LAYOUT.num_fine_blocks, BITS)
-        said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
-        decode_sent = partial(quantise.dequantise_values, data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
+        data = quantise.quantize_values(contribution.values, LAYOUT.num_fine_blocks, BITS)
+        said = quantise.dequantize_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
+        decode_sent = partial(quantise.dequantize_values, data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
         self.ledger.mark_sent(key, decode_sent)
         self.ledger.apply(self.state(self.ledger.state.weights - said, contribution.tokens), key, included=True)
         return said.double()
@@ -76,7 +76,7 @@ def test_commits_of_the_losing_side_go_back_into_the_drift(num_lost: int) -> Non
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=[], lost=lost)
     assert peer.ledger.pending_tokens == 7 + 100 * num_lost
     heard = sum(said[: 5 - num_lost], torch.zeros(LAYOUT.numel, dtype=torch.float64))
-    assert torch.allclose(peer.offers(), peer.learnt - heard, atol=5e-5), "nothing lost, nothing said twice"
+    assert torch.allclose(peer.offers(), peer.learned - heard, atol=5e-5), "nothing lost, nothing said twice"
 
 
 def test_a_common_history_takes_nothing_back() -> None:
@@ -85,7 +85,7 @@ def test_a_common_history_takes_nothing_back() -> None:
     said = peer.commit("opening")
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=[], lost=[])
     assert peer.ledger.pending_tokens == 0
-    assert torch.allclose(peer.offers(), peer.learnt - said, atol=5e-5)
+    assert torch.allclose(peer.offers(), peer.learned - said, atol=5e-5)
     assert peer.ledger.recent() == {"opening": 1}, "but there may be a third side"
 
 
@@ -104,8 +104,8 @@ def test_contribution_committed_by_the_other_side_is_not_offered_twice() -> None
     peer = Peer()
     peer.train(100)
     first = peer.ledger.contribute("theirs", 1)
-    data = quantise.quantise_values(first.values, LAYOUT.num_fine_blocks, BITS)
-    said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
+    data = quantise.quantize_values(first.values, LAYOUT.num_fine_blocks, BITS)
+    said = quantise.dequantize_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
     peer.ledger.mark_sent("theirs", lambda: said)
     peer.train(30)
     peer.commit("mine 1")
@@ -115,7 +115,7 @@ def test_contribution_committed_by_the_other_side_is_not_offered_twice() -> None
     peer.train(7)
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=["theirs"], lost=["mine 1", "mine 2"])
     assert peer.ledger.pending_tokens == 30 + 30 + 7
-    assert torch.allclose(peer.offers(), peer.learnt - said.double(), atol=5e-5), "nothing lost, nothing said twice"
+    assert torch.allclose(peer.offers(), peer.learned - said.double(), atol=5e-5), "nothing lost, nothing said twice"
     assert peer.ledger.recent() == {"theirs": 1} and peer.ledger.outstanding() == {"mine 1": 1, "mine 2": 2}
 
 
@@ -134,7 +134,7 @@ def test_switching_histories_and_back_offers_nothing_twice() -> None:
     peer.train(7)
     peer.ledger.adopt(peer.state(other_weights(), 20_000), absorbed=["one 1", "one 2"], lost=["other"])
     assert peer.ledger.pending_tokens == 50 + 7, "of what it committed elsewhere, the rest"
-    assert torch.allclose(peer.offers(), peer.learnt - sum(said), atol=1e-4)
+    assert torch.allclose(peer.offers(), peer.learned - sum(said), atol=1e-4)
     assert set(peer.ledger.recent()) == {"one 0", "one 1", "one 2"} and set(peer.ledger.outstanding()) == {"other"}
 
 
@@ -142,8 +142,8 @@ def test_commit_that_rejoins_a_history_can_be_undone() -> None:
     peer = Peer()
     peer.train(100)
     first = peer.ledger.contribute("theirs", 2)
-    data = quantise.quantise_values(first.values, LAYOUT.num_fine_blocks, BITS)
-    said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
+    data = quantise.quantize_values(first.values, LAYOUT.num_fine_blocks, BITS)
+    said = quantise.dequantize_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
     peer.ledger.mark_sent("theirs", lambda: said)
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=[], lost=[])
     start = peer.ledger.state
@@ -151,7 +151,7 @@ def test_commit_that_rejoins_a_history_can_be_undone() -> None:
     for _ in range(2):
         peer.ledger.apply(peer.state(other_weights(), 100), "theirs", included=True)
         assert peer.ledger.pending_tokens == 10 and peer.ledger.recent() == {"theirs": 2}
-        assert torch.allclose(peer.offers(), peer.learnt - said.double(), atol=1e-4)
+        assert torch.allclose(peer.offers(), peer.learned - said.double(), atol=1e-4)
         peer.ledger.undo_commit()
         assert peer.ledger.pending_tokens == 110 and peer.ledger.state is start
         assert peer.ledger.outstanding() == {"theirs": 2} and peer.ledger.recent() == {}
@@ -165,7 +165,7 @@ def test_a_passed_over_contribution_that_nobody_has_is_still_in_the_drift() -> N
     said = peer.commit("mine")
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=[], lost=[])
     assert peer.ledger.pending_tokens == 0
-    assert torch.allclose(peer.offers(), peer.learnt - said, atol=5e-5)
+    assert torch.allclose(peer.offers(), peer.learned - said, atol=5e-5)
 
 
 @pytest.mark.parametrize(

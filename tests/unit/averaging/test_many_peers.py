@@ -27,7 +27,7 @@ class Peer:
         self.ledger = Ledger(initial_state(0, start.clone(), 1), Drift(layout, self.parameters))
         self.random = torch.Generator().manual_seed(hash_of(name))
         self.trained = 0
-        self.learnt = torch.zeros(layout.numel, dtype=torch.float64)
+        self.learned = torch.zeros(layout.numel, dtype=torch.float64)
         self.feedback: dict[tuple[int, int], torch.Tensor] = {}
 
     def train(self, tokens: int) -> None:
@@ -36,7 +36,7 @@ class Peer:
         with torch.no_grad():
             for key, values in self.layout.views(change):
                 self.parameters[key].add_(values)
-        self.learnt += change.double()
+        self.learned += change.double()
         self.ledger.trained(tokens)
         self.trained += tokens
 
@@ -158,7 +158,7 @@ def test_quantization_in_both_directions_loses_no_update(
             peer.train(64)
         round_of(run, peers, peers, f"opening-{version}")
     reached = peers[0].ledger.state.weights.double()
-    wanted = start + sum(peer.learnt for peer in peers) / 4
+    wanted = start + sum(peer.learned for peer in peers) / 4
     owed = torch.zeros(peers[0].layout.numel, dtype=torch.float64)
     for peer in peers:
         owed += peer.ledger.contribute("probe", 99).values.double() / 4
@@ -180,10 +180,10 @@ def test_a_peer_that_is_always_too_late_loses_nothing(
         round_of(run, [quick, late], [quick], f"opening-{version}")
     assert late.ledger.pending_tokens == 70
     drift = late.weights.double() - late.ledger.state.weights.double()
-    assert torch.allclose(drift, late.learnt, atol=1e-5)
+    assert torch.allclose(drift, late.learned, atol=1e-5)
     round_of(run, [quick, late], [late], "opening-11")
     assert late.ledger.pending_tokens == 0
-    everything = quick.learnt + late.learnt
+    everything = quick.learned + late.learned
     start = quick.ledger.state.weights.double() - everything
     assert torch.allclose(start, swarm_start(quick.layout), atol=1e-5)
 

@@ -18,14 +18,14 @@ from tests.unit.averaging.live_swarm import ROUND_TOKENS, applier_of, play_live,
 def make_wrong(peer, monkeypatch):
     """As a reducer this peer multiplies its results by 1e20, after the limit that honest reducers keep to."""
     part_reducer, reduce_part = peer.averager._fragments[0].rounds.member.reducer, reducer.reduce_part
-    judge, is_its_turn = part_reducer.trust.judge, []
+    judge, is_reducing = part_reducer.trust.judge, []
 
     def noted(*arguments):
-        is_its_turn.append(True)
+        is_reducing.append(True)
         return judge(*arguments)
 
     def wrong(*arguments, **options):
-        return (reduce_wrongly if is_its_turn and is_its_turn.pop() else reduce_part)(*arguments, **options)
+        return (reduce_wrongly if is_reducing and is_reducing.pop() else reduce_part)(*arguments, **options)
 
     part_reducer.trust.judge = noted
     monkeypatch.setattr(reducer, "reduce_part", wrong)

@@ -17,8 +17,8 @@ ARITHMETIC = [
     (compress, "compress_values"),
     (compress, "compress_and_subtract"),
     (compress, "decompress_values"),
-    (quantise, "quantise_values"),
-    (quantise, "dequantise_values"),
+    (quantise, "quantize_values"),
+    (quantise, "dequantize_values"),
     (outer_step, "advance"),
 ]
 

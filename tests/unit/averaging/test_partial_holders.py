@@ -200,7 +200,7 @@ def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
         for peer in peers:
             second.hear(peer.id, peer.status())
         await second.averager.sync_all()
-        assert second.averager.synchroniser.sources.attested_by_one, "there is no other to ask"
+        assert second.averager.synchronizer.sources.attested_by_one, "there is no other to ask"
         second.start()
         await until(lambda: any(event.contributors == 2 for event in second.rounds()))
         await settle(world)
@@ -220,7 +220,7 @@ def test_fragment_without_holder_is_reported_and_others_continue(make_run: MakeR
         for peer in peers:
             newcomer.hear(peer.id, peer.status())
         with pytest.raises(StateError, match="no peer holds fragment 2"):
-            await newcomer.averager.synchroniser.download(fragment_of(newcomer, 2).applier)
+            await newcomer.averager.synchronizer.download(fragment_of(newcomer, 2).applier)
         newcomer.averager._fragments[2].applier.start_is_valid = False
         with pytest.raises(StateError, match="no peer holds fragment 2"):
             await newcomer.averager.sync_all()

@@ -1,4 +1,4 @@
-"""How often waiting peers ask a neighbour for its notice."""
+"""How often waiting peers ask a neighbor for its notice."""
 
 import random
 import zlib
@@ -11,7 +11,7 @@ from swarm.averaging.seats.view import RosterNotice
 from swarm.errors import BadMessage
 from swarm.network.wire.records import Status, Tip
 
-NEIGHBOURS, INTERVALS = 32, 200
+NEIGHBORS, INTERVALS = 32, 200
 
 
 def status(notice):
@@ -20,11 +20,11 @@ def status(notice):
 
 
 def requests_per_interval(*, ahead, duty):
-    """Of a peer that has version 5, while `ahead` of its neighbours have version 6."""
+    """Of a peer that has version 5, while `ahead` of its neighbors have version 6."""
     requests = []
     context = SimpleNamespace(chance=random.Random(0), trusted=(), spawn=lambda work: requests.append(work.close()))
     applier = SimpleNamespace(fragment=0, ledger=SimpleNamespace(state=SimpleNamespace(version=1)))
-    statuses = {str(number): status(6 if number < ahead else 5) for number in range(NEIGHBOURS)}
+    statuses = {str(number): status(6 if number < ahead else 5) for number in range(NEIGHBORS)}
     for _ in range(INTERVALS):
         watch = RosterWatch(context, applier)
         watch.notice = SimpleNamespace(version=5)
@@ -34,10 +34,10 @@ def requests_per_interval(*, ahead, duty):
     return len(requests) / INTERVALS
 
 
-@pytest.mark.parametrize("ahead", [1, 8, NEIGHBOURS])
+@pytest.mark.parametrize("ahead", [1, 8, NEIGHBORS])
 def test_a_peer_is_asked_once_per_interval_even_if_only_it_has_the_notice(ahead):
-    by_all_its_neighbours = NEIGHBOURS * requests_per_interval(ahead=ahead, duty="waiting") / ahead
-    assert 0.4 < by_all_its_neighbours < 1.6
+    by_all_its_neighbors = NEIGHBORS * requests_per_interval(ahead=ahead, duty="waiting") / ahead
+    assert 0.4 < by_all_its_neighbors < 1.6
 
 
 def test_an_applicant_asks_at_once():

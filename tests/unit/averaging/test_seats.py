@@ -242,7 +242,7 @@ def test_survivors_go_on_after_most_of_the_roster_has_left(surviving_seats):
 
 @pytest.mark.nightly
 def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
-    """Its state is older than all commits that are kept, and it believes the committee that its neighbours name."""
+    """Its state is older than all commits that are kept, and it believes the committee that its neighbors name."""
     monkeypatch.setattr("swarm.averaging.commits.history.KEPT_COMMITS", 4)
 
     async def scenario(swarm):

@@ -12,8 +12,8 @@ from simulators.faults.loop import play
 from simulators.large.swarm import STEP_S, LargeSwarm
 from swarm.averaging.round.admission import flops_to_beat, is_challenger, seating_for, winning_ticket
 from swarm.averaging.seats.standby import Standby
-from swarm.averaging.state.roster import MAX_AMOUNT, MIN_TURN_ROUNDS, TRIAL_ROUNDS, Roster, RoundOutcome, next_roster
-from swarm.averaging.state.turns import MAX_PASSES
+from swarm.averaging.state.roster import MAX_AMOUNT, MIN_TERM_ROUNDS, TRIAL_ROUNDS, Roster, RoundOutcome, next_roster
+from swarm.averaging.state.slow_uploads import MAX_PASSES
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import parse
@@ -59,7 +59,7 @@ def after_trial(speed):
 def test_the_owner_and_the_fastest_workers_get_the_seats_and_keep_them():
     roster = after(None, SPEEDS)
     assert roster.committee == [OWNER, IDS[3], IDS[1], IDS[2]]
-    later = after(after(roster, SPEEDS, endorsed=IDS[4:6]), SPEEDS, rounds=4 * MIN_TURN_ROUNDS)
+    later = after(after(roster, SPEEDS, endorsed=IDS[4:6]), SPEEDS, rounds=4 * MIN_TERM_ROUNDS)
     assert (later.committee, later.with_role("reserve")) == (roster.committee, IDS[4:6])
     assert winning_ticket(RUN, later, 1000) == winning_ticket(RUN, after(later, SPEEDS, rounds=20), 1000) < 0.01
 
@@ -124,7 +124,7 @@ def test_a_pass_is_no_miss_and_does_not_lower_the_speed():
 )
 def test_seats_rotate_where_each_peer_needs_a_turn(options):
     roster = after(after(None, SPEEDS, **options), SPEEDS, endorsed=[NEWCOMER], **options)
-    roster = after(roster, SPEEDS | {NEWCOMER: 50}, rounds=MIN_TURN_ROUNDS + 1, **options)
+    roster = after(roster, SPEEDS | {NEWCOMER: 50}, rounds=MIN_TERM_ROUNDS + 1, **options)
     assert NEWCOMER in roster.committee
     assert roster.model_dump().keys() == {"seats", "seeds", "rounds"}, "stored digests cover these keys"
     assert roster.seats[0].model_dump().keys() == {"peer_id", "role", "rounds", "missed", "was_active"}

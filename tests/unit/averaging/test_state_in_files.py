@@ -186,9 +186,9 @@ def test_a_full_disk_loses_neither_a_version_nor_the_drift(tmp_path, no_autosave
         assert sum("No space left" in text and "rounds" in text for text in warnings_of(peer)) == 1
         await reach(peer, 3)
         state = await swarm.settle()
-        learnt = swarm._around.starts[0].weights - state.weights[:] + drift_of(peer)
+        learned = swarm._around.starts[0].weights - state.weights[:] + drift_of(peer)
         assert state.tokens == 100 * peer.steps[0]
-        torch.testing.assert_close(learnt, peer.steps[0] * peer.learns[0], atol=0.02, rtol=0)
+        torch.testing.assert_close(learned, peer.steps[0] * peer.learns[0], atol=0.02, rtol=0)
 
     play_live(scenario, **PLAIN)
 

@@ -15,9 +15,9 @@ from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.commits.apply import CLAIM_LIMIT
 from swarm.averaging.commits.messages import (
     Contributor,
-    Invitation,
     Part,
     PartResult,
+    RoundInvitation,
     RoundProposal,
     make_commit,
     member_message,
@@ -209,7 +209,7 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
 
         async def open_again_and_again() -> None:
             while True:
-                proposal = Invitation(proposal=stranger.proposal([peer.id for peer in peers], push_s=600.0))
+                proposal = RoundInvitation(proposal=stranger.proposal([peer.id for peer in peers], push_s=600.0))
                 for peer in peers:
                     try:
                         answer, _ = await stranger.call(peer.id, "open", proposal.model_dump(), deadline_s=5.0)

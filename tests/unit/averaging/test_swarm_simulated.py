@@ -320,10 +320,10 @@ def test_surplus_peers_take_turns(
         history = first.averager._fragments[0].applier.history
         commits = [history.commit(version) for version in range(1, first.tip[0] + 1)]
         assert len(commits) > 8 and all(commit is not None and len(commit.proposal.members) <= 4 for commit in commits)
-        turns = {
+        places = {
             peer: sum(commit is not None and peer in commit.contributions for commit in commits) for peer in world.peers
         }
-        assert min(turns.values()) >= 1
+        assert min(places.values()) >= 1
         alive = await settle(world)
         assert alive[0].tip[2] == sum(peer.trained for peer in alive)
 

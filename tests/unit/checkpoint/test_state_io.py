@@ -12,8 +12,8 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from swarm.averaging.state import contributor_history
-from swarm.averaging.state.agreement import Agreement
-from swarm.averaging.state.contributor_history import MAX_ENTRIES, Entry
+from swarm.averaging.state.agreement import UpdateAgreement
+from swarm.averaging.state.contributor_history import MAX_ENTRIES, HistoryEntry
 from swarm.averaging.state.control import AddedText, AppliedChanges, Changes, ControlState
 from swarm.averaging.state.credit import MAX_LISTED, OTHERS
 from swarm.averaging.state.global_state import GlobalState
@@ -72,7 +72,7 @@ def test_a_state_is_verified_with_the_hash_that_it_names(tmp_path: Path) -> None
 
 def test_contributor_history_round_trips_and_is_verified(tmp_path: Path) -> None:
     names = sorted(Keypair(bytes([i]) * 32).peer_id for i in range(1, 129))
-    listed = tuple(Entry(name, 2**40, 2**40, 10**15) for name in names)
+    listed = tuple(HistoryEntry(name, 2**40, 2**40, 10**15) for name in names)
     state, path = dataclasses.replace(some_state(), contributor_history=listed), tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     again = read(path, state)
@@ -91,7 +91,7 @@ def test_contributor_history_round_trips_and_is_verified(tmp_path: Path) -> None
 def test_credit_comes_back_and_the_longest_header_is_not_too_long(tmp_path: Path) -> None:
     names = [f"{'z' * 77}{number}".replace("0", "a") for number in range(111, 111 + MAX_LISTED)]
     credit = dict.fromkeys(names, 10**12) | {OTHERS: 10**15 - 10**12 * MAX_LISTED}
-    listed = tuple(Entry(name, 2**40, 2**40, 10**12) for name in sorted(names)[:MAX_ENTRIES])
+    listed = tuple(HistoryEntry(name, 2**40, 2**40, 10**12) for name in sorted(names)[:MAX_ENTRIES])
     tensors = torch.ones(3, NUMEL)
     state = GlobalState(3, 2**40, 10**15, tensors[0], (tensors[1], tensors[2]), listed, credit)
     path = tmp_path / "state.safetensors"
@@ -110,9 +110,9 @@ def test_the_header_has_room_for_a_full_roster_with_flags_and_amendments(tmp_pat
     control = ControlState(
         roster=Roster(seats=seats, seeds=["1" * 64] * 2, by_speed=True, tried=ids[:16]),
         amendments=[AppliedChanges(changes=changes, version=10**5, tokens=10**11)] * 24,
-        agreement=Agreement(averages=averages, flagged=ids[:24], unconfirmed=dict.fromkeys(ids[:24], 10**10)),
+        agreement=UpdateAgreement(averages=averages, flagged=ids[:24], unconfirmed=dict.fromkeys(ids[:24], 10**10)),
     )
-    listed = tuple(Entry(one, 10**5, 10**7, 10**10) for one in ids[:MAX_ENTRIES])
+    listed = tuple(HistoryEntry(one, 10**5, 10**7, 10**10) for one in ids[:MAX_ENTRIES])
     credit = dict.fromkeys(ids, 10**10)
     state = GlobalState(
         3, 10**5, 400 * 10**10, *torch.ones(1, NUMEL), (*torch.ones(2, NUMEL),), listed, credit, control
@@ -134,7 +134,7 @@ def test_credit_of_a_file_without_a_valid_table_begins_with_the_contributor_hist
     tmp_path: Path, said: str | None
 ) -> None:
     name = Keypair(bytes(32)).peer_id
-    listed = (Entry(name, 42, 100, 3000),)
+    listed = (HistoryEntry(name, 42, 100, 3000),)
     state, path = dataclasses.replace(some_state(), contributor_history=listed), tmp_path / "state.safetensors"
     metadata = {"roll": json.dumps(contributor_history.to_json(listed)), **({"credit": said} if said else {})}
     save_file({"weights": state.weights, "buffer-0": state.buffers[0]}, path, metadata=header_of(state) | metadata)

@@ -42,8 +42,8 @@ def planned(*arguments: str, capsys: pytest.CaptureFixture[str]) -> dict[str, An
 
 
 @pytest.fixture
-def without_turns(monkeypatch):
-    monkeypatch.setattr("swarm.train.memory.turn_modes.can_take_turns", lambda run: False)
+def without_offloading(monkeypatch):
+    monkeypatch.setattr("swarm.train.memory.offload_modes.can_offload", lambda run: False)
 
 
 def spans(machine: dict[str, Any]) -> list[list[int]]:
@@ -97,7 +97,7 @@ def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixtu
 @pytest.mark.parametrize(
     ("line", "bound", "share"), [("1000/1000/30ms", "computing", 0.7), ("20/100/30ms", "line", 0.8)]
 )
-def test_memory_does_not_limit_resident_stages_of_gpt_jt(capsys, without_turns, line, bound, share):
+def test_memory_does_not_limit_resident_stages_of_gpt_jt(capsys, without_offloading, line, bound, share):
     [machine] = planned("--run", "gpt-jt", "--gpu", "rtx-3090", "--line", line, capsys=capsys)["machines"]
     assert len(spans(machine)) == 4
     assert machine["outlook"]["tokens_per_s"] >= share * machine["outlook"][f"{bound}_tokens_per_s"]
@@ -357,7 +357,7 @@ def test_sync_runs_have_no_rounds_to_hide(tmp_path: Path, capsys: pytest.Capture
 
 
 @pytest.mark.nightly
-def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys, without_turns):
+def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys, without_offloading):
     [machine] = planned("--run", run_file(tmp_path), "--memory", "24GB+56GB", "--microbatches", "4", capsys=capsys)[
         "machines"
     ]

@@ -25,7 +25,7 @@ def test_compression_decodes_like_the_plain_codec(num_fine: int, num_coarse: int
     values[torch.randperm(len(values))[: len(values) * seed // 3]] = 0.0
     data, said = round_trip(values, num_fine, bits)
     assert torch.equal(
-        said, quantise.dequantise_values(quantise.quantise_values(values, num_fine, bits), num_blocks, num_fine, bits)
+        said, quantise.dequantize_values(quantise.quantize_values(values, num_fine, bits), num_blocks, num_fine, bits)
     )
     assert len(data) <= compress.max_size(num_fine, num_coarse, bits)
 
@@ -64,7 +64,7 @@ def test_compression_never_exceeds_the_plain_size(bits: int) -> None:
 @squeezed_bits
 def test_malformed_part_is_refused(bits: int) -> None:
     data = compress.compress_values(normal(6), 2, bits)
-    plain = quantise.quantise_values(normal(6), 2, bits)
+    plain = quantise.quantize_values(normal(6), 2, bits)
     bomb = zstandard.ZstdCompressor().compress(bytes(10**9 // 16))
     for wrong in (b"", data[:-1], data[:20], plain, bytes(len(data)), bomb, zstandard.compress(plain[:-1])):
         with pytest.raises(BadMessage):

@@ -60,8 +60,8 @@ def test_every_width_is_encoded_and_decoded_alike(kernels, monkeypatch, bits):
     def results(arithmetic, values):
         monkeypatch.setattr(compiled, "_on_cpu", arithmetic)
         error = values.clone()
-        data = quantise.quantise_and_subtract(error, num_fine, bits)
-        decoded = quantise.dequantise_values(data, count, num_fine, bits)
+        data = quantise.quantize_and_subtract(error, num_fine, bits)
+        decoded = quantise.dequantize_values(data, count, num_fine, bits)
         assert quantise.encoded_peaks(data, count, num_fine, bits).equal(decoded.view(-1, 256).abs().amax(1))
         return data, decoded.numpy().tobytes(), error.add_(0.0).numpy().tobytes()
 
@@ -78,8 +78,8 @@ def test_values_that_are_not_finite_are_refused(kernels, value):
     for place in (0, 131, 511):
         values = torch.ones(512)
         values[place] = value
-        with pytest.raises(quantise.NotFinite):
-            quantise.quantise_values(values, 1, 1)
+        with pytest.raises(quantise.ValuesNotFinite):
+            quantise.quantize_values(values, 1, 1)
 
 
 def test_the_kernels_give_the_recorded_states(kernels):

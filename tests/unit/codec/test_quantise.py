@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.codec import quantise
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES, QuantizedVector
 from swarm.errors import BadMessage, PeerRefused
 
 fixed = settings(max_examples=80, derandomize=True, deadline=None)
@@ -26,8 +26,8 @@ def gaussian(num_blocks: int, *, seed: int = 0, scale: float = 1.0) -> torch.Ten
 
 
 def round_trip(values: torch.Tensor, num_fine: int, bits: int) -> torch.Tensor:
-    return quantise.dequantise_values(
-        quantise.quantise_values(values, num_fine, bits), values.numel() // BLOCK_VALUES, num_fine, bits
+    return quantise.dequantize_values(
+        quantise.quantize_values(values, num_fine, bits), values.numel() // BLOCK_VALUES, num_fine, bits
     )
 
 
@@ -56,8 +56,8 @@ def assert_within_bounds(values: torch.Tensor, num_fine: int, bits: int) -> None
     """Scales are right but for fp16's rounding (2 binary places for 1 and 2 bits), or its smallest step of the largest.
     Of such a scale, a value loses half a quantum (1 bit: 0.6), or the way to the end of the range."""
     num_blocks = values.numel() // BLOCK_VALUES
-    data = quantise.quantise_values(values, num_fine, bits)
-    said = quantise.dequantise_values(data, num_blocks, num_fine, bits).double().view(-1, BLOCK_VALUES)
+    data = quantise.quantize_values(values, num_fine, bits)
+    said = quantise.dequantize_values(data, num_blocks, num_fine, bits).double().view(-1, BLOCK_VALUES)
     ideal, scales = quanta(values, num_fine, bits), scales_said(data, num_blocks)
     places, step = (2, 2**-16) if bits < 4 else (10, 2**-24)
     least = 2**-149
@@ -82,9 +82,9 @@ def assert_within_bounds(values: torch.Tensor, num_fine: int, bits: int) -> None
 @given(st.integers(0, 5), st.integers(0, 5), st.sampled_from([1, 2, 3, 4, 8, 32]))
 def test_the_size_is_exact_arithmetic(num_fine: int, num_coarse: int, bits: int) -> None:
     num_blocks = num_fine + num_coarse
-    data = quantise.quantise_values(gaussian(num_blocks), num_fine, bits)
+    data = quantise.quantize_values(gaussian(num_blocks), num_fine, bits)
     assert len(data) == quantise.encoded_bytes(num_fine, num_coarse, bits)
-    assert quantise.dequantise_values(data, num_blocks, num_fine, bits).shape == (num_blocks * BLOCK_VALUES,)
+    assert quantise.dequantize_values(data, num_blocks, num_fine, bits).shape == (num_blocks * BLOCK_VALUES,)
     by_hand = {
         1: 4 + num_fine * (2 + 256) + num_coarse * (2 + 64),
         2: 4 + num_fine * (2 + 256) + num_coarse * (2 + 64),
@@ -193,42 +193,42 @@ def test_non_finite_values_are_refused_by_the_encoder(bits: int, bad: float, at:
     values = gaussian(3)
     values[at] = bad
     with pytest.raises(PeerRefused, match="not finite"):
-        quantise.quantise_values(values, 1, bits)
+        quantise.quantize_values(values, 1, bits)
 
 
 @bits_of_runs
 @pytest.mark.parametrize("change", [-1, 1, -(10**9), 5])
 def test_a_wrong_size_is_refused(bits: int, change: int) -> None:
-    data = quantise.quantise_values(gaussian(3), 1, bits)
+    data = quantise.quantize_values(gaussian(3), 1, bits)
     wrong = data[: max(0, len(data) + change)] + bytes(max(0, change))
     with pytest.raises(BadMessage, match="wrong size"):
-        quantise.dequantise_values(wrong, 3, 1, bits)
+        quantise.dequantize_values(wrong, 3, 1, bits)
 
 
 @rounded_bits
 @pytest.mark.parametrize("unit", [math.nan, math.inf, -math.inf, -1.0, -1e-40, 1e30, 3e38])
 def test_an_impossible_unit_is_refused(bits: int, unit: float) -> None:
-    data = quantise.quantise_values(gaussian(3), 1, bits)
+    data = quantise.quantize_values(gaussian(3), 1, bits)
     with pytest.raises(BadMessage, match="impossible unit"):
-        quantise.dequantise_values(struct.pack("<f", unit) + data[4:], 3, 1, bits)
+        quantise.dequantize_values(struct.pack("<f", unit) + data[4:], 3, 1, bits)
 
 
 @rounded_bits
 @pytest.mark.parametrize("scale", [math.nan, math.inf, -math.inf, -1.001, 1.001, 60000.0])
 @pytest.mark.parametrize("block", [0, 2])
 def test_an_impossible_scale_is_refused(bits: int, scale: float, block: int) -> None:
-    data = bytearray(quantise.quantise_values(gaussian(3), 1, bits))
+    data = bytearray(quantise.quantize_values(gaussian(3), 1, bits))
     data[4 + 2 * block : 6 + 2 * block] = struct.pack("<e", scale)
     with pytest.raises(BadMessage, match="impossible scale"):
-        quantise.dequantise_values(bytes(data), 3, 1, bits)
+        quantise.dequantize_values(bytes(data), 3, 1, bits)
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf, 2e30, -3e38])
 def test_fp32_that_is_not_finite_is_refused(value: float) -> None:
-    data = bytearray(quantise.quantise_values(gaussian(2), 0, 32))
+    data = bytearray(quantise.quantize_values(gaussian(2), 0, 32))
     data[400:404] = struct.pack("<f", value)
     with pytest.raises(BadMessage, match="not finite"):
-        quantise.dequantise_values(bytes(data), 2, 0, 32)
+        quantise.dequantize_values(bytes(data), 2, 0, 32)
 
 
 @settings(max_examples=150, derandomize=True, deadline=None)
@@ -246,7 +246,7 @@ def test_bytes_of_a_stranger_are_refused_or_give_bounded_values(
         data[:4] = struct.pack("<f", 10.0 ** random.uniform(-40, 29.9))
         data[4 : 4 + 2 * num_blocks] = random.uniform(-1, 1, num_blocks).astype("<f2").tobytes()
     try:
-        values = quantise.dequantise_values(bytes(data), num_blocks, num_fine, bits)
+        values = quantise.dequantize_values(bytes(data), num_blocks, num_fine, bits)
     except BadMessage:
         assert not plausible or bits == 32
         return
@@ -258,12 +258,12 @@ def test_bytes_of_a_stranger_are_refused_or_give_bounded_values(
 @bits_of_runs
 def test_decoding_is_the_same_bits_with_any_number_of_threads(bits: int) -> None:
     values = gaussian(400, scale=1e-4)
-    data = quantise.quantise_values(values, 30, bits)
+    data = quantise.quantize_values(values, 30, bits)
     digests = set()
     try:
         for threads in (1, 2, 3):
             torch.set_num_threads(threads)
-            digests.add(hashlib.sha256(quantise.dequantise_values(data, 400, 30, bits).numpy().tobytes()).hexdigest())
+            digests.add(hashlib.sha256(quantise.dequantize_values(data, 400, 30, bits).numpy().tobytes()).hexdigest())
     finally:
         torch.set_num_threads(1)
     assert len(digests) == 1
@@ -273,7 +273,7 @@ def test_decoding_is_the_same_bits_with_any_number_of_threads(bits: int) -> None
 def test_decoding_is_one_rounded_multiplication(bits: int) -> None:
     """Against numpy, operation by operation: the bytes say everything, the library nothing."""
     num_blocks, num_fine = 5, 2
-    data = quantise.quantise_values(gaussian(num_blocks, scale=3e-6), num_fine, bits)
+    data = quantise.quantize_values(gaussian(num_blocks, scale=3e-6), num_fine, bits)
     unit = np.frombuffer(data[:4], "<f4")[0]
     relative = np.frombuffer(data[4 : 4 + 2 * num_blocks], "<f2").astype("<f4")
     rest = data[4 + 2 * num_blocks :]
@@ -285,7 +285,7 @@ def test_decoding_is_one_rounded_multiplication(bits: int) -> None:
     codes = [(packed >> shift & 2**width - 1).astype("<f4") - (2 ** (width - 1) - 1) for shift in shifts]
     coarse = np.stack(codes, axis=1).reshape(-1) if codes else np.empty(0, "<f4")
     expected = np.concatenate([integers, coarse]).reshape(-1, BLOCK_VALUES) * (relative * unit)[:, None]
-    assert np.array_equal(quantise.dequantise_values(data, num_blocks, num_fine, bits).numpy(), expected.reshape(-1))
+    assert np.array_equal(quantise.dequantize_values(data, num_blocks, num_fine, bits).numpy(), expected.reshape(-1))
 
 
 @bits_of_runs
@@ -294,7 +294,7 @@ def test_encoding_what_was_decoded_loses_nothing_more(bits: int) -> None:
     values = gaussian(8, seed=5, scale=1e-3)
     once = round_trip(values, 3, bits)
     twice = round_trip(once, 3, bits)
-    assert quantise.quantise_values(values, 3, bits) == quantise.quantise_values(values.clone(), 3, bits)
+    assert quantise.quantize_values(values, 3, bits) == quantise.quantize_values(values.clone(), 3, bits)
     if bits == 32:
         assert torch.equal(once, twice)
         return
@@ -307,7 +307,7 @@ def test_encode_leaves_its_input_alone_and_takes_any_memory_layout() -> None:
     strided = torch.stack([values, values], dim=1)[:, 0]
     before = values.clone()
     for bits in (2, 4, 8, 32):
-        assert quantise.quantise_values(strided, 1, bits) == quantise.quantise_values(values, 1, bits)
+        assert quantise.quantize_values(strided, 1, bits) == quantise.quantize_values(values, 1, bits)
     assert torch.equal(values, before)
 
 
@@ -319,7 +319,7 @@ def test_negated_input_gives_negated_output(bits: int) -> None:
 
 
 def test_two_bits_lose_no_block_with_few_values() -> None:
-    """Of an embedding's neighbours, or a head's rows: levels without a zero would put noise on all that stood still."""
+    """Of an embedding's neighbors, or a head's rows: levels without a zero would put noise on all that stood still."""
     values = torch.zeros(4 * BLOCK_VALUES)
     values[::50] = gaussian(1)[: len(values[::50])]
     said = round_trip(values, 0, 2)
@@ -350,16 +350,16 @@ def test_the_feedback_of_two_bits_stays_within_a_block_s_own_values(tail: str) -
     assert float((told / 40 - direction.double()).norm() / direction.double().norm()) < 0.04
 
 
-def test_a_quantised_vector_is_near_what_it_was_and_takes_a_byte_a_value() -> None:
+def test_a_quantized_vector_is_near_what_it_was_and_takes_a_byte_a_value() -> None:
     scales = torch.logspace(-3, 0, 50).repeat_interleave(BLOCK_VALUES)
     values = torch.randn(50 * BLOCK_VALUES, generator=torch.Generator().manual_seed(0)) * scales
-    packed = QuantisedVector.of(values)
+    packed = QuantizedVector.of(values)
     largest = values.view(-1, BLOCK_VALUES).abs().amax(1).repeat_interleave(BLOCK_VALUES)
     assert ((packed.read() - values).abs() <= largest / 254 * 1.3).all()
     assert len(packed.data) < 1.02 * values.numel() and "data" not in repr(packed)
 
 
-def test_a_quantised_vector_keeps_zero_and_refuses_what_is_not_finite() -> None:
-    assert not QuantisedVector.of(torch.zeros(2 * BLOCK_VALUES)).read().any()
+def test_a_quantized_vector_keeps_zero_and_refuses_what_is_not_finite() -> None:
+    assert not QuantizedVector.of(torch.zeros(2 * BLOCK_VALUES)).read().any()
     with pytest.raises(PeerRefused):
-        QuantisedVector.of(torch.full((BLOCK_VALUES,), torch.nan))
+        QuantizedVector.of(torch.full((BLOCK_VALUES,), torch.nan))

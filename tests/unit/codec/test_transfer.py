@@ -109,11 +109,11 @@ def test_values_are_encoded_while_the_caller_goes_on(device, bits, error):
 
     def encode(values):
         assert gone_on.wait(20)
-        return quantise.quantise_values(values, 0, bits)
+        return quantise.quantize_values(values, 0, bits)
 
     encoding = transfer.read_in_background(encode, VALUES.to(device))
     gone_on.set()
-    decoded = quantise.dequantise_values(encoding.result(20), 4, 0, bits, device=device)
+    decoded = quantise.dequantize_values(encoding.result(20), 4, 0, bits, device=device)
     assert (decoded.cpu() - VALUES).abs().max() <= error
 
 

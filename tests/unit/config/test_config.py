@@ -296,10 +296,10 @@ POLICY = {"first_round_tokens": 4_000, "ramp_tokens": 10**6, "warm_steps": 0, "m
 
 def test_settings_of_rounds_survive_the_network():
     plain = run_from_dict(SMALLEST, origin="test")
-    spelt = run_from_dict(changed(**{f"averaging__{key}": value for key, value in POLICY.items()}), origin="test")
-    document = json.loads(canonical_json(spelt))
+    spelled = run_from_dict(changed(**{f"averaging__{key}": value for key, value in POLICY.items()}), origin="test")
+    document = json.loads(canonical_json(spelled))
     assert {key: document["averaging"][key] for key in POLICY} == POLICY
-    assert run_from_json(canonical_json(spelt), run_id=spelt.run_id) == spelt and spelt.run_id != plain.run_id
+    assert run_from_json(canonical_json(spelled), run_id=spelled.run_id) == spelled and spelled.run_id != plain.run_id
     said = run_from_dict(changed(averaging__warm_steps=40, averaging__momentum_restart=0.5), origin="test")
     assert said.run_id == plain.run_id, "the same run, however it is written"
 
@@ -382,8 +382,8 @@ LORA = {**SMALLEST, "model": {"config": {"model_type": "gptj"}, "lora": {"rank":
 def test_adapters_are_serialized_only_if_used():
     plain, lora = (run_from_dict(document, origin="test") for document in (SMALLEST, LORA))
     assert b"lora" not in canonical_json(plain) and b"base_digests" not in canonical_json(plain)
-    spelt = json.loads(canonical_json(lora))["model"]["lora"]
-    assert spelt == {"rank": 8, "alpha": 32.0, "targets": ["q_proj"], "base": "nf4"}
+    spelled = json.loads(canonical_json(lora))["model"]["lora"]
+    assert spelled == {"rank": 8, "alpha": 32.0, "targets": ["q_proj"], "base": "nf4"}
     assert run_from_json(canonical_json(lora), run_id=lora.run_id) == lora and lora.run_id != plain.run_id
     named = dataclasses.replace(lora, base_digests=["0" * 32] * lora.fragments)
     assert run_from_json(canonical_json(named), run_id=named.run_id) == named and named.run_id != lora.run_id

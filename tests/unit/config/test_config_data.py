@@ -72,7 +72,7 @@ def test_a_run_with_one_text_has_one_source_and_one_phase():
     assert run.phase_at(0) == run.phase_at(10**12) == 0
 
 
-def test_the_one_text_may_be_learnt_in_phases():
+def test_the_one_text_may_be_learned_in_phases():
     phases = [{"tokens": 10, "objective": "ul2r"}, {}]
     document = {"name": "d", "model": {"source": "x"}, "data": {"stdlib": True}, "phases": phases}
     run = run_from_dict(document, origin="d.yaml")

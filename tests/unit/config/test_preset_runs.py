@@ -181,8 +181,8 @@ def test_the_answers_are_right():
         assert int(answer.split()[-1]) == eval(question.removesuffix(" = ?"))
         number, answer = make_small_data.parity(rng)
         assert (answer == "odd") == (int(number) % 2 == 1)
-        colours, answer = make_small_data.first_colour(rng)
-        assert colours.split()[0] == answer
+        colors, answer = make_small_data.first_color(rng)
+        assert colors.split()[0] == answer
         given, answer = make_small_data.opposite(rng)
         assert any(
             pair in ([w, answer], [answer, w])

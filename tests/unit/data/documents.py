@@ -10,7 +10,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config import DataConfig
 from swarm.config.data import ConcatenatedSource
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.stream.concatenated_stream import join_tokens, read_split, tokenise_parts
+from swarm.data.stream.concatenated_stream import join_tokens, read_split, tokenize_parts
 from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError
 
@@ -44,6 +44,6 @@ def load_documents(
     return train, held_out
 
 
-def tokenise_documents(documents: Iterable[Mapping[str, str]], tokenizer: PreTrainedTokenizerBase) -> torch.Tensor:
+def tokenize_documents(documents: Iterable[Mapping[str, str]], tokenizer: PreTrainedTokenizerBase) -> torch.Tensor:
     """All of `documents` as one tensor of token ids [tokens], the end-of-text token after each; uint16 or int32."""
-    return join_tokens(tokenise_parts(((row["text"], True) for row in documents), tokenizer))
+    return join_tokens(tokenize_parts(((row["text"], True) for row in documents), tokenizer))

@@ -11,13 +11,13 @@ def restored(example: TrainingExample, marks: SpecialTokens) -> tuple[str, list[
     tokens = example.tokens.tolist()
     assert tokens[0] in marks.modes
     mode = MODES[marks.modes.index(tokens[0])]
-    given, learnt = tokens[1 : example.prefix], tokens[example.prefix :]
+    given, learned = tokens[1 : example.prefix], tokens[example.prefix :]
     if mode == "[S2S]":
-        text = given + learnt
+        text = given + learned
         return mode, text[:-1] if text[-1] == marks.end else text, []
-    assert learnt[-1] == marks.end
+    assert learned[-1] == marks.end
     spans: dict[int, list[int]] = {}
-    for token in learnt[:-1]:
+    for token in learned[:-1]:
         if token in marks.sentinels:
             assert token == marks.sentinels[len(spans)], "sentinels in their order"
             spans[token] = []

@@ -1,4 +1,4 @@
-"""Of a chat only the assistant's turns are learnt, each with what ends it, whatever the chat template makes of them."""
+"""Of a chat only the assistant's turns are learned, each with what ends it, whatever the template makes of them."""
 
 import json
 
@@ -21,7 +21,7 @@ SAID = {"role": "assistant", "content": "Paris."}
 TWO_TURNS = [ASKED, SAID, {"role": "user", "content": "Italy?"}, {"role": "assistant", "content": "Rome."}]
 
 
-def learnt(tokenizer: PreTrainedTokenizerFast, example: TrainingExample) -> list[str]:
+def learned(tokenizer: PreTrainedTokenizerFast, example: TrainingExample) -> list[str]:
     return [tokenizer.decode(example.tokens[first:last]) for first, last in example.answers]
 
 
@@ -29,7 +29,7 @@ def test_a_chat_is_one_text_with_several_answers() -> None:
     tokenizer = letter_tokenizer()
     (example,) = examples_of(tokenizer, {"messages": TWO_TURNS})
     assert example.tokens.tolist() == tokenizer.apply_chat_template(TWO_TURNS)["input_ids"]
-    assert learnt(tokenizer, example) == [" Paris.<|end|>", " Rome.<|end|>"]
+    assert learned(tokenizer, example) == [" Paris.<|end|>", " Rome.<|end|>"]
 
 
 def test_a_template_that_changes_earlier_turns_gives_each_answer_its_own_prompt() -> None:
@@ -37,7 +37,7 @@ def test_a_template_that_changes_earlier_turns_gives_each_answer_its_own_prompt(
     forgets = CHATML.replace("{{ message.content }}", shown)
     tokenizer = letter_tokenizer(forgets)
     found = examples_of(tokenizer, {"messages": TWO_TURNS})
-    assert [learnt(tokenizer, example) for example in found] == [[" Paris.<|end|>"], [" Rome.<|end|>"]]
+    assert [learned(tokenizer, example) for example in found] == [[" Paris.<|end|>"], [" Rome.<|end|>"]]
     assert "Paris" not in tokenizer.decode(found[1].tokens)
 
 
@@ -46,14 +46,14 @@ def test_without_a_template_chats_are_plain_words() -> None:
     (example,) = examples_of(tokenizer, {"messages": [{"role": "system", "content": "Be brief."}, *TWO_TURNS]})
     text = "<s>System: Be brief.\nUser: France?\nAssistant: Paris.</s>User: Italy?\nAssistant: Rome.</s>"
     assert tokenizer.decode(example.tokens) == text
-    assert learnt(tokenizer, example) == [" Paris.</s>", " Rome.</s>"]
+    assert learned(tokenizer, example) == [" Paris.</s>", " Rome.</s>"]
 
 
-def test_a_completion_is_learnt_as_it_is_with_its_end() -> None:
+def test_a_completion_is_learned_as_it_is_with_its_end() -> None:
     tokenizer = letter_tokenizer(adds_start=True)
     (example,) = examples_of(tokenizer, {"prompt": "The sky is", "completion": "  blue.\n"})
     assert tokenizer.decode(example.tokens) == "<s>The sky is  blue.\n</s>"
-    assert learnt(tokenizer, example) == ["  blue.\n</s>"]
+    assert learned(tokenizer, example) == ["  blue.\n</s>"]
 
 
 def test_a_long_chat_is_cut_and_keeps_its_answers() -> None:
@@ -61,7 +61,7 @@ def test_a_long_chat_is_cut_and_keeps_its_answers() -> None:
     asked = {"role": "user", "content": "x" * 100}
     found = examples_of(tokenizer, {"messages": [asked, SAID, asked, SAID]}, length=80)
     assert all(len(example.tokens) <= 80 and example.answers for example in found)
-    assert "".join(part for example in found for part in learnt(tokenizer, example)) == " Paris.<|end|>" * 2
+    assert "".join(part for example in found for part in learned(tokenizer, example)) == " Paris.<|end|>" * 2
 
 
 def test_unsupported_messages_are_rewritten_as_text() -> None:
@@ -71,7 +71,7 @@ def test_unsupported_messages_are_rewritten_as_text() -> None:
     calls = {"role": "assistant", "content": "", "tool_calls": [call]}
     (example,) = examples_of(tokenizer, {"messages": [{"role": "system", "content": "Be brief."}, ASKED, calls]})
     assert "user: Be brief.\n\nFrance?" in tokenizer.decode(example.tokens)
-    assert '{"name": "add", "arguments": {"a": 1}}' in learnt(tokenizer, example)[0]
+    assert '{"name": "add", "arguments": {"a": 1}}' in learned(tokenizer, example)[0]
 
 
 def test_chats_that_the_template_refuses_are_left_out_and_told_of_once() -> None:
@@ -85,7 +85,7 @@ def test_chats_that_the_template_refuses_are_left_out_and_told_of_once() -> None
     assert "user first" in caught.value.why
 
 
-def test_all_turns_are_learnt_by_choice() -> None:
+def test_all_turns_are_learned_by_choice() -> None:
     chats = [{"messages": TWO_TURNS}, {"prompt": "France?", "completion": " Paris."}]
     groups = [SampleGroup((Sample("a", json.dumps(chat), CHAT),)) for chat in chats]
     maker = ChatExamples(letter_tokenizer(), length=200, end=0, train_on_inputs=True)
@@ -115,7 +115,7 @@ def test_mixed_chats_and_completions_have_the_same_tokens_together_as_one_by_one
         {"prompt": "log " * 50, "completion": "Paris."},
     ],
 )
-def test_an_answer_is_left_out_rather_than_learnt_from_a_cut_prompt(chat) -> None:
+def test_an_answer_is_left_out_rather_than_learned_from_a_cut_prompt(chat) -> None:
     tokenizer, warnings = letter_tokenizer(), []
     maker = ChatExamples(tokenizer, length=64, end=0, cut_prompts=False, warn=warnings.append)
     assert not list(maker.make([SampleGroup((Sample("a", json.dumps(chat), CHAT),))], np.random.RandomState(0)))
@@ -139,10 +139,10 @@ def test_only_the_ends_of_a_huge_message_are_tokenized(monkeypatch) -> None:
         ([[3, 6]], 8, ["A1 "]),
     ],
 )
-def test_each_marked_passage_of_a_prompt_is_learnt(spans, length, wanted) -> None:
+def test_each_marked_passage_of_a_prompt_is_learned(spans, length, wanted) -> None:
     tokenizer = letter_tokenizer()
     (example,) = examples_of(tokenizer, {"prompt": "Q1 A1 Q2 ", "completion": "A2", "learnt": spans}, length=length)
-    assert learnt(tokenizer, example) == wanted
+    assert learned(tokenizer, example) == wanted
     assert "Q1 A1 Q2 A2</s>".startswith(tokenizer.decode(example.tokens))
     assert to_batch(pack_rows([example], length=length, pad=0)).num_targets == sum(
         end - max(1, start) for start, end in example.answers

@@ -1,4 +1,4 @@
-"""Rows of the usual columns become chats in one form; what cannot be learnt from is refused by name."""
+"""Rows of the usual columns become chats in one form; what cannot be learned from is refused by name."""
 
 import json
 from typing import Any

@@ -11,7 +11,7 @@ from transformers import PreTrainedTokenizerFast
 from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, StateError
-from tests.unit.data.documents import tokenise_documents
+from tests.unit.data.documents import tokenize_documents
 
 
 def dataset(*texts: str) -> Dataset:
@@ -35,7 +35,7 @@ def starts_of_pass(one: ConcatenatedStream, number: int) -> list[int]:
 
 
 def test_bytes_are_packed_with_an_end_after_each_document() -> None:
-    tokens = tokenise_documents(dataset("ab", "é", "<eos>"), byte_tokenizer())
+    tokens = tokenize_documents(dataset("ab", "é", "<eos>"), byte_tokenizer())
     assert tokens.dtype == torch.uint16
     assert tokens.tolist() == [97, 98, 256, *"é".encode(), 256, *b"<eos>", 256]
 
@@ -44,14 +44,14 @@ def test_fast_path_equals_the_tokenizer() -> None:
     texts = ["", "a\r\nb", "naïve 漢字 🎉\x00", "x" * 1000]
     tokenizer = byte_tokenizer()
     slow = [token for text in texts for token in [*tokenizer.encode(text), 256]]
-    assert tokenise_documents(dataset(*texts), tokenizer).tolist() == slow
+    assert tokenize_documents(dataset(*texts), tokenizer).tolist() == slow
 
 
 def test_other_tokenizers_and_many_documents() -> None:
     core = Tokenizer(models.WordLevel({"<unk>": 0, "</s>": 1, "hello": 2, "world": 3}, unk_token="<unk>"))
     core.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=core, unk_token="<unk>", eos_token="</s>")
-    tokens = tokenise_documents(dataset(*["hello world"] * 2500), tokenizer)
+    tokens = tokenize_documents(dataset(*["hello world"] * 2500), tokenizer)
     assert tokens.tolist() == [2, 3, 1] * 2500
 
 
@@ -60,12 +60,12 @@ def test_large_vocabularies_take_four_bytes() -> None:
     core = Tokenizer(models.WordLevel(words, unk_token="<unk>"))
     core.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=core, unk_token="<unk>", eos_token="</s>")
-    tokens = tokenise_documents(dataset("w69999 w3"), tokenizer)
+    tokens = tokenize_documents(dataset("w69999 w3"), tokenizer)
     assert tokens.dtype == torch.int32 and tokens.tolist() == [70_001, 5, 1]
 
 
 def test_no_documents_give_no_tokens() -> None:
-    assert len(tokenise_documents(dataset(), byte_tokenizer())) == 0
+    assert len(tokenize_documents(dataset(), byte_tokenizer())) == 0
 
 
 def test_batches_are_int64_windows_of_the_text() -> None:
@@ -78,7 +78,7 @@ def test_batches_are_int64_windows_of_the_text() -> None:
 
 
 def test_two_byte_tokens_come_out_right() -> None:
-    tokens = tokenise_documents(dataset("abc" * 50), byte_tokenizer())
+    tokens = tokenize_documents(dataset("abc" * 50), byte_tokenizer())
     one = ConcatenatedStream(tokens, sequence_length=8, seed=0, reader="anna")
     assert set(one.next_batch(20).tokens.flatten().tolist()) <= {97, 98, 99, 256}
 

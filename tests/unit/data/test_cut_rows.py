@@ -166,7 +166,7 @@ def test_a_long_document_is_tokenized_in_windows(tokenizer, calls, monkeypatch, 
     for name, value in {"LONGEST_WHOLE_BYTES": 2_000, "WINDOW_CHARS": 1_000, "OVERLAP_TOKENS": 32}.items():
         monkeypatch.setattr(tokenizing, name, value)
     monkeypatch.setattr(chat_tokens, "BATCH_BYTES", 1_000)
-    found = tokenizing.tokenise_texts(["the", text, "cat"], tokenizer)
+    found = tokenizing.tokenize_texts(["the", text, "cat"], tokenizer)
     assert longest(calls) <= 2_000
     assert [ids.tolist() for ids in found] == tokenizer(["the", text, "cat"])["input_ids"]
 

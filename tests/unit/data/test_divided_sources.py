@@ -21,7 +21,7 @@ from swarm.data.stream.held_out_data import sample_held_out
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.stream.sample_reader import ReadSettings, SampleFile
 from swarm.errors import ConfigError
-from swarm.store.parcel import continued_position
+from swarm.store.model_bundle import continued_position
 from tests.hub_support import small_hub
 
 

@@ -96,9 +96,9 @@ def test_definitions_and_labels_come_as_often_as_published() -> None:
     samples = tuple(task("a", 2, definition="Say which it is."))
     ways = all_ways(SampleGroup(samples, ("label0", "label1")))
     defined = [prompt.startswith("Say which it is.") for prompt, _ in ways]
-    labelled = ["Possible labels:\n1. label0\n2. label1\n" in prompt for prompt, _ in ways]
-    assert abs(np.mean(defined) - 2 / 3) < 0.03 and abs(np.mean(labelled) - 1 / 2) < 0.03
-    both = [a and b for a, b in zip(defined, labelled, strict=True)]
+    labeled = ["Possible labels:\n1. label0\n2. label1\n" in prompt for prompt, _ in ways]
+    assert abs(np.mean(defined) - 2 / 3) < 0.03 and abs(np.mean(labeled) - 1 / 2) < 0.03
+    both = [a and b for a, b in zip(defined, labeled, strict=True)]
     assert abs(np.mean(both) - 1 / 3) < 0.03, "one depends on the other"
     assert {answer for _, answer in ways} == {" label1"}
     asked = [f"{word}a question 1" for word in few_shot.INPUT_WORDS if word]

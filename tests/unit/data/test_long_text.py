@@ -28,7 +28,7 @@ from swarm.data.stream.sample_reader import (
 )
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, DiskFull
-from tests.unit.data.documents import load_documents, tokenise_documents
+from tests.unit.data.documents import load_documents, tokenize_documents
 from tests.unit.data.task_sets import run_over
 
 SETTINGS = ReadSettings(chunk_chars=2_000, room_chars=100, shots=0)
@@ -95,15 +95,15 @@ def test_the_beginning_is_read_while_long_text_is_copied() -> None:
 @pytest.fixture
 def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """Lets the rest of a long text be read."""
-    opened, tokenise = threading.Event(), concatenated_stream.tokenise_parts
+    opened, tokenize = threading.Event(), concatenated_stream.tokenize_parts
 
     def slowly(parts: Any, tokenizer: Any, **options: Any) -> Iterator[Any]:
-        for block in tokenise(parts, tokenizer, **options):
+        for block in tokenize(parts, tokenizer, **options):
             for at in range(0, len(block), 10_000):
                 yield block[at : at + 10_000]
                 assert at < 20_000 or opened.wait(60)
 
-    monkeypatch.setattr(concatenated_stream, "tokenise_parts", slowly)
+    monkeypatch.setattr(concatenated_stream, "tokenize_parts", slowly)
     monkeypatch.setattr(concatenated_stream, "PREFIX_CHARS", 20_000)
     monkeypatch.setattr(concatenated_stream, "REST_PATIENCE_S", 0.0)
     yield opened
@@ -124,7 +124,7 @@ def opened(path: Path, cache: Path, state: dict[str, Any] | None = None) -> Text
 def test_training_begins_on_the_opening_of_a_long_text(tmp_path: Path, gate: threading.Event) -> None:
     path, cache = write(tmp_path, "book.txt"), tmp_path / "cache"
     gate.set()
-    tokens = tokenise_documents(load_documents(DataConfig(files=[str(path)]))[0], byte_tokenizer())
+    tokens = tokenize_documents(load_documents(DataConfig(files=[str(path)]))[0], byte_tokenizer())
     gate.clear()
     whole = ConcatenatedStream(tokens, sequence_length=64, seed=0, reader="anna")
     one = opened(path, cache)

@@ -90,7 +90,7 @@ def test_truncated_task_is_a_contiguous_part(tokens: int, prompt: int, room: int
     assert whole == (part[-1] == tokens - 1)
 
 
-def test_only_the_answer_of_a_task_is_learnt_causally() -> None:
+def test_only_the_answer_of_a_task_is_learned_causally() -> None:
     objective = make_objective("answers", sequence_length=16, special=MARKS)
     (example,) = objective.examples(np.arange(12), rng(), prompt=9)
     assert example.tokens.tolist() == [*range(12), 99] and (example.prefix, example.answers) == (0, ((9, 13),))

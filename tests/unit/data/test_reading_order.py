@@ -13,7 +13,7 @@ from swarm.config import DataConfig, SourceConfig
 from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import byte_tokenizer
-from tests.unit.data.documents import load_documents, tokenise_documents
+from tests.unit.data.documents import load_documents, tokenize_documents
 
 
 def digest(value):
@@ -44,7 +44,7 @@ def test_data_is_sorted_and_read_once_over_all_patterns(patterns):
         "z5.txt",
     ]
     assert digest([names, train["text"][:], held_out["name"][:], held_out["text"][:]]) == "1350b4125f58"
-    tokens = tokenise_documents(train, byte_tokenizer())
+    tokens = tokenize_documents(train, byte_tokenizer())
     assert tokens.dtype == torch.uint16
     stream = ConcatenatedStream(tokens, sequence_length=16, seed=3, reader="anna")
     assert digest(tokens.tolist()) == "189f17a1bb99"

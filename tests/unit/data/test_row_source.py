@@ -14,7 +14,7 @@ from swarm.data.examples.row_packing import PackedRow
 from swarm.data.stream import row_source as supply_file
 from swarm.data.stream.row_source import RowSource, SampleSource, make_read_settings
 from swarm.data.text.special_tokens import SpecialTokens
-from swarm.data.text.tokenizer import byte_tokenizer, tokenise_texts
+from swarm.data.text.tokenizer import byte_tokenizer, tokenize_texts
 from swarm.errors import ConfigError
 from tests.unit.data.task_sets import p3_rows, run_over, write_jsonl
 
@@ -80,7 +80,7 @@ def test_every_objective_takes_text(objective: str, monkeypatch: pytest.MonkeyPa
     assert sum(size for row in rows for prefix, size in row.segments if prefix == size) < 0.12 * len(rows) * 64
 
 
-def test_neighbouring_rows_are_of_different_documents(tmp_path: Path) -> None:
+def test_neighboring_rows_are_of_different_documents(tmp_path: Path) -> None:
     rows = [{"text": f"{i % 10}" * 1000} for i in range(40)]
     run = run_over({"one": {"files": [str(write_jsonl(tmp_path / "a.jsonl", rows))]}})
     found = [row.tokens[5] for row in first_block(supply(run, "causal"))]
@@ -127,13 +127,13 @@ def test_objective_without_vocabulary_room_is_refused(p3: Any) -> None:
 
 def test_encoding_equals_the_tokenizer_s() -> None:
     texts = ["", "a b\n", "na\u00efve \u6f22"]
-    assert [ids.tolist() for ids in tokenise_texts(texts, BYTES)] == [BYTES.encode(text) for text in texts]
+    assert [ids.tolist() for ids in tokenize_texts(texts, BYTES)] == [BYTES.encode(text) for text in texts]
     core = Tokenizer(models.WordLevel({"<unk>": 0, "</s>": 1, "a": 2, "b": 3}, unk_token="<unk>"))
     core.pre_tokenizer = pre_tokenizers.Whitespace()
     words = PreTrainedTokenizerFast(tokenizer_object=core, unk_token="<unk>", eos_token="</s>")
-    found = tokenise_texts(["a b a", "", "x"], words)
+    found = tokenize_texts(["a b a", "", "x"], words)
     assert [ids.tolist() for ids in found] == [[2, 3, 2], [], [0]] and all(ids.dtype == np.int32 for ids in found)
-    assert tokenise_texts([], words) == []
+    assert tokenize_texts([], words) == []
     run = run_over({"one": {"stdlib": True}})
     room = {
         tokenizer: make_read_settings(run, run.sources["one"], tokenizer).room_chars for tokenizer in (words, BYTES)

@@ -37,8 +37,8 @@ def groups_of(samples, *, share=0.0):
 
 
 def examples_of(samples, objective):
-    learnt = make_objective(objective, sequence_length=LENGTH, special=SPECIAL)
-    maker = TaskRowExamples(learnt, BYTES, length=LENGTH, end=SPECIAL.end)
+    learned = make_objective(objective, sequence_length=LENGTH, special=SPECIAL)
+    maker = TaskRowExamples(learned, BYTES, length=LENGTH, end=SPECIAL.end)
     return list(maker.make(groups_of(samples), np.random.RandomState(0)))
 
 

@@ -18,7 +18,7 @@ from swarm.data.text.tokenizer import (
     load_tokenizer,
     start_ids,
     text_bytes,
-    tokenise_texts,
+    tokenize_texts,
 )
 from swarm.errors import ConfigError, NetworkError
 from tests.unit.data.chat_support import letter_tokenizer
@@ -126,8 +126,8 @@ def test_a_tokenizer_whose_files_did_not_come_is_refused(model_type: str, tmp_pa
 def test_texts_begin_with_the_start_token_that_prompts_get() -> None:
     adds, has = letter_tokenizer(adds_start=True), letter_tokenizer()
     assert start_ids(adds) == [1] and start_ids(has) == start_ids(byte_tokenizer()) == []
-    assert [ids.tolist() for ids in tokenise_texts(["the", ""], adds)] == [adds.encode("the"), [1]]
-    assert tokenise_texts(["the"], adds, starts=False)[0].tolist() == adds.encode("the")[1:]
+    assert [ids.tolist() for ids in tokenize_texts(["the", ""], adds)] == [adds.encode("the"), [1]]
+    assert tokenize_texts(["the"], adds, starts=False)[0].tolist() == adds.encode("the")[1:]
 
 
 def test_a_marker_that_the_model_has_no_row_for_is_text(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.sources.held_out_split import HeldOutRule, split_samples
 from swarm.data.sources.shards import find_shards
 from swarm.data.sources.text_size import measure_longest, measure_text
-from swarm.data.stream.concatenated_stream import tokenise_parts
+from swarm.data.stream.concatenated_stream import tokenize_parts
 from swarm.data.stream.held_out_data import held_out_rows
 from swarm.data.stream.row_source import SampleSource
 from swarm.shared_data.added_text import write_new_text
@@ -175,7 +175,7 @@ def test_documents_end_with_the_separator_of_pretraining(tmp_path):
     tokenizer = word_tokenizer()
     source = source_to_read(DataConfig(), is_concatenated=True)
     parts = [("a", True), ("b" + tokenizer.decode([separator]), True)]
-    assert np.concatenate([*tokenise_parts(parts, tokenizer, source)]).tolist() == [0, separator] * 2
+    assert np.concatenate([*tokenize_parts(parts, tokenizer, source)]).tolist() == [0, separator] * 2
     run = run_on(tmp_path, [f"note {number}" for number in range(100)], phases=[PhaseConfig()])
     assert held_out_rows(run, tokenizer, vocabulary=3)["data"].tokens[0, :3].tolist() == [0, 0, separator]
 

@@ -14,8 +14,8 @@ from swarm.evaluation.comparison import compare, is_repetitive
 from swarm.evaluation.dataset import Subset, make_dataset, translate_dataset
 from swarm.evaluation.generation import Answer, generate_answers
 from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.online.stored_model import StoredModel
-from swarm.evaluation.scorecard import ComparedAnswers, Contributor, Scorecard, write_scorecard
+from swarm.evaluation.online.stored_model import StoredModelScorer
+from swarm.evaluation.scorecard import ComparedAnswers, ContributorShare, Scorecard, write_scorecard
 from swarm.export import run_export
 from swarm.home.run_store import RunStore
 from swarm.inference.generation import PromptFormat
@@ -68,7 +68,7 @@ def test_batched_answers_are_those_of_generate():
 def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
     run, dataset = run_of("dpo"), dataset_of(pairs(3))
     states = [moved(state, tokens=9) for state in build_held_model(run).states.values()]
-    stored = StoredModel(run, states, None, CPU)
+    stored = StoredModelScorer(run, states, None, CPU)
     before, after = Measurement(dataset), Measurement(dataset)
     stored.measure_by_fragment(before, after, dataset.whole, math.inf, math.inf, lambda *_: None)
     assert stored.load(0) is None
@@ -119,7 +119,7 @@ def test_texts_of_other_peers_are_safe_to_show_and_fit_the_terminal():
     card = Scorecard(
         samples=[ComparedAnswers(prompt=bad, expected=bad, before="", after=bad)],
         warnings=[bad],
-        contributors=[Contributor(peer_id="p", name=bad, tokens=1, share=0.1)] * 10,
+        contributors=[ContributorShare(peer_id="p", name=bad, tokens=1, share=0.1)] * 10,
     )
     lines, text = scorecard_lines(card), scorecard_markdown(card)
     assert max(map(len, lines)) < 80 and "\x1b" not in "".join(lines) + text and "others 40.0 %" in " ".join(lines)

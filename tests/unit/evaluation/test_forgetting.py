@@ -11,7 +11,7 @@ from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation.forgetting import GENERAL_TEXT, general_examples
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.stage_validator import StageValidator
-from swarm.evaluation.online.stored_model import StoredModel
+from swarm.evaluation.online.stored_model import StoredModelScorer
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.validation_record import read_stage_validations, read_validations
 from swarm.events import FORGETTING_TOPIC, Warning
@@ -61,7 +61,7 @@ def test_scorecard_has_the_general_loss(tmp_path, weights, noise, warns):
 def test_owner_of_stages_measures_it_fragment_by_fragment(tmp_path, monkeypatch):
     base = str(tmp_path / "base")
     weights = make_weights(tmp_path, **adapted(tmp_path / "base"), tokenizer=base)
-    monkeypatch.setattr(StoredModel, "fits", lambda *_: False)
+    monkeypatch.setattr(StoredModelScorer, "fits", lambda *_: False)
     peer = Peer(tmp_path, weights)
     peer.plan = None
     peer.entry.base_folder = base

@@ -15,7 +15,7 @@ from swarm.evaluation.dataset import Example, Subset, make_dataset
 from swarm.evaluation.generation import Answer, certain_answer
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.shared_scorecard import SharedScorecard
-from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
+from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModelScorer
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
 from swarm.evaluation.scorecard import read_scorecard
@@ -258,7 +258,7 @@ def test_answers_that_follow_from_the_loss_are_those_that_generation_gives(tmp_p
     for fragment, state in zip(fragments_of(weights.run, model), states, strict=True):
         for name, view in fragment_layout(fragment).views(state.weights):
             view.copy_(model.get_parameter(name).detach())
-    monkeypatch.setattr(StoredModel, "fits", lambda *_: False)
+    monkeypatch.setattr(StoredModelScorer, "fits", lambda *_: False)
     monkeypatch.setattr(Evaluator, "_may_generate", lambda *_: False)
     monkeypatch.setattr("swarm.evaluation.online.stored_model.is_sliceable", lambda _: is_by_layer)
     evaluator.measure_result(states)

@@ -62,7 +62,7 @@ def note(folder, weights, *results):
             (2.85, 1, 15),
             True,
             True,
-        ),  # one lucky answer does not save a model that has memorised its text
+        ),  # one lucky answer does not save a model that has memorized its text
         ((1.0, 9, 15), (0.9, 6, 15), False, False),  # three of 15 answers are noise
         ((1.0, 80, 100), (0.9, 72, 100), False, False),
         ((1.0, 80, 100), (0.9, 55, 100), True, True),

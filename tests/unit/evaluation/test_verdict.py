@@ -22,7 +22,7 @@ from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.offline.given_text import read_given_text
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
-from swarm.evaluation.scorecard import ComparedAnswers, Contributor, Scorecard
+from swarm.evaluation.scorecard import ComparedAnswers, ContributorShare, Scorecard
 from swarm.evaluation.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.evaluation.validation_set import ValidationSet, held_out_examples
 from swarm.evaluation.verdict import TOO_FEW_ROWS, UNCLEAR, judge_metric
@@ -173,7 +173,7 @@ def test_held_out_chats_are_searched_without_keeping_them(tmp_path):
 
 
 def test_a_share_stays_behind_a_name_that_is_written_from_the_right():
-    people = [Contributor(peer_id=None, name=name, tokens=1, share=0.5) for name in ("ليلى", "Bo")]
+    people = [ContributorShare(peer_id=None, name=name, tokens=1, share=0.5) for name in ("ليلى", "Bo")]
     assert scorecard_lines(Scorecard(contributors=people)) == ["Trained by ليلى\u200e 50.0 %, Bo 50.0 %."]
 
 

@@ -22,7 +22,7 @@ from swarm.groups.board_client import fetch_letter, outgoing_endpoint, post_lett
 from swarm.groups.following import Consent, load_following, peer_environment
 from swarm.groups.letter_poller import LetterPoller
 from swarm.groups.letters import GROUP_ID, Letter, open_letter, seal_letter, ticket_digest, write_card
-from swarm.groups.owned_group import OwnedGroup, Roster, refusal_of, with_group_rendezvous
+from swarm.groups.owned_group import GroupRoster, OwnedGroup, refusal_of, with_group_rendezvous
 from swarm.home.home import Home
 from swarm.host.own_process import ARGUMENTS_VARIABLE
 from swarm.network.access.invitation_word import decode_invitation
@@ -93,7 +93,7 @@ def test_a_board_keeps_groups_apart_and_knows_who_is_online():
     ],
 )
 def test_second_member_needs_a_valid_invitation(invitation, removed, reason):
-    roster = Roster(cards={ADA.peer_id: card_of(ADA)})
+    roster = GroupRoster(cards={ADA.peer_id: card_of(ADA)})
     refusal = refusal_of(card_of(BO, **invitation).verified_ticket(), roster, removed)
     assert reason in refusal and bool(reason) == bool(refusal)
     assert bool(refusal_of(card_of(ADA).verified_ticket(), roster, removed)) == (ADA.peer_id in removed)
@@ -226,7 +226,7 @@ class Member:
         monkeypatch.setattr(follower, "peer_process", self._process)
         monkeypatch.setattr(LetterPoller, "run_forever", lambda *_, **__: asyncio.sleep(3600))
         config, following = follow.prepare(invitation, ["--home", str(home), *options])
-        self.follower = follower.Follower(config, following, self.stop, self.events.append, once=False)
+        self.follower = follower.GroupMember(config, following, self.stop, self.events.append, once=False)
 
     def _process(self, config, environ):
         self.started.append(config)

@@ -27,12 +27,12 @@ from swarm.host import files, processes, program, system
 from swarm.host.files import atomic_write
 from swarm.peer.supervision import every_gpu
 from swarm.store import garbage
+from swarm.store.model_bundle import adopt
 from swarm.store.models import stored_progress
-from swarm.store.parcel import adopt
 from swarm.ui import journal
 from tests.systems import is_private
 from tests.unit.store.support import object_names, write_weights
-from tests.unit.store.test_parcel import RUN, content_of, hand_over, make_store
+from tests.unit.store.test_model_bundle import RUN, content_of, hand_over, make_store
 
 
 @pytest.fixture(autouse=True)
@@ -106,10 +106,10 @@ def test_a_model_is_adopted_while_its_folders_are_in_use(tmp_path, scanner, monk
     monkeypatch.setattr("time.time", lambda: 1e9)  # a manifest records when it was written
     friend = make_store(tmp_path / "friend", 1000, "B")
     stores = [make_store(tmp_path / name, 400, "A") for name in ("undisturbed", "scanned")]
-    parcels = [hand_over(friend, store) for store in stores]
-    adopt(stores[0], parcels[0], RUN)
+    bundles = [hand_over(friend, store) for store in stores]
+    adopt(stores[0], bundles[0], RUN)
     refused = scanner()
-    adopt(stores[1], parcels[1], RUN)
+    adopt(stores[1], bundles[1], RUN)
     assert refused and stored_progress(stores[1], RUN).is_final and content_of(stores[1]) == content_of(stores[0])
 
 

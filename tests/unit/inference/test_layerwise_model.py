@@ -19,7 +19,7 @@ from swarm.evaluation.dataset import Subset
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.online import evaluator as evaluator_module
 from swarm.evaluation.online.evaluator import NOT_GENERATED, Evaluator
-from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
+from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModelScorer
 from swarm.events import Check, Warning
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.inference import layerwise_model
@@ -105,11 +105,11 @@ def scorecard_of(peer, weights):
 
 @pytest.mark.nightly(after=1)
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [{"takes_turns": True}, {"retention": FILE_RETENTION}])
+@pytest.mark.parametrize("mode", [{"offloads_layers": True}, {"retention": FILE_RETENTION}])
 def test_the_scorecard_is_the_same_without_a_second_copy(tmp_path, weights, monkeypatch, mode):
     wanted = scorecard_of(peer_with(tmp_path / "a", weights), weights)
     monkeypatch.delattr(evaluator_module, "model_with_states")
-    monkeypatch.delattr(StoredModel, "load")
+    monkeypatch.delattr(StoredModelScorer, "load")
     found = scorecard_of(peer_with(tmp_path / "b", weights, **mode), weights)
     assert found.samples == wanted.samples != []
     for one, other in zip(found.scores, wanted.scores, strict=True):
@@ -117,13 +117,13 @@ def test_the_scorecard_is_the_same_without_a_second_copy(tmp_path, weights, monk
 
 
 def test_other_initial_weights_are_not_taken_for_the_original(weights):
-    stored = StoredModel(replace(weights.run, seed=99), weights.states, None, CPU)
+    stored = StoredModelScorer(replace(weights.run, seed=99), weights.states, None, CPU)
     assert stored.by_layer(torch.float32, is_original=True) is None
 
 
 def test_slow_reading_skips_generation_and_says_so(tmp_path, weights, monkeypatch):
     monkeypatch.setattr(layerwise_model, "time", SimpleNamespace(monotonic=itertools.count(0, 10).__next__))
-    peer = peer_with(tmp_path, weights, takes_turns=True)
+    peer = peer_with(tmp_path, weights, offloads_layers=True)
     card = scorecard_of(peer, weights)
     assert [event.text for event in peer.events if isinstance(event, Check)] == [NOT_GENERATED]
     assert card.warnings == [WORD_FOR_WORD] and (card.scores[0].name, card.scores[0].before) == ("answers right", 0)
@@ -131,7 +131,7 @@ def test_slow_reading_skips_generation_and_says_so(tmp_path, weights, monkeypatc
 
 def test_an_aborted_pass_does_not_make_reading_seem_fast(tmp_path, weights, monkeypatch):
     monkeypatch.setattr(layerwise_model, "time", SimpleNamespace(monotonic=itertools.count().__next__))
-    model = Evaluator(peer_with(tmp_path, weights, takes_turns=True))._held_model(weights.states)
+    model = Evaluator(peer_with(tmp_path, weights, offloads_layers=True))._held_model(weights.states)
     model.predict(BATCHES, 150, lambda: None)
     whole_s = model.read_s
     with pytest.raises(TimeoutError):
@@ -144,7 +144,7 @@ def test_a_pass_has_all_rows_unless_time_may_run_out(tmp_path, weights, monkeypa
     passes = []
     predict = LayerwiseModel.predict
     monkeypatch.setattr(LayerwiseModel, "predict", lambda *args: (predict(*args), passes.append(1))[0])
-    evaluator = Evaluator(peer_with(tmp_path, weights, takes_turns=True))
+    evaluator = Evaluator(peer_with(tmp_path, weights, offloads_layers=True))
     subset = Subset(evaluator.held_out.for_scorecard.losses, [])
     covered = evaluator.measure(weights.states, evaluator.original, subset, seconds)
     assert passes == [1] and covered.losses and (covered == subset) == (seconds > 0)
@@ -214,7 +214,9 @@ def measured_at_rest(peer, weights, subset):
 def test_outer_steps_are_repeated_outside_the_training_thread(
     tmp_path, weights, monkeypatch, has_memory, may_compile, reader, computer
 ):
-    peer = peer_with(tmp_path, weights, retention=FILE_RETENTION, takes_turns=True, validates_concurrently=has_memory)
+    peer = peer_with(
+        tmp_path, weights, retention=FILE_RETENTION, offloads_layers=True, validates_concurrently=has_memory
+    )
     subset = Subset(Evaluator(peer).held_out.for_scorecard.losses, [])
     wanted = measured_at_rest(peer, weights, subset)
     found, read_by, computed_by = measure_beside_training(peer, weights, subset, monkeypatch, may_compile=may_compile)
@@ -244,7 +246,7 @@ def test_answers_repeat_no_outer_step_on_a_thread_that_trains(
 
 
 def test_a_device_for_one_thread_leaves_replayed_weights_to_the_cpu(tmp_path, weights, monkeypatch):
-    peer = peer_with(tmp_path, weights, retention=FILE_RETENTION, takes_turns=True, validates_concurrently=True)
+    peer = peer_with(tmp_path, weights, retention=FILE_RETENTION, offloads_layers=True, validates_concurrently=True)
     subset = Subset(Evaluator(peer).held_out.for_scorecard.losses, [])
     wanted = measured_at_rest(peer, weights, subset)
     peer.device = torch.device("mps")  # any use of it fails

@@ -182,7 +182,7 @@ def test_changed_text_keeps_its_run_and_is_reported_if_the_length_no_longer_suit
     assert found == file and "(39.6 kB, now 99.6 kB)" in warning and "--new-data" in warning
 
 
-def test_a_file_without_stored_inputs_is_recognised_by_its_content(asked):
+def test_a_file_without_stored_inputs_is_recognized_by_its_content(asked):
     file = put(asked, "letters.yaml", WITHOUT_INPUTS)
     for options in ({}, {"expected_upload": 10**6}):
         assert start(asked, **options)[::2] == (file, [])

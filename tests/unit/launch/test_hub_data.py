@@ -181,7 +181,7 @@ def test_progress_bars_of_data_sets_need_no_semaphore():
     assert isinstance(datasets.utils.tqdm(disable=True).get_lock(), type(threading.RLock()))
 
 
-def test_the_label_column_of_a_data_set_is_learnt(start, hub):
+def test_the_label_column_of_a_data_set_is_learned(start, hub):
     write_jsonl(hub.add("datasets", "ada/rows") / "train.jsonl", [{"text": f"{n}?", "label": n % 3} for n in range(60)])
     (source,) = run_from_model(start("ada/rows"))[0].sources.values()
     assert (source.format, source.prompt_field, source.text_field) == ("chat", "text", "label")

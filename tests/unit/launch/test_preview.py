@@ -55,7 +55,7 @@ def test_a_warning_about_chats_is_shown_once(asked):
     assert " ".join(preview_run(replace(asked, data="a.csv"))).count("'topic' is ignored") == 1
 
 
-def test_a_question_is_given_and_its_answer_is_learnt() -> None:
+def test_a_question_is_given_and_its_answer_is_learned() -> None:
     assert parts_of_first([(0, 9)]) == [(True, 9)]
     assert parts_of_first([(4, 9), (2, 5)]) == [(False, 4), (True, 5)]
     assert parts_of_first([(0, 1), (-3, 7), (-2, 5), (8, 8)]) == [(False, 4), (True, 4), (False, 2), (True, 3)]

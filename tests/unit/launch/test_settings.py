@@ -53,7 +53,7 @@ def test_a_larger_model_gets_a_lower_rate(layers, width, rates):
         (True, 8e9, 24, "nf4"),
     ],
 )
-def test_a_base_is_quantised_only_if_memory_is_short(is_bf16, parameters, gigabytes, base):
+def test_a_base_is_quantized_only_if_memory_is_short(is_bf16, parameters, gigabytes, base):
     assert choose_base(int(parameters), is_bf16=is_bf16, memory_bytes=gigabytes * 10**9) == base
 
 

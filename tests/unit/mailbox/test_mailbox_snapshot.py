@@ -14,7 +14,7 @@ from swarm.mailbox.run_key import invitation_secret, load_run_key, save_run_key
 from swarm.mailbox.snapshot import RunSnapshot, StateProgress
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import Ticket, encode
-from swarm.store.parcel import continued_position
+from swarm.store.model_bundle import continued_position
 from tests.swarm.network_support import RUN as OPEN_RUN
 from tests.swarm.network_support import key
 

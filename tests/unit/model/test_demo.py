@@ -13,7 +13,7 @@ from swarm.model.loss import held_out_loss
 from swarm.model.model_builder import build_model, embed_local_config
 from swarm.model.stage import Stage
 from swarm.train.step.training_step import TrainingStep
-from tests.unit.data.documents import load_documents, tokenise_documents
+from tests.unit.data.documents import load_documents, tokenize_documents
 
 DEMO = Path(__file__).parents[3] / "peers" / "runs" / "demo.yaml"
 
@@ -34,7 +34,7 @@ def test_demo_learns_within_a_dozen_steps() -> None:
     """Far from the run's end (1.5 nats a byte), but from 5.6 down to the frequencies of single bytes and better."""
     run = load_run(DEMO)
     tokenizer = load_tokenizer(run)
-    train, held_out = (tokenise_documents(side, tokenizer) for side in load_documents(run.data))
+    train, held_out = (tokenize_documents(side, tokenizer) for side in load_documents(run.data))
     stream = ConcatenatedStream(train, sequence_length=run.train.sequence_length, seed=run.seed, reader="test")
     sequences = held_out_windows(held_out, sequence_length=run.train.sequence_length, num_sequences_max=32)
     model = build_model(run)

@@ -222,7 +222,7 @@ def test_a_damaged_partial_file_never_enters_the_cache(hub: Hub, tmp_path: Path,
 
 @pytest.mark.parametrize("written, received", [(b"header__" + bytes(5), 5), (b"header" + bytes(7), 0), (b"hea", 0)])
 def test_a_partial_tensor_with_another_header_is_not_continued(tmp_path, written, received):
-    download = hub_download.Download("", 0, 20, tmp_path / "tensor", tmp_path / "lock", b"header__")
+    download = hub_download.HubDownload("", 0, 20, tmp_path / "tensor", tmp_path / "lock", b"header__")
     download.partial.write_bytes(written)
     assert download.received_bytes() == received
 

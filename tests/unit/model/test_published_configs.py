@@ -19,12 +19,12 @@ def test_logits_and_gradients_are_those_of_transformers(name, tmp_path):
     if name == SHARES_KEYS_AND_VALUES:
         assert trials.run.fragments == 1
     else:
-        trials.turns()
+        trials.offloaded()
         trials.stages()
 
 
 def test_the_manual_has_the_recorded_trials_and_no_failure():
     results = json.loads(families.RESULTS.read_text())
-    expected = dict.fromkeys(PUBLISHED, "") | {SHARES_KEYS_AND_VALUES: "turns stages"}
+    expected = dict.fromkeys(PUBLISHED, "") | {SHARES_KEYS_AND_VALUES: "offloaded stages"}
     assert results["published"] and results["published"].items() <= expected.items()
     assert families.PAGE.read_text() == families.page(results)

@@ -121,7 +121,7 @@ def test_each_row_has_a_prefix_of_its_own() -> None:
     assert [int((mask == 0).sum()) for mask in together] == [10, 11, 16]
 
 
-def test_padding_is_learnt_from_by_nobody() -> None:
+def test_padding_is_learned_from_by_nobody() -> None:
     """In Together's code the end-of-text that filled a row was in the loss."""
     tokens = torch.tensor([[5, 6, 7, 9, 9, 9], [9, 9, 9, 9, 9, 9]])
     assert targets_of(tokens, (((1, 3), (3, 3)), ((6, 6),))).tolist() == [[-100, 6, 7] + [-100] * 3, [-100] * 6]
@@ -138,7 +138,7 @@ CHAT: Segments = (((0, 1), (-2, 3), (-1, 2), (2, 2)),)
 
 
 @pytest.mark.parametrize("segments", [CHAT, (((1, 7), (1, 1)),)])
-def test_one_causal_text_needs_no_mask_whatever_is_learnt_of_it(segments: Segments) -> None:
+def test_one_causal_text_needs_no_mask_whatever_is_learned_of_it(segments: Segments) -> None:
     assert are_causal(segments) and attention_inputs(segments, dtype=torch.float32) == {}
     assert targets_of(torch.arange(8)[None], CHAT).tolist() == [[-100, -100, -100, 3, -100, 5, -100, -100]]
 

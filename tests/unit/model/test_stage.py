@@ -43,7 +43,7 @@ def test_a_chain_is_the_whole_model_with_a_bidirectional_prefix(name: str) -> No
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["gptj", "llama", "gpt2", "gpt_neox", "mpt", "gemma2"])
 def test_a_chain_is_the_whole_model_with_packed_rows(name: str) -> None:
-    """Masks and positions of segments, where positions are learnt, turned, or only distances (and then not told)."""
+    """Masks and positions of segments, where positions are learned, turned, or only distances (and then not told)."""
     whole = families.make(name)
     ids = torch.randint(3, 64, (2, families.LENGTH), generator=torch.Generator().manual_seed(1))
     how = attention_inputs(families.PACKED, dtype=torch.float32)

@@ -6,7 +6,7 @@ import selectors
 import socket
 
 from swarm.errors import PeerRefused
-from swarm.network.transport.incoming_requests import Method
+from swarm.network.transport.incoming_requests import RemoteMethod
 from swarm.network.transport.link import Link
 from swarm.network.wire import frames
 from swarm.network.wire.call_rates import CallRate
@@ -37,8 +37,8 @@ async def stumble(link, header, body):
 
 
 METHODS = {
-    "echo": Method(echo, OFTEN, 64 * MB), "small": Method(echo, OFTEN, 10),
-    "refuse": Method(refuse, OFTEN, 64 * MB), "stumble": Method(stumble, OFTEN),
+    "echo": RemoteMethod(echo, OFTEN, 64 * MB), "small": RemoteMethod(echo, OFTEN, 10),
+    "refuse": RemoteMethod(refuse, OFTEN, 64 * MB), "stumble": RemoteMethod(stumble, OFTEN),
 }  # fmt: skip
 
 

@@ -90,7 +90,7 @@ def test_short_pauses_belong_to_a_burst() -> None:
     assert line.bytes_per_s == pytest.approx(LINE, rel=0.1)
 
 
-def test_acknowledgements_may_arrive_in_any_order() -> None:
+def test_acknowledgments_may_arrive_in_any_order() -> None:
     line, rng = BandwidthEstimator(), random.Random(1)
     for number in range(1000):
         line.on_bytes("ab"[number % 2], FRAME, now=number * FRAME / LINE - 0.05 * rng.random())

@@ -3,7 +3,7 @@
 import pytest
 
 from swarm.errors import BadMessage, PeerRefused
-from swarm.network.transport.incoming_requests import Method
+from swarm.network.transport.incoming_requests import RemoteMethod
 from swarm.network.wire import frames
 from swarm.network.wire.call_rates import PATIENCE, CallRate, CallRates, TokenBucket, TokenBuckets
 from tests.unit.network.link_support import (
@@ -60,7 +60,7 @@ def test_over_the_rate_a_call_is_refused_a_message_is_dropped_and_the_rest_goes_
         return {}, b""
 
     async def test():
-        async with two_links({**METHODS, "few": Method(hear, TWO, 10**6)}) as (asker, answerer):
+        async with two_links({**METHODS, "few": RemoteMethod(hear, TWO, 10**6)}) as (asker, answerer):
             for _ in range(2):
                 await asker.call("few", deadline_s=PATIENCE_S)
             with pytest.raises(PeerRefused, match="too many calls of few"):
@@ -78,11 +78,11 @@ def test_a_new_link_brings_no_new_calls_and_a_flood_ends_it():
     async def test():
         rates = CallRates()
         for kinds in ([frames.ANSWER] * 2 + [frames.REFUSED], [frames.REFUSED] * 3):
-            async with one_link({"few": Method(echo, TWO)}, rates=rates) as (ours, reader, writer):
+            async with one_link({"few": RemoteMethod(echo, TWO)}, rates=rates) as (ours, reader, writer):
                 writer.write(b"".join(request(number, "few") for number in range(3)))
                 assert sorted([(await read_frame(reader))[0] for _ in range(3)]) == kinds
                 assert not ours.closed.is_set()
-        async with one_link({"few": Method(echo, TWO)}, rates=rates) as (ours, _, writer):
+        async with one_link({"few": RemoteMethod(echo, TWO)}, rates=rates) as (ours, _, writer):
             await closed_with(ours, *(request(number, "few") for number in range(2 * PATIENCE)), writer=writer)
 
     run(test)

@@ -1,4 +1,4 @@
-"""Which addresses that others name are dialled. Nothing is dialled here."""
+"""Which addresses that others name are dialed. Nothing is dialed here."""
 
 import asyncio
 import ipaddress

@@ -178,7 +178,7 @@ def test_we_never_send_what_others_would_refuse():
         frames.pack_json({"a": "x" * frames.MAX_ENVELOPE_BYTES})
 
 
-def test_acknowledgement_round_trips():
+def test_acknowledgment_round_trips():
     sent = frames.pack_ack(2**40, at=-1.5, share=6e6)
     assert frames.parse_ack(sent[frames.HEADER_BYTES :]) == (2**40, -1.5, 6e6)
 
@@ -202,6 +202,6 @@ def test_acknowledgement_round_trips():
         ),
     ],
 )
-def test_invalid_acknowledgement_is_refused(payload):
+def test_invalid_acknowledgment_is_refused(payload):
     with pytest.raises(BadMessage):
         frames.parse_ack(payload)

@@ -1,4 +1,4 @@
-"""Dialling all that are known: who is gone does not hold up who comes back."""
+"""Dialing all that are known: who is gone does not hold up who comes back."""
 
 import asyncio
 from collections.abc import Iterable
@@ -16,7 +16,7 @@ from swarm.network.wire.keys import Keypair
 FIRST, SECOND, GONE = (Keypair(bytes([number]) * 32).peer_id for number in (1, 2, 3))
 
 
-class Dialler:
+class Dialer:
     """Stands in for the endpoint: answers come after so many seconds; None: never."""
 
     def __init__(self, answers_s: dict[str, float | None]) -> None:
@@ -40,7 +40,7 @@ def connected(answers_s: dict[str, float | None], deadline_s: float = 10.0) -> t
         loop = asyncio.get_running_loop()
         began = loop.time()
         maddrs = [f"/ip4/10.0.0.1/tcp/{port}/p2p/{peer_id}" for port, peer_id in enumerate(answers_s, 1)]
-        endpoint = cast(Endpoint, Dialler(answers_s))
+        endpoint = cast(Endpoint, Dialer(answers_s))
         found.extend([await join.connect(endpoint, maddrs, deadline_s=deadline_s), loop.time() - began])
 
     play(scenario())

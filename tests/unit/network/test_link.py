@@ -10,7 +10,7 @@ from swarm.errors import PeerGone, PeerRefused
 from swarm.network.transport import incoming_requests, link, pacing, send_queue
 from swarm.network.transport.bandwidth import BandwidthEstimator
 from swarm.network.transport.body_budget import BodyBudget
-from swarm.network.transport.incoming_requests import Method
+from swarm.network.transport.incoming_requests import RemoteMethod
 from swarm.network.wire import frames
 from tests.unit.network.link_support import (
     MB,
@@ -101,7 +101,7 @@ def test_a_slow_handler_holds_nobody_up():
             await gate.wait()
             return {"slow": True}, b""
 
-        async with two_links({**METHODS, "slow": Method(slow, OFTEN)}) as (asker, _):
+        async with two_links({**METHODS, "slow": RemoteMethod(slow, OFTEN)}) as (asker, _):
             waiting = asyncio.create_task(asker.call("slow", deadline_s=PATIENCE_S))
             assert await asker.call("echo", {"a": 1}, deadline_s=PATIENCE_S) == ({"a": 1}, b"")
             assert not waiting.done()
@@ -218,7 +218,7 @@ def test_the_body_of_an_unknown_method_is_swallowed():
 
 def test_calls_before_hello_are_refused():
     async def test():
-        async with one_link({**METHODS, "hello": Method(echo, OFTEN)}, greeted=False) as (_ours, reader, writer):
+        async with one_link({**METHODS, "hello": RemoteMethod(echo, OFTEN)}, greeted=False) as (_ours, reader, writer):
             writer.write(request(1, "echo", 3) + frames.pack(frames.REQUEST_BODY, 1, b"abc") + request(2, "hello"))
             kind, call, payload = await read_frame(reader)
             assert (kind, call) == (frames.REFUSED, 1) and b"hello first" in payload
@@ -228,7 +228,7 @@ def test_calls_before_hello_are_refused():
     run(test)
 
 
-def test_dialled_peer_may_call_at_once():
+def test_dialed_peer_may_call_at_once():
     """Its answer to our hello and its first question can arrive together."""
 
     async def test():
@@ -304,7 +304,7 @@ def test_a_deadline_is_an_error_and_frees_the_other_side():
                 cancelled.set()
                 raise
 
-        async with two_links({**METHODS, "forever": Method(forever, OFTEN, 10)}) as (asker, answerer):
+        async with two_links({**METHODS, "forever": RemoteMethod(forever, OFTEN, 10)}) as (asker, answerer):
             with pytest.raises(PeerGone, match="no answer from AAAAAA within"):
                 await asker.call("forever", {}, b"body", deadline_s=0.2)
             await asyncio.wait_for(started.wait(), PATIENCE_S)
@@ -410,7 +410,7 @@ def test_closing_cancels_handlers_and_gives_everything_back():
             finally:
                 cancelled.set()
 
-        async with one_link({"forever": Method(forever, OFTEN, MB)}, budget=budget) as (ours, _reader, writer):
+        async with one_link({"forever": RemoteMethod(forever, OFTEN, MB)}, budget=budget) as (ours, _reader, writer):
             writer.write(request(1, "forever", MB) + frames.pack(frames.REQUEST_BODY, 1, bytes(MB // 2)))
             writer.write(frames.pack(frames.REQUEST_BODY, 1, bytes(MB // 2)))
             writer.write(request(2, "forever", MB) + frames.pack(frames.REQUEST_BODY, 2, bytes(MB // 2)))
@@ -456,7 +456,7 @@ def test_a_quiet_message_is_handled_and_not_answered():
             await heard.put((header, body))
             return {"ignored": True}, b"ignored"
 
-        async with two_links({**METHODS, "hear": Method(hear, OFTEN, MB)}) as (asker, answerer):
+        async with two_links({**METHODS, "hear": RemoteMethod(hear, OFTEN, MB)}) as (asker, answerer):
             await asker.notify("hear", {"a": 1}, bytes(300_000), deadline_s=PATIENCE_S)
             await asker.notify("hear", {"b": 2}, deadline_s=PATIENCE_S)
             assert await heard.get() == ({"a": 1}, bytes(300_000))

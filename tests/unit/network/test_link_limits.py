@@ -50,9 +50,9 @@ def test_one_peer_gets_four_links():
 
 
 def test_one_network_cannot_take_the_places_of_all_others():
-    neighbours = many(ROOMY, host="7.7.7.{}")
-    assert not may("stranger x", neighbours, host="7.7.7.7") and may("stranger x", neighbours, host="7.7.8.7")
-    few = [*neighbours[: MAX_OF_ONE_NETWORK - 1], *many(ROOMY)]
+    neighbors = many(ROOMY, host="7.7.7.{}")
+    assert not may("stranger x", neighbors, host="7.7.7.7") and may("stranger x", neighbors, host="7.7.8.7")
+    few = [*neighbors[: MAX_OF_ONE_NETWORK - 1], *many(ROOMY)]
     assert may("stranger x", few, host="7.7.7.7")
 
 

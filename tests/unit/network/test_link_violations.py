@@ -7,7 +7,7 @@ import pytest
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.transport import incoming_requests, send_queue
 from swarm.network.transport.body_budget import BodyBudget
-from swarm.network.transport.incoming_requests import Method
+from swarm.network.transport.incoming_requests import RemoteMethod
 from swarm.network.wire import frames
 from tests.unit.network.link_support import (
     MB,
@@ -62,7 +62,7 @@ def test_too_many_calls_close_the_link():
         async def forever(link, header, body):
             await asyncio.Event().wait()
 
-        async with one_link({"forever": Method(forever, OFTEN)}) as (ours, _reader, writer):
+        async with one_link({"forever": RemoteMethod(forever, OFTEN)}) as (ours, _reader, writer):
             writer.write(b"".join(request(n, "forever") for n in range(incoming_requests.MAX_CALLS)))
             await soon(lambda: len(ours._inbox._answering) == incoming_requests.MAX_CALLS)
             assert not ours.closed.is_set()
@@ -74,7 +74,7 @@ def test_too_many_calls_close_the_link():
 def test_many_unfinished_bodies_close_the_link():
     async def test():
         budget = BodyBudget(limit=4 * MB)
-        async with one_link({"push": Method(echo, OFTEN, MB)}, budget=budget) as (ours, _reader, writer):
+        async with one_link({"push": RemoteMethod(echo, OFTEN, MB)}, budget=budget) as (ours, _reader, writer):
             half = bytes(MB // 2)
             for call in (1, 2):
                 writer.write(request(call, "push", MB) + frames.pack(frames.REQUEST_BODY, call, half))
@@ -90,7 +90,7 @@ def test_bodies_that_come_one_after_another_may_be_many_and_long():
 
     async def test():
         budget = BodyBudget(limit=4 * MB)
-        async with two_links({"push": Method(echo, OFTEN, 3 * MB)}, budget=budget) as (member, reducer):
+        async with two_links({"push": RemoteMethod(echo, OFTEN, 3 * MB)}, budget=budget) as (member, reducer):
             answers = await asyncio.gather(
                 *(member.call("push", {}, bytes([n]) * 2 * MB, deadline_s=20, max_answer=3 * MB) for n in range(4))
             )
@@ -107,7 +107,7 @@ def test_all_links_together_hold_no_more_than_the_budget():
         async def forever(link, header, body):
             await asyncio.Event().wait()
 
-        methods = {"forever": Method(forever, OFTEN, MB)}
+        methods = {"forever": RemoteMethod(forever, OFTEN, MB)}
         half = bytes(MB // 2)
         links = one_link(methods, budget=budget), one_link(methods, budget=budget)
         async with links[0] as (one, _, writer), links[1] as (two, _, writer2):
@@ -148,7 +148,7 @@ def test_headers_of_steady_answers_do_not_wait_for_a_slow_line(monkeypatch):
         async def large(link, header, body):
             return {}, bytes(MB)
 
-        async with one_link({"large": Method(large, OFTEN, steady=True)}) as (ours, reader, writer):
+        async with one_link({"large": RemoteMethod(large, OFTEN, steady=True)}) as (ours, reader, writer):
             writer.write(b"".join(request(n, "large") for n in range(40)))
             headers = 0
             while headers < 32:
@@ -166,7 +166,7 @@ def test_answers_that_are_not_taken_wait_with_their_handlers(monkeypatch):
         async def large(link, header, body):
             return {}, bytes(MB)
 
-        async with one_link({"large": Method(large, OFTEN)}) as (ours, reader, writer):
+        async with one_link({"large": RemoteMethod(large, OFTEN)}) as (ours, reader, writer):
             reader._transport.pause_reading()
             writer.write(b"".join(request(n, "large") for n in range(20)))
             await soon(lambda: ours.waiting_bytes >= 2 * MB)

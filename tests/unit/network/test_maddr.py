@@ -114,7 +114,7 @@ def test_address_cannot_inject_a_shell_command():
 
 
 @pytest.mark.parametrize(
-    ("maddr", "dialled"),
+    ("maddr", "dialed"),
     [
         (PUBLIC, "/ip4/8.8.8.8/tcp/31337"),
         ("/ip4/8.8.8.8/tcp/1", "/ip4/8.8.8.8/tcp/1"),
@@ -125,6 +125,6 @@ def test_address_cannot_inject_a_shell_command():
         ("/ip4/8.8.8.8/tcp/1" + "/tcp/1" * 200, None),
     ],
 )
-def test_peer_id_is_stripped_before_dialling(maddr, dialled):
+def test_peer_id_is_stripped_before_dialing(maddr, dialed):
     found = without_peer_id(maddr, ID)
-    assert (found if found is None else str(found)) == dialled
+    assert (found if found is None else str(found)) == dialed

@@ -9,7 +9,7 @@ from benches.scale.count import KEY, SimulatedDht
 
 from simulators.simulated_swarm import play
 from swarm.network.discovery.peer_count import MAX_COUNT_LOOK_UPS, count_records
-from swarm.network.discovery.record_tree import MAX_NEIGHBOURS, RecordTree, hash_bits, key_of_prefix
+from swarm.network.discovery.record_tree import MAX_NEIGHBORS, RecordTree, hash_bits, key_of_prefix
 
 
 def records(num_peers, depths):
@@ -87,8 +87,8 @@ def test_no_key_is_read_or_written_by_everybody_while_peers_come_and_go():
         for joining in (40, 40, 60, 100, 160, 200, 0, 0):
             await dht.refresh(joining=joining)
         await dht.refresh(joining=0, dying=30)
-        assert KEY not in dht.calls and max(dht.calls.values()) <= 4 * MAX_NEIGHBOURS
-        assert 0 < sum(peer.is_first_below(0) for peer in dht.peers) <= 2 * MAX_NEIGHBOURS, "these keep the run config"
+        assert KEY not in dht.calls and max(dht.calls.values()) <= 4 * MAX_NEIGHBORS
+        assert 0 < sum(peer.is_first_below(0) for peer in dht.peers) <= 2 * MAX_NEIGHBORS, "these keep the run config"
         assert all(300 < peer.estimated_peers < 1200 for peer in dht.peers[::10])
         assert (await count_records(KEY, dht.entries, rng=random.Random(0))).peers == 630, "the dead have not expired"
 
@@ -107,8 +107,8 @@ def test_a_wrong_depth_hint_costs_only_look_ups(num_peers, depth, hint):
 
     tree = RecordTree(KEY, me="me", entries=entries, publish=publish, depth_hint=lambda: hint)
     asyncio.run(tree.publish("", ttl_s=60.0))
-    assert set(asyncio.run(tree.read_neighbours())) == stored[key_of_prefix(KEY, hash_bits("me")[:depth])]
+    assert set(asyncio.run(tree.read_neighbors())) == stored[key_of_prefix(KEY, hash_bits("me")[:depth])]
     assert abs(tree.depth - depth) <= (1 if depth else 0)
     before = tree.depth
     stored.clear()
-    assert asyncio.run(tree.read_neighbours()) == {} and tree.depth == before, "an outage sends nobody to the root"
+    assert asyncio.run(tree.read_neighbors()) == {} and tree.depth == before, "an outage sends nobody to the root"

@@ -1,4 +1,4 @@
-"""Peers that others have only named: how often they are dialled, and how many of them one peer may bring."""
+"""Peers that others have only named: how often they are dialed, and how many of them one peer may bring."""
 
 import pytest
 
@@ -25,7 +25,7 @@ class Told:
         self.table.add_hearsay(peer_id, maddrs, reach, source=source, seen="9.9.9.9")
 
     def may_dial(self, peer_id):
-        return peer_id in self.table.known() and self.table.may_be_dialled(peer_id)
+        return peer_id in self.table.known() and self.table.may_be_dialed(peer_id)
 
 
 def test_a_name_counts_for_one_dial_and_again_after_a_minute():
@@ -65,7 +65,7 @@ def test_a_name_without_an_address_waits_for_one():
 
 
 @pytest.mark.parametrize("speaks", [True, False])
-def test_known_or_user_given_peer_is_redialled(speaks):
+def test_known_or_user_given_peer_is_redialed(speaks):
     told = Told("friend", *["x"] if speaks else [])
     if not speaks:
         told.table.add_contact("x", THERE)

@@ -36,10 +36,10 @@ def test_a_situation_follows_from_the_sightings(sightings, reach):
 
 
 def test_outside_probe_overrides_a_local_one():
-    neighbour, outside = seen(PORT, reached=True, host="192.168.1.7"), seen(PORT, host="8.8.8.8")
-    for sightings in itertools.permutations([neighbour, outside, neighbour]):
+    neighbor, outside = seen(PORT, reached=True, host="192.168.1.7"), seen(PORT, host="8.8.8.8")
+    for sightings in itertools.permutations([neighbor, outside, neighbor]):
         assert judge(sightings, port=PORT).reach == PUNCHED and "8.8.8.8" in judge(sightings, port=PORT).text
-    assert judge([neighbour], port=PORT).reach == PUBLIC, "in a swarm of one home it is what matters"
+    assert judge([neighbor], port=PORT).reach == PUBLIC, "in a swarm of one home it is what matters"
 
 
 def test_outside_peers_are_asked_first():
@@ -70,7 +70,7 @@ def test_the_text_says_where_and_what_it_means(sightings):
     assert "203.0.113.7" in text and len(text) > 30
 
 
-def test_dialling_is_possible_between_these_reachabilities():
+def test_dialing_is_possible_between_these_reachabilities():
     places = (PUBLIC, PUNCHED, OUTBOUND, UNKNOWN)
     cannot = {(mine, theirs) for mine in places for theirs in places if not can_dial(mine, theirs)}
     assert cannot == {(mine, OUTBOUND) for mine in places} | {(OUTBOUND, PUNCHED)}

@@ -1,5 +1,5 @@
 """Records on a tree of keys, in a DHT that is a dictionary: whoever comes and goes, no record grows with the swarm, and
-neighbours find each other."""
+neighbors find each other."""
 
 import asyncio
 import random
@@ -9,8 +9,8 @@ import pytest
 
 from swarm.network.discovery.record_tree import (
     MAX_DEPTH,
-    MAX_NEIGHBOURS,
-    MIN_NEIGHBOURS,
+    MAX_NEIGHBORS,
+    MIN_NEIGHBORS,
     OTHER_DEPTH_EVERY,
     RecordTree,
     hash_bits,
@@ -21,7 +21,7 @@ KEY = "run-000000000000/peers"
 
 
 class Records:
-    """All that a DHT is to a neighbourhood: entries under keys, by writer, that expire."""
+    """All that a DHT is to a neighborhood: entries under keys, by writer, that expire."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -59,10 +59,10 @@ class Swarm:
             self.dht.now += 15.0
             for name in self.rng.sample(sorted(self.peers), len(self.peers)):
                 await self.peers[name].publish("here", ttl_s=60.0)
-                await self.peers[name].read_neighbours()
+                await self.peers[name].read_neighbors()
 
     async def seen(self, name: str) -> set[str]:
-        return set(await self.peers[name].read_neighbours())
+        return set(await self.peers[name].read_neighbors())
 
 
 def test_a_small_swarm_is_one_record_and_one_read() -> None:
@@ -76,9 +76,9 @@ def test_a_small_swarm_is_one_record_and_one_read() -> None:
         await swarm.refresh(OTHER_DEPTH_EVERY)
         assert swarm.dht.reads[KEY] == OTHER_DEPTH_EVERY * 30
         assert sum(swarm.dht.reads.values()) == (OTHER_DEPTH_EVERY + 1) * 30, "and now and then one elsewhere"
-        swarm.join(*range(MAX_NEIGHBOURS))
+        swarm.join(*range(MAX_NEIGHBORS))
         await swarm.refresh(5)
-        assert swarm.dht.sizes() == {KEY: MAX_NEIGHBOURS}
+        assert swarm.dht.sizes() == {KEY: MAX_NEIGHBORS}
         assert {peer.depth for peer in swarm.peers.values()} == {0}
 
     asyncio.run(scenario())
@@ -93,13 +93,13 @@ def test_sequential_joins_keep_records_small(seed: int) -> None:
         for number in range(300):
             swarm.join(number)
             newcomer = swarm.peers[f"peer {number}"]
-            await newcomer.read_neighbours()
+            await newcomer.read_neighbors()
             await newcomer.publish("here", ttl_s=60.0)
             if number % 20 == 0:
                 await swarm.refresh()
-                assert max(swarm.dht.sizes().values()) <= MAX_NEIGHBOURS + 20
+                assert max(swarm.dht.sizes().values()) <= MAX_NEIGHBORS + 20
         await swarm.refresh(12)
-        assert max(swarm.dht.sizes().values()) <= MAX_NEIGHBOURS
+        assert max(swarm.dht.sizes().values()) <= MAX_NEIGHBORS
         assert KEY not in swarm.dht.sizes() and sum(swarm.dht.sizes().values()) == 300
         for name in ("peer 0", "peer 150", "peer 299"):
             depth = swarm.peers[name].depth
@@ -118,20 +118,20 @@ def test_many_at_the_same_moment_spread_out_by_themselves() -> None:
             await peer.publish("here", ttl_s=60.0)
         assert swarm.dht.sizes() == {KEY: 250}
         await swarm.refresh(6)
-        assert max(swarm.dht.sizes().values()) <= MAX_NEIGHBOURS
+        assert max(swarm.dht.sizes().values()) <= MAX_NEIGHBORS
 
     asyncio.run(scenario())
 
 
 @pytest.mark.slow
-def test_a_newcomer_finds_its_neighbours_under_an_empty_root() -> None:
+def test_a_newcomer_finds_its_neighbors_under_an_empty_root() -> None:
     async def scenario() -> None:
         swarm = Swarm()
         swarm.join(*range(250))
         await swarm.refresh(8)
         swarm.join(999)
         seen = await swarm.seen("peer 999")
-        assert len(seen) > MAX_NEIGHBOURS // 4
+        assert len(seen) > MAX_NEIGHBORS // 4
         depth = swarm.peers["peer 999"].depth
         assert depth in {swarm.peers[name].depth for name in seen - {"peer 999"}}
         swarm.dht.reads.clear()
@@ -159,14 +159,14 @@ def test_lone_peer_stays_at_the_root() -> None:
     async def scenario() -> None:
         dht = Records()
         alone = dht.peer("me")
-        assert await alone.read_neighbours() == {} and alone.depth == 0
+        assert await alone.read_neighbors() == {} and alone.depth == 0
         assert len(dht.reads) == MAX_DEPTH + 1
         dht.reads.clear()
         for _ in range(OTHER_DEPTH_EVERY * MAX_DEPTH):
-            await alone.read_neighbours()
+            await alone.read_neighbors()
         assert len(dht.reads) == MAX_DEPTH + 1, "by and by it looks everywhere"
         assert dht.reads[KEY] == OTHER_DEPTH_EVERY * MAX_DEPTH == 4 * (sum(dht.reads.values()) - dht.reads[KEY])
-        assert await alone.publish("me", ttl_s=60.0) and await alone.read_neighbours() == {"me": "me"}
+        assert await alone.publish("me", ttl_s=60.0) and await alone.read_neighbors() == {"me": "me"}
 
     asyncio.run(scenario())
 
@@ -181,7 +181,7 @@ def test_strays_at_the_root_find_the_others_by_and_by() -> None:
         for name in ("peer 998", "peer 999"):  # each has found the other one at the root, and so looks no further
             await swarm.peers[name].publish("here", ttl_s=60.0)
         for name in ("peer 998", "peer 999"):
-            await swarm.peers[name].read_neighbours()
+            await swarm.peers[name].read_neighbors()
         assert swarm.peers["peer 998"].depth == 0
         await swarm.refresh(OTHER_DEPTH_EVERY * 5)
         assert swarm.peers["peer 998"].depth > 0 and KEY not in swarm.dht.sizes()
@@ -239,11 +239,11 @@ def settled() -> dict[str, int]:
 
 @pytest.mark.slow
 def test_no_record_is_large_once_a_swarm_has_settled(settled: dict[str, int]) -> None:
-    assert max(len(inside) for inside in by_prefix(settled).values()) <= MAX_NEIGHBOURS
+    assert max(len(inside) for inside in by_prefix(settled).values()) <= MAX_NEIGHBORS
     assert settle(settled, times=1) == settled, "and nobody moves any more"
 
 
-@pytest.mark.parametrize("count", [1, 2, MAX_NEIGHBOURS])
+@pytest.mark.parametrize("count", [1, 2, MAX_NEIGHBORS])
 def test_a_small_swarm_keeps_one_record(count: int) -> None:
     assert set(settle(dict.fromkeys(names(count), 0), times=2).values()) == {0}
 
@@ -253,7 +253,7 @@ def test_a_swarm_that_shrinks_comes_together_again_and_all_can_be_found(settled:
     assert max(left.values()) <= 1
     for me in left:
         seen = {peer for inside in on_the_way(me, by_prefix(left)).values() for peer in inside}
-        assert len(seen) >= MIN_NEIGHBOURS - 1, "its neighbours, whatever depth they live at"
+        assert len(seen) >= MIN_NEIGHBORS - 1, "its neighbours, whatever depth they live at"
 
 
 def test_a_newcomer_goes_where_most_are(settled: dict[str, int]) -> None:
@@ -274,5 +274,5 @@ def test_deeper_peers_are_weighted_by_their_depth() -> None:
 
 def test_depth_does_not_oscillate_at_the_split_size() -> None:
     for seed in range(5):
-        depths = settle(dict.fromkeys(names(MAX_NEIGHBOURS + 1, seed), 0), times=4)
+        depths = settle(dict.fromkeys(names(MAX_NEIGHBORS + 1, seed), 0), times=4)
         assert settle(depths, times=2) == depths

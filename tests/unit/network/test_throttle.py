@@ -17,16 +17,16 @@ BODY = 1_000_000
 def test_unlimited_throttle_never_waits() -> None:
     throttle = Throttle()
     throttle.sent(10**12, 5.0)
-    assert throttle.turn(10**12, 5.0) <= 5.0
+    assert throttle.reserve(10**12, 5.0) <= 5.0
 
 
 @pytest.mark.parametrize("idle_s", [0.0, 1.0, 3600.0])
 def test_a_pause_saves_up_no_more_than_a_burst(idle_s: float) -> None:
     throttle = Throttle(RATE)
-    assert throttle.turn(50_000, 0.0) <= 0
-    now = throttle.turn(0, 0.0) + idle_s
-    assert throttle.turn(100_000, now) == pytest.approx(now - min(idle_s, UPLOAD_BURST_S))
-    assert throttle.turn(1, now) == pytest.approx(now + ON_TOP - min(idle_s, UPLOAD_BURST_S))
+    assert throttle.reserve(50_000, 0.0) <= 0
+    now = throttle.reserve(0, 0.0) + idle_s
+    assert throttle.reserve(100_000, now) == pytest.approx(now - min(idle_s, UPLOAD_BURST_S))
+    assert throttle.reserve(1, now) == pytest.approx(now + ON_TOP - min(idle_s, UPLOAD_BURST_S))
 
 
 async def drained(outbox: SendQueue, size: int) -> float:

@@ -31,7 +31,7 @@ def deciding_context(
 ) -> Any:
     sources = SimpleNamespace(has_only_unknown_holders=lambda index: index in held_by_strangers)
     averager = SimpleNamespace(
-        synchroniser=SimpleNamespace(sources=sources),
+        synchronizer=SimpleNamespace(sources=sources),
         last_holders=SimpleNamespace(awaited=awaited),
         context=SimpleNamespace(spawn=asyncio.create_task),
         _tips_elsewhere=lambda index: index in held_by_strangers,

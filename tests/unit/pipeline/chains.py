@@ -21,7 +21,7 @@ from swarm.network.wire import records
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.inference_client import InferenceClient
-from swarm.pipeline.messages import Bits, MicrobatchNotice, MicrobatchRequest, Verdict, Verdicts
+from swarm.pipeline.messages import Bits, MicrobatchNotice, MicrobatchRequest, MicrobatchVerdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import Router, StagePeer
@@ -45,7 +45,7 @@ class CountingOrigin(Origin):
     lost_tokens = 0
     """of fragments of peers that could not be told that a microbatch is done"""
 
-    async def _send_verdicts(self, peer_id: str, verdicts: list[Verdict], tokens: int) -> None:
+    async def _send_verdicts(self, peer_id: str, verdicts: list[MicrobatchVerdict], tokens: int) -> None:
         await super()._send_verdicts(peer_id, verdicts, tokens)
         told = self._transport.world.told  # type: ignore[attr-defined]
         lost = [verdict for verdict in verdicts if (self._me, verdict.number, peer_id) not in told]
@@ -110,10 +110,10 @@ class Processor:
         queued = clock()
         self.urgencies.add(urgency)
         if self._busy:
-            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._number += 1
-            self._waiting.append((urgency, self._number, turn))
-            await turn
+            self._waiting.append((urgency, self._number, slot))
+            await slot
         self._busy = True
         self.running_urgency = urgency
         began = clock()
@@ -129,9 +129,9 @@ class Processor:
             self.running_urgency = None
             self._waiting.sort(key=lambda item: item[:2])
             while self._waiting:
-                turn = self._waiting.pop(0)[2]
-                if not turn.done():
-                    turn.set_result(None)
+                slot = self._waiting.pop(0)[2]
+                if not slot.done():
+                    slot.set_result(None)
                     break
 
 

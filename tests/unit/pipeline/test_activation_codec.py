@@ -10,7 +10,7 @@ from swarm.codec import activations
 from swarm.codec.row_packing import pack_rows, unpack_rows
 from swarm.errors import BadMessage
 from swarm.pipeline.messages import ROTATED_BITS
-from swarm.pipeline.microbatch_codec import NotFinite, decode_values, encode_values, values_bytes
+from swarm.pipeline.microbatch_codec import MicrobatchNotFinite, decode_values, encode_values, values_bytes
 
 
 def normal(*shape, seed=0):
@@ -92,7 +92,7 @@ def test_wire_format_is_unchanged():
 def test_values_that_are_not_finite_are_refused(value):
     values = normal(4, 64)
     values[2, 3] = value
-    with pytest.raises(NotFinite):
+    with pytest.raises(MicrobatchNotFinite):
         encode_values(values, 4, rotated=True)
 
 

@@ -161,7 +161,7 @@ class Noisy(Toy):
 
 
 @pytest.mark.parametrize("training", [True, False])
-def test_dropout_is_left_out_where_nothing_is_learnt(training: bool) -> None:
+def test_dropout_is_left_out_where_nothing_is_learned(training: bool) -> None:
     stage = Noisy(NUM)
     stage.train(training)
     compute = StageCompute(stage, fragments_of(NUM), dict(stage.model.named_parameters()))  # type: ignore[arg-type]

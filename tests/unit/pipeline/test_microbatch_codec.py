@@ -31,7 +31,7 @@ def test_fewer_bits_are_off_by_half_a_quantum(bits: int, quantum: float, error: 
     assert len(data) == microbatch_codec.values_bytes((2, 33, 48), bits) < values.numel() * bits / 8 * 1.2
 
 
-def test_quantising_takes_out_no_bias() -> None:
+def test_quantizing_takes_out_no_bias() -> None:
     values = torch.randn(64, 256, generator=torch.Generator().manual_seed(1))
     errors = microbatch_codec.decode_values(microbatch_codec.encode_values(values, 8), (64, 256), 8) - values
     assert abs(float(errors.mean())) < 3 * float(errors.std()) / values.numel() ** 0.5

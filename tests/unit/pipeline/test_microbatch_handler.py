@@ -13,7 +13,7 @@ from swarm.data.base.batch import Batch
 from swarm.errors import BadMessage, PeerRefused
 from swarm.pipeline import admission, downstream, microbatch_codec
 from swarm.pipeline import microbatch_handler as chains
-from swarm.pipeline.messages import Bits, Hop, MicrobatchRequest, Verdict
+from swarm.pipeline.messages import Bits, Hop, MicrobatchRequest, MicrobatchVerdict
 from swarm.pipeline.work_queue import BACKWARD, FORWARD, OWN, REPAIR
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import HIDDEN, LENGTH, VOCABULARY, in_one_process, microbatches
@@ -139,7 +139,7 @@ def test_fewer_bits_forward_cost_little_and_carry_less(bits: Bits, back_bits: Bi
 
 
 @pytest.mark.parametrize("moment_s", [0.11, 0.16, 0.26, 0.33])
-def test_a_death_is_repaired_by_the_neighbour_above_and_nothing_else_is_done_again(moment_s: float) -> None:
+def test_a_death_is_repaired_by_the_neighbor_above_and_nothing_else_is_done_again(moment_s: float) -> None:
     """Forward or backward: only the fragment of the dead peer is computed a second time."""
     tokens = microbatches(1, seed=3)[0]
     wanted, _ = in_one_process(4, [tokens])
@@ -428,7 +428,7 @@ def test_a_stage_may_change_between_two_microbatches() -> None:
             middle.end = middle.chain.end = 3 if middle.chain.end == 2 else 2
             paths.append([(hop.peer_id, hop.start, hop.end) for hop in (await answer).path])
             for peer in (origin, middle, last):
-                own = [Verdict(number=number, start=a, end=b) for who, a, b in paths[-1] if who == peer.id]
+                own = [MicrobatchVerdict(number=number, start=a, end=b) for who, a, b in paths[-1] if who == peer.id]
                 assert await peer.chain.apply_verdicts(origin.id, own) == []
         assert paths[1][1:] == paths[3][1:] == [(middle.id, 1, 2), (last.id, 2, 3)]
         assert largest_error(sums(world), wanted) < 1e-5
@@ -512,9 +512,9 @@ def test_gradient_counts_if_its_verdict_times_out_behind_a_slow_pass() -> None:
         world = World(2, seed=1)
         first, last = Peer(world, "first", 0, 1), Peer(world, "second", 1, 2, service_s=20)
         await first.chain.run_own(0, Batch(texts[0]))
-        await first.chain.apply_verdicts(first.id, [Verdict(number=0, start=0, end=1)])
+        await first.chain.apply_verdicts(first.id, [MicrobatchVerdict(number=0, start=0, end=1)])
         slow_pass = asyncio.ensure_future(last.work(lambda: None, urgency=FORWARD))
-        call = asyncio.ensure_future(last.chain.apply_verdicts(first.id, [Verdict(number=0, start=1, end=2)]))
+        call = asyncio.ensure_future(last.chain.apply_verdicts(first.id, [MicrobatchVerdict(number=0, start=1, end=2)]))
         await asyncio.sleep(5)
         assert call.cancel()
         await slow_pass

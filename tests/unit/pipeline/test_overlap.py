@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from simulators.simulated_swarm import play
-from swarm.averaging.state.contributor_history import Entry
+from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PhaseConfig, RunConfig, TrainConfig
 from swarm.network.wire.records import PieceLimits
 from swarm.peer.data.training_text import CountedText
@@ -64,7 +64,7 @@ class Stage(chains.Peer):
 
         self.compute.forward, self.chain.stage_runner._hand_back = watched_forward, watched_hand_back
 
-    may_train = take_turn = staticmethod(lambda: True)
+    may_train = claim_step = staticmethod(lambda: True)
     standby = SimpleNamespace(duty="training")
     history = ()
     must_pause = staticmethod(lambda: False)
@@ -177,7 +177,7 @@ def test_a_pipeline_that_drains_has_only_fresh_weights(run, last_limits) -> None
 def test_an_origin_drains_if_another_one_does_a_similar_share_of_the_work(other_tokens, ages) -> None:
     async def scenario() -> None:
         stages = chain()
-        stages[0].history = (Entry("a", 3, 100, 100), Entry("z", 3, other_tokens, 100))
+        stages[0].history = (HistoryEntry("a", 3, 100, 100), HistoryEntry("z", 3, other_tokens, 100))
         await seconds_of(stages)
         assert set(stages[0].ages) == ages
 
@@ -217,7 +217,7 @@ def test_tokens_wait_for_a_slow_origin_until_it_is_two_steps_further() -> None:
 
 
 @pytest.mark.slow
-def test_the_tuner_gets_the_mean_time_of_steps_whose_neighbours_were_cut_alike() -> None:
+def test_the_tuner_gets_the_mean_time_of_steps_whose_neighbors_were_cut_alike() -> None:
     timings = []
 
     def record(seconds, stages) -> None:
@@ -298,7 +298,7 @@ def test_preferences_drain() -> None:
 
 @pytest.mark.parametrize(
     ("whole", "overflow", "mode", "expected"),
-    [(1, 0, {}, False), (2, 0, {}, True), (1, 3, {}, True), (2, 0, {"takes_turns": True}, False)],
+    [(1, 0, {}, False), (2, 0, {}, True), (1, 3, {}, True), (2, 0, {"offloads_layers": True}, False)],
 )
 def test_a_stage_overlaps_only_with_memory_for_a_second_microbatch(whole, overflow, mode, expected) -> None:
     planner = planner_of(run_of(), on_gpu=False, main_bytes=10**10, gpu_bytes=0).with_mode(**mode)

@@ -19,8 +19,8 @@ from swarm.pipeline.placement.placement import (
     PATIENCE_S,
     PEERS_PER_MOVER,
     REST_S,
-    Decision,
     PlacementAction,
+    PlacementDecision,
     PlacementState,
     choose_stage,
     decide,
@@ -140,7 +140,7 @@ LEAN = holder("lean", (4, 8), speed=1)
 ME = CROWDED[0]
 
 
-def asked(known: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, now_s: float) -> Decision:
+def asked(known: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, now_s: float) -> PlacementDecision:
     return decide(known, me, memory, now_s=now_s, load_s=10.0)
 
 
@@ -193,7 +193,7 @@ def test_a_slow_line_keeps_a_peer_where_it_is() -> None:
 
 def test_whole_peer_never_moves() -> None:
     whole = holder("whole", (0, 8), speed=3)
-    assert asked(snapshot(whole, holder("a", (0, 2))), whole, PlacementState(), LATE_S) == Decision(
+    assert asked(snapshot(whole, holder("a", (0, 2))), whole, PlacementState(), LATE_S) == PlacementDecision(
         PlacementAction.STAY, PlacementState(looked_at_s=LATE_S)
     )
 

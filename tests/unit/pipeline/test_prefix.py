@@ -10,7 +10,7 @@ from swarm.data.base.batch import Batch, Segment
 from swarm.model.compute.segment_attention import model_inputs, segment_mask, targets_of
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.compute import StageCompute
-from swarm.pipeline.messages import Verdict
+from swarm.pipeline.messages import MicrobatchVerdict
 from swarm.train.held_model import build_held_model
 from tests.seeds import some
 from tests.unit.pipeline import chains
@@ -174,7 +174,7 @@ def test_segments_travel_with_the_microbatch(as_origin: bool, monkeypatch: pytes
                 answer = await peers[0].chain.run_own(number, batch)
                 assert answer.loss == pytest.approx(losses[number], rel=1e-6)
                 for peer in peers:
-                    own = [Verdict(number=number, start=peer.first, end=peer.end)]
+                    own = [MicrobatchVerdict(number=number, start=peer.first, end=peer.end)]
                     assert await peer.chain.apply_verdicts(peers[0].id, own) == []
         assert largest_error(sums(world), wanted) < 1e-5
 

@@ -45,7 +45,7 @@ def test_trees_change_no_result(family):
 
 
 @pytest.mark.parametrize("uses_trees", [(True, False), (False, True)])
-def test_a_neighbour_may_compute_full_rows(uses_trees):
+def test_a_neighbor_may_compute_full_rows(uses_trees):
     (wanted, _), (found, lengths) = train("llama", (False, False)), train("llama", uses_trees, recompute=True)
     torch.testing.assert_close(found, wanted, atol=1e-5, rtol=1e-4)
     assert sorted(lengths) == [NODES, TOKENS.numel()]

@@ -12,7 +12,7 @@ from swarm.errors import PeerRefused
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire import records
 from swarm.pipeline import microbatch_codec
-from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, Verdict
+from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, MicrobatchVerdict
 from swarm.pipeline.routing import TRUSTED_ANSWERS
 from tests.unit.pipeline.chains import Peer, Visitor, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import HIDDEN, VOCABULARY, in_one_process, microbatches
@@ -31,7 +31,7 @@ class Inventor(Peer):
         return answer.model_dump(), microbatch_codec.encode_values(gradient, asked.back_bits)
 
 
-def test_text_of_a_peer_that_does_not_train_is_not_learnt() -> None:
+def test_text_of_a_peer_that_does_not_train_is_not_learned() -> None:
     (tokens,) = microbatches(1, seed=1)
     _, losses = in_one_process(2, [tokens])
 
@@ -133,7 +133,7 @@ def test_verdicts_of_one_origin_do_not_let_another_ones_microbatch_begin_again()
         origin.chain.downstream.subscribe(lambda peer_id, request, body, *_: sent.append((request, body)))
         await finish([origin.origin([tokens])])
         for first in range(0, 2**14, 256):
-            made_up = [Verdict(number=number, start=1, end=2) for number in range(first, first + 256)]
+            made_up = [MicrobatchVerdict(number=number, start=1, end=2) for number in range(first, first + 256)]
             await last.chain.apply_verdicts(other.id, made_up)
         with pytest.raises(PeerRefused, match="that microbatch is done"):
             await last.chain.run_or_join(*sent[0], asker=origin.id)

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from swarm.errors import ConfigError
-from swarm.plan.hardware import GIB, KNOWN_GPUS, PLAIN_CPU, REST_WATTS, UTILISATION, hardware_spec
+from swarm.plan.hardware import GIB, KNOWN_GPUS, PLAIN_CPU, REST_WATTS, UTILIZATION, hardware_spec
 
 
 def test_the_smallest_known_gpu_with_the_memory_is_assumed() -> None:
@@ -34,17 +34,17 @@ def test_known_gpu_specs_are_plausible(name: str) -> None:
 
 def test_peers_with_bfloat16_weights_use_tensor_cores() -> None:
     computer = KNOWN_GPUS["rtx-3060"]
-    assert computer.flop_per_s(halved=True) == pytest.approx(UTILISATION * 25.5e12)
-    assert computer.flop_per_s(halved=False) == pytest.approx(UTILISATION * 12.7e12)
+    assert computer.flop_per_s(halved=True) == pytest.approx(UTILIZATION * 25.5e12)
+    assert computer.flop_per_s(halved=False) == pytest.approx(UTILIZATION * 12.7e12)
 
 
 def test_given_figures_override_the_specs() -> None:
-    mine = hardware_spec("rtx-3060", gpu_bytes=0, utilisation=0.5, watts=250.0)
+    mine = hardware_spec("rtx-3060", gpu_bytes=0, utilization=0.5, watts=250.0)
     assert mine.flop_per_s(halved=True) == pytest.approx(0.5 * 25.5e12) and mine.watts == 250
-    stated = hardware_spec(None, gpu_bytes=12 * 10**9, flops=1e13, utilisation=0.1)
+    stated = hardware_spec(None, gpu_bytes=12 * 10**9, flops=1e13, utilization=0.1)
     assert stated.flop_per_s(halved=True) == stated.flop_per_s(halved=False) == 1e13, "that is what it gets done"
     assert stated.watts == KNOWN_GPUS["rtx-3060"].watts and stated.name == "a GPU"
-    assert hardware_spec(None, gpu_bytes=0, utilisation=0.1) is PLAIN_CPU, "measured, not a peak"
+    assert hardware_spec(None, gpu_bytes=0, utilization=0.1) is PLAIN_CPU, "measured, not a peak"
     assert hardware_spec(None, gpu_bytes=0, flops=1e12).name == "cpu"
 
 
@@ -61,10 +61,10 @@ def test_an_unknown_gpu_names_those_that_are_known() -> None:
         {"flops": -1e12},
         {"flops": math.nan},
         {"flops": math.inf},
-        {"utilisation": 0.0},
-        {"utilisation": 1.5},
-        {"utilisation": -0.1},
-        {"utilisation": math.nan},
+        {"utilization": 0.0},
+        {"utilization": 1.5},
+        {"utilization": -0.1},
+        {"utilization": math.nan},
         {"watts": -1.0},
         {"watts": math.nan},
     ],

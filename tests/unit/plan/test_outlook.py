@@ -47,7 +47,7 @@ RUN = RunConfig(
     train=TrainConfig(sequence_length=64, batch_sequences=4, total_tokens=10_000_000),
     averaging=AveragingConfig(tokens_per_round=100_000, max_round_s=86_400),
 )
-COMPUTER = HardwareSpec("a machine", 1e10, 1e10, 200.0, utilisation=1.0)
+COMPUTER = HardwareSpec("a machine", 1e10, 1e10, 200.0, utilization=1.0)
 FAST = LineTopology((Line("a"), Line("b")))
 
 

@@ -37,7 +37,7 @@ def file_of(config):
 
 
 @pytest.mark.slow
-def test_pairs_are_learnt_as_preferences_only_with_adapters_and_in_new_runs(asked, monkeypatch):
+def test_pairs_are_learned_as_preferences_only_with_adapters_and_in_new_runs(asked, monkeypatch):
     run = run_from_model(asked)[0]
     assert run.phases[0].objective == "dpo" and run.sources["pairs"].held_out_percent == 15
     for changes in ({"lora": False}, {"chat": True}):

@@ -32,7 +32,7 @@ def test_a_signal_to_the_whole_job_does_not_fail_the_last_step(tmp_path):
         assert reward.score(ANSWERS) == [1.0, 2.0]
 
 
-def test_a_function_gets_its_arguments_and_may_print_and_import_its_neighbours(tmp_path):
+def test_a_function_gets_its_arguments_and_may_print_and_import_its_neighbors(tmp_path):
     (tmp_path / "helper.py").write_text("TEN = 10")
     source = source_of(
         tmp_path,

@@ -148,13 +148,13 @@ def pacer_of(own, run=RUN):
     return pacer
 
 
-def train(pacers, texts, speeds, *, turns=6000, seed=0):
+def train(pacers, texts, speeds, *, attempts=6000, seed=0):
     """Tokens by text. Peers hear of each other only now and then."""
     rng, read = random.Random(seed), Counter()
-    for pacer in rng.choices(pacers, speeds, k=turns):
+    for pacer in rng.choices(pacers, speeds, k=attempts):
         if rng.random() < 0.3:
             pacer.update(texts, {str(id(other)): other.report() for other in pacers if other is not pacer})
-        if pacer.take_turn():
+        if pacer.claim_step():
             read[pacer.own.name if pacer.reads_own() else "shared"] += STEP
             pacer.count(STEP)
     return read
@@ -177,9 +177,9 @@ def test_the_lead_over_an_absent_member_is_bounded_and_a_restart_repeats_nothing
     assert train([owner, ada], BOTH.texts, [1, 0])["owner"] <= 2 * (ROUND + STEP)
     assert not owner.missing() and owner.lagging() == owner.missing([str(id(ada))]) == [ada.own.key]
     assert not train([owner], BOTH.texts, [1]) and owner.missing() == [ada.own.key]
-    read = train([owner, pacer_of(ada.own)], BOTH.texts, [1, 8], turns=1000)
+    read = train([owner, pacer_of(ada.own)], BOTH.texts, [1, 8], attempts=1000)
     assert read["ada"] / read["owner"] == pytest.approx(1, rel=0.1)
 
 
 def test_an_unshared_text_is_not_read_until_the_run_lists_it():
-    assert not train([pacer_of(BOTH.texts[1])], ALONE.texts, [1], turns=20)
+    assert not train([pacer_of(BOTH.texts[1])], ALONE.texts, [1], attempts=20)

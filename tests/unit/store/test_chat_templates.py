@@ -25,13 +25,13 @@ from swarm.inference.opened_model import open_model
 from swarm.mailbox.base_files import missing_uploads, snapshot_name
 from swarm.network.wire.keys import Keypair
 from swarm.peer.join.kept_model import keep_model, keep_owner_templates
-from swarm.peer.join.model_sharing import MODEL, ModelReceiver, ModelShelf
+from swarm.peer.join.model_sharing import MODEL, ModelObjectSource, ModelReceiver
 from swarm.peer.join.run_folder import resolve_base_folder
 from tests.hub_support import small_hub
 from tests.unit.data.chat_support import CHATML, letter_tokenizer
 from tests.unit.export.chat_models import chat_home, chat_model
 from tests.unit.inference.support import make_run
-from tests.unit.store.test_shelves import Swarm
+from tests.unit.store.test_object_sources import Swarm
 
 TOOL_USE = "{{ tools | tojson }}" + CHATML
 BOTH = {"default": CHATML, "tool_use": TOOL_USE}
@@ -68,10 +68,12 @@ def started(tmp_path, *, is_stored=False, templates=BOTH, **options):
 
 def join(run, folder, *, base=None, stored=None, **stores):
     """The friend's tokenizer for training, after she has asked the peers with these stores."""
-    shelves = {name: ModelShelf(run, dict, base=str(one.objects), store=one) for name, one in stores.items()}
+    object_sources = {
+        name: ModelObjectSource(run, dict, base=str(one.objects), store=one) for name, one in stores.items()
+    }
     folder.mkdir(exist_ok=True)
     found = resolve_base_folder(run, store := RunStore(folder), None)
-    receiver = ModelReceiver(run, Swarm(MODEL, **shelves), store, say=print, stored=stored)
+    receiver = ModelReceiver(run, Swarm(MODEL, **object_sources), store, say=print, stored=stored)
     asyncio.run(receiver.fetch_templates(base) if base else receiver.fetch(()))
     return training_tokenizer(run, rows=264, base=base or found)
 

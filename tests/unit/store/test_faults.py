@@ -20,10 +20,10 @@ from swarm.home.run_store import RunStore
 from swarm.home.transaction import numbered_folders
 from swarm.store import garbage
 from swarm.store.checkpoints import references
+from swarm.store.model_bundle import object_blobs, pack
 from swarm.store.models import Wanted, model_at
 from swarm.store.objects import state_name
-from swarm.store.parcel import object_blobs, pack
-from swarm.store.pull import InFile, pull_parcel
+from swarm.store.pull import InFile, pull_bundle
 from swarm.store.references import fragment_name, reference_folders, spare_states
 from swarm.store.state_file import is_intact
 from tests.unit.store.support import newest_of, object_names
@@ -74,22 +74,22 @@ def restart(store, states):
 
 
 class Friend:
-    """A `ParcelSource`, and the action of pulling from it."""
+    """A `ModelBundleSource`, and the action of pulling from it."""
 
     holder = activity = "friend"
 
     def __init__(self, folder, states):
         store = RunStore(folder)
         save(store, states)
-        self._parcel = pack(store, RUN, newest_of(store, RUN).checkpoint, with_scores=True)
-        self._files = {name: blob[:] for name, blob in object_blobs(store, self._parcel).items()}
+        self._bundle = pack(store, RUN, newest_of(store, RUN).checkpoint, with_scores=True)
+        self._files = {name: blob[:] for name, blob in object_blobs(store, self._bundle).items()}
         self.sizes = {name: len(content) for name, content in self._files.items()}
 
     async def pull(self, file, patience):
         await InFile.at(file.partial).write(range(file.size), self._files[file.name])
 
     def __call__(self, store, states):
-        asyncio.run(pull_parcel(store, RUN, self._parcel, self, with_scores=True))
+        asyncio.run(pull_bundle(store, RUN, self._bundle, self, with_scores=True))
 
 
 def write_old_layout(store):

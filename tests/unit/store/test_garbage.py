@@ -20,9 +20,9 @@ from swarm.host.spool import DiskSpool
 from swarm.store import garbage, inputs
 from swarm.store.garbage import ABANDONED_S, open_objects
 from swarm.store.migration import migrate_downloads
+from swarm.store.model_bundle import keep_checkpoint
 from swarm.store.models import Wanted, model_at
 from swarm.store.objects import Objects, partial_name, state_name
-from swarm.store.parcel import keep_checkpoint
 from swarm.train import base_cache
 from tests.unit.store.support import file_of, flip_bit, newest_of, object_names
 from tests.unit.store.test_faults import (

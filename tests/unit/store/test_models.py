@@ -24,8 +24,8 @@ from swarm.launch.start_notes import start_notes, trained_tokens
 from swarm.peer.result.own_result import propose_result
 from swarm.peer.result.result_file import load_result, save_result
 from swarm.peer.result.stored_weights import StoredWeights
+from swarm.store.model_bundle import wants_model
 from swarm.store.models import stored_progress
-from swarm.store.parcel import wants_model
 from swarm.ui.journal import json_line
 from swarm.ui.stored_run import stored_status
 from tests.unit.averaging.catch_up.test_download import Wire, donor_of, fetch

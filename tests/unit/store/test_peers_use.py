@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarm.averaging.catch_up.download import StateShape
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import Manifest
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.checkpoint.checkpoint import Checkpoint, write_checkpoint
@@ -31,7 +31,7 @@ def lone(tmp_path):
     """A run of two fragments, its model, and the context of a peer that meets no other."""
     run, held = make_run(tmp_path / "run")
     network = Mock(alive=dict, silent=dict)
-    return run, held, Context(run, Keypair(bytes(32)), network, network, Boundary(), print)
+    return run, held, RoundContext(run, Keypair(bytes(32)), network, network, Boundary(), print)
 
 
 def test_a_stage_resumes_from_an_older_checkpoint_and_keeps_its_other_fragment_as_a_copy(lone, tmp_path):

@@ -15,7 +15,7 @@ from swarm.host.blobs import sha256_of
 from swarm.network import progress_exchange
 from swarm.store.chunks import CHUNK_BYTES, ChunkList, cut, hash_blake3
 from swarm.store.pull import InFile, PeerPull, pull_bytes
-from swarm.store.server import Server, Shelf
+from swarm.store.server import ObjectSource, Server
 from swarm.store.transfer import SHORT_STALL_S, ChunkTransfer, Patience
 
 CHUNK = 100
@@ -233,7 +233,7 @@ def test_a_night_of_sleep_does_not_end_a_large_transfer():
     assert simulate(wake_up())[0] is None
 
 
-class OneObject(Shelf):
+class OneObject(ObjectSource):
     content = random.Random(1).randbytes(2 * CHUNK_BYTES + 5)
 
     async def find(self, link, header):
@@ -254,7 +254,7 @@ def pull_through(change, *, kind="one", max_bytes=10**6):
     return asyncio.run(pull_bytes(SimpleNamespace(call=call), "a", which, max_bytes))
 
 
-def test_an_object_in_memory_is_served_and_only_by_the_shelf_of_its_kind():
+def test_an_object_in_memory_is_served_and_only_by_the_object_source_of_its_kind():
     assert pull_through(lambda method, *answer: answer) == OneObject.content
     with pytest.raises(PeerRefused):
         pull_through(lambda method, *answer: answer, kind="other")

@@ -63,7 +63,7 @@ def test_split_fragments_share_memory_with_their_stages(run: RunConfig) -> None:
     assert {name for name, _ in smaller.held()} == {name for piece in apart[1:] for name in piece.parameters}
 
 
-def test_a_piece_keeps_nothing_of_its_neighbours(run: RunConfig) -> None:
+def test_a_piece_keeps_nothing_of_its_neighbors(run: RunConfig) -> None:
     """What is let go of leaves memory: no buffer of another block is held on to."""
     middle = fragment_tensors.split_fragments(build_held_model(run, part=(0, 3)))[1]
     blocks = {int(name.split(".")[2]) for name in middle.tensors if name.startswith("transformer.h.")}

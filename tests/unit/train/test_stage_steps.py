@@ -83,11 +83,11 @@ def test_sync_gradients_add_up_to_the_mean_over_all_targets() -> None:
     assert all(torch.allclose(sums[name], wanted[name] * share, rtol=1e-4, atol=1e-7) for name in wanted)
 
 
-def local_holder(part=None, *, takes_turns=False, adaptive=False):
+def local_holder(part=None, *, offloads_layers=False, adaptive=False):
     """Its steps have four rows, and no clipping hides the size of a gradient."""
     train = TrainConfig(sequence_length=12, batch_sequences=4, clip_norm=0.0)
     run = dataclasses.replace(RUN, averaging=AveragingConfig(adaptive=adaptive), train=train)
-    return Holder(run, part, takes_turns=takes_turns)
+    return Holder(run, part, offloads_layers=offloads_layers)
 
 
 @pytest.fixture
@@ -104,19 +104,19 @@ def optimizer_steps(monkeypatch):
     return seen
 
 
-@pytest.mark.parametrize("takes_turns", [False, True], ids=["resident", "in turns"])
+@pytest.mark.parametrize("offloads_layers", [False, True], ids=["resident", "in turns"])
 @pytest.mark.parametrize("fragment", [None, 1], ids=["leaves", "drops a fragment"])
-def test_a_quarter_of_a_step_has_half_the_learning_rate(takes_turns, fragment, optimizer_steps):
-    holder = local_holder(takes_turns=takes_turns)
+def test_a_quarter_of_a_step_has_half_the_learning_rate(offloads_layers, fragment, optimizer_steps):
+    holder = local_holder(offloads_layers=offloads_layers)
     learn(holder.compute, 0, Batch(TOKENS[:1]))
     holder.steps.step_rest(fragment)
     assert {rate for rate, _ in optimizer_steps} == {RATE / 2}
 
 
-@pytest.mark.parametrize("takes_turns", [False, True], ids=["resident", "in turns"])
+@pytest.mark.parametrize("offloads_layers", [False, True], ids=["resident", "in turns"])
 @pytest.mark.parametrize("fragment", [None, 1], ids=["leaves", "drops a fragment"])
-def test_a_surplus_stage_discards_the_rest_of_a_step(takes_turns, fragment):
-    holder = local_holder(takes_turns=takes_turns)
+def test_a_surplus_stage_discards_the_rest_of_a_step(offloads_layers, fragment):
+    holder = local_holder(offloads_layers=offloads_layers)
     learn(holder.compute, 0, Batch(TOKENS[:1]))
     for duty in ("surplus", "training"):
         holder.books.standby.duty = duty
@@ -139,8 +139,8 @@ def test_a_step_that_an_earlier_surplus_completes_has_the_rate_of_its_own_tokens
 
 
 def test_a_first_stage_has_the_same_gradient_in_turns(optimizer_steps):
-    for takes_turns in False, True:
-        compute = local_holder((0, 1), takes_turns=takes_turns).compute
+    for offloads_layers in False, True:
+        compute = local_holder((0, 1), offloads_layers=offloads_layers).compute
         for key, part in enumerate(BATCH.split(2)):
             options = {"ids": part.tokens, "tokens": part.numel(), "segments": part.segments}
             outputs = compute.forward(key, part.tokens, start=0, end=1, **options)

@@ -11,12 +11,12 @@ import pytest
 from swarm.cli import monitor
 from swarm.config import load_run
 from swarm.errors import ConfigError
-from swarm.evaluation.scorecard import Contributor
+from swarm.evaluation.scorecard import ContributorShare
 from swarm.host.presets import run_file
 from swarm.network.wire.records import Status, Tip
 from swarm.observer import Seen
 from swarm.ui.curve_start import curve_start
-from swarm.ui.public_page import MAX_SAMPLES, PublicPage, Sample, downsample, prepare_page_path
+from swarm.ui.public_page import MAX_SAMPLES, ChartPoint, PublicPage, downsample, prepare_page_path
 from swarm.ui.run_overview import RunOverview
 from swarm.units import printable
 
@@ -95,7 +95,7 @@ def test_unusable_path_is_refused(tmp_path, name, problem):
 def test_samples_of_a_long_run_stay_few_and_evenly_spread():
     samples = []
     for second in range(10_000):
-        samples = downsample([*samples, Sample(second, 0, 1, None)])
+        samples = downsample([*samples, ChartPoint(second, 0, 1, None)])
     times = [sample.time_s for sample in samples]
     assert len(times) <= MAX_SAMPLES and (times[0], times[-1]) == (0, 9_999)
     assert max(later - earlier for earlier, later in pairwise(times)) <= 32
@@ -119,7 +119,7 @@ def test_page_has_the_outlook_and_keeps_names_and_the_result(tmp_path):
     text = text_of(write_page(path, []))
     assert "No peer is online" in text and "min left" not in text and "bob 1k" in text
 
-    final = [Contributor(peer_id="id-1", name="bob", tokens=200_000, share=1.0)]
+    final = [ContributorShare(peer_id="id-1", name="bob", tokens=200_000, share=1.0)]
     write_page(path, [], overview=RunOverview(tokens=200_000, is_complete=True, contributors=final))
     page = write_page(path, [], overview=running)  # from a home folder that has missed the end
     for part in ("Complete", "trained 200k", "bob 200k", "Held-out loss 3.000", "Training loss 2.500"):
@@ -131,7 +131,9 @@ def test_page_has_the_outlook_and_keeps_names_and_the_result(tmp_path):
 
 def test_a_home_that_has_missed_later_rounds_does_not_replace_the_contributors(tmp_path):
     write_page(tmp_path / "page")
-    earlier = RunOverview(tokens=500, contributors=[Contributor(peer_id="id-0", name="ada", tokens=500, share=1.0)])
+    earlier = RunOverview(
+        tokens=500, contributors=[ContributorShare(peer_id="id-0", name="ada", tokens=500, share=1.0)]
+    )
     assert "bob 1k 50.0 %" in text_of(write_page(tmp_path / "page", [], overview=earlier))
 
 

@@ -87,7 +87,7 @@ class Connection:
         return any(stream.is_link for stream in self.streams)
 
     async def handshake(self, upgrader: TransportUpgrader, expected: str | None) -> None:
-        """Secure the connection, and set up its streams. `expected`: the id of the peer that was dialled. Raises
+        """Secure the connection, and set up its streams. `expected`: the id of the peer that was dialed. Raises
         ConnectionError."""
         self.tasks.spawn(self._close_after, self.tcp.send_forever)
         try:

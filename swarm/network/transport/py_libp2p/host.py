@@ -20,7 +20,7 @@ MAX_HANDSHAKES = 128
 """of incoming connections"""
 MAX_DIALS = 128
 BACKOFF_S = 5.0
-"""an address that has failed is not dialled again for this long, as with p2pd"""
+"""an address that has failed is not dialed again for this long, as with p2pd"""
 REQUEST_S = 60.0
 """limit on the life of an incoming stream that is not a link"""
 ACCEPT_AGAIN_S = 0.1

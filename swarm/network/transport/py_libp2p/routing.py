@@ -53,14 +53,14 @@ class Routing:
         self._shares_contacts = shares_contacts
         self._contacts: dict[str, _Contact] = {}
         """peers that were connected, the most recent last"""
-        self._dialled_at: list[str] = []
+        self._dialed_at: list[str] = []
         """The public address at which the latest caller has reached this peer, such as a port that a router forwards"""
         self._has_server = trio.Event()
         host.on_connected = lambda connection: connection.tasks.spawn(self._identify, connection)
         host.add_handler(IDENTIFY, self._on_identify)
         if shares_contacts and own_maddrs():
             host.add_handler(KADEMLIA, self._on_find_node)
-            host.tasks.spawn(self._meet_neighbours)
+            host.tasks.spawn(self._meet_neighbors)
 
     async def reach(self, peer_id: str) -> Connection:
         """A connection to a peer that is known only by its id. Raises ConnectionError."""
@@ -81,7 +81,7 @@ class Routing:
         if connection.tcp.is_initiator:
             maddrs = list(dict.fromkeys([connection.tcp.maddr, *maddrs]))[:MAX_MADDRS]
         elif observed := list(filter(is_public, _guarded([told.observed_addr], connection))):
-            self._dialled_at = observed
+            self._dialed_at = observed
         self._contacts.pop(connection.peer_id, None)
         self._contacts[connection.peer_id] = _Contact(maddrs, is_server=KADEMLIA in told.protocols)
         if len(self._contacts) > MAX_CONTACTS:
@@ -92,7 +92,7 @@ class Routing:
 
     async def _on_identify(self, stream: Stream) -> None:
         answer = Identify(
-            listen_addrs=_encoded([*self.own_maddrs(), *self._dialled_at]),
+            listen_addrs=_encoded([*self.own_maddrs(), *self._dialed_at]),
             observed_addr=Multiaddr(stream.connection.tcp.maddr).to_bytes(),
             protocols=self._host.protocols,
         )
@@ -110,7 +110,7 @@ class Routing:
                     answer.closerPeers.add(id=b58decode(peer_id), addrs=_encoded(self._contacts[peer_id].maddrs))
             await stream.write_message(answer.SerializeToString())
 
-    async def _meet_neighbours(self) -> None:
+    async def _meet_neighbors(self) -> None:
         """A look-up for this peer ends at the peers with the nearest ids, so these have to know it."""
         await self._has_server.wait()
         while True:

@@ -17,12 +17,12 @@ import torch
 from swarm.averaging.catch_up import download as module
 from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.donor import IDLE_S, MAX_SNAPSHOTS, RESUME_S, Donor
-from swarm.averaging.catch_up.download import Download, StateShape, ask_offer, download
+from swarm.averaging.catch_up.download import StateDownload, StateShape, ask_offer, download
 from swarm.averaging.catch_up.transfer import Transfer, repair_file
 from swarm.averaging.commits.request_windows import RequestWindows
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state import contributor_history
-from swarm.averaging.state.contributor_history import Entry
+from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest, stored_state
 from swarm.averaging.state.saved_states import SavedStates
@@ -288,7 +288,7 @@ def test_a_shape_other_than_the_run_configs_is_refused() -> None:
 
 
 ROLL = tuple(
-    Entry(peer_id, 7, 100 + number, 5_000)
+    HistoryEntry(peer_id, 7, 100 + number, 5_000)
     for number, peer_id in enumerate(sorted(Keypair(bytes([i]) * 32).peer_id for i in range(1, 65)))
 )
 
@@ -335,7 +335,7 @@ def test_interrupted_download_resumes_with_the_undamaged_chunks(tmp_path, damage
     shape = StateShape.of(state)
 
     async def fetch_to(partial, wire):
-        transfer = await Download.begin(wire, shape, state.digest, ["a"])
+        transfer = await StateDownload.begin(wire, shape, state.digest, ["a"])
         await transfer.fetch(partial, ["a"], RequestWindows(), lambda done, total: None)
         return await transfer.load(partial)
 
@@ -353,7 +353,7 @@ def test_interrupted_download_resumes_with_the_undamaged_chunks(tmp_path, damage
 def test_a_new_process_keeps_the_chunks_that_belong_to_its_state(tmp_path, make_run, keys, version, kept_chunks):
     async def transfer_of(state, wire):
         shape = StateShape.of(state)
-        context = Context(
+        context = RoundContext(
             make_run(), keys[0], wire, wire, Boundary(), print, saved=SavedStates(Objects(DiskSpool(tmp_path)))
         )
         transfer = Transfer(context, Lag(shape, None, 0.0), ["a"], uses_disk=True)
@@ -462,7 +462,7 @@ def test_finished_download_becomes_a_checkpoint_without_a_copy(tmp_path):
     file = asyncio.run(saved.begin_download(1, Manifest.of(state).tip))
 
     async def fetch_to_file():
-        transfer = await Download.begin(Wire({"a": donor_of(state)}), StateShape.of(state), state.digest, ["a"])
+        transfer = await StateDownload.begin(Wire({"a": donor_of(state)}), StateShape.of(state), state.digest, ["a"])
         await transfer.fetch(file, ["a"], RequestWindows(), lambda done, total: None)
         return await transfer.load(file)
 

@@ -7,7 +7,7 @@ from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.download import StateShape, ask_offer
 from swarm.averaging.catch_up.transfer import Transfer
 from swarm.averaging.commits.request_windows import CHUNKS_IN_FLIGHT
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.store.objects import Objects
 from swarm.train.boundary import Boundary
@@ -22,7 +22,9 @@ def test_the_download_continues_in_memory_with_a_warning(make_run, keys):
     events = []
 
     async def download():
-        context = Context(make_run(), keys[0], wire, wire, Boundary(), events.append, saved=SavedStates(Objects(spool)))
+        context = RoundContext(
+            make_run(), keys[0], wire, wire, Boundary(), events.append, saved=SavedStates(Objects(spool))
+        )
         transfer = Transfer(context, Lag(shape, None, 0.0), ["a"], uses_disk=True)
         await transfer.begin(await ask_offer(wire, "a", shape))
         await transfer.fetch(lambda done, total: None)

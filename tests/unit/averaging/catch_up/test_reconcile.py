@@ -245,7 +245,7 @@ def test_a_history_is_only_left_after_it_was_saved(run_scenario: RunScenario) ->
         few, many = await part_ways(peers, together=1, apart=2)
         applier, before = held(few[0]).applier, few[0].tip
         with mock.patch.object(applier, "prefers_history", side_effect=[False, True]):
-            await few[0].averager.synchroniser._adopt(applier, held(many[0]).ledger.state, [many[0].id])
+            await few[0].averager.synchronizer._adopt(applier, held(many[0]).ledger.state, [many[0].id])
         assert few[0].tip == before
 
     run_scenario(scenario)
@@ -313,7 +313,7 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(run_scenario: RunScenario
         only_downloaded(newcomer)
         away, now = few[0], asyncio.get_running_loop().time()
         away.heard = {newcomer.id: (newcomer.status(), now + 200), witness.id: (Status(**JOINING), now - 60)}
-        learnt = 2 * 30
+        learned = 2 * 30
         with pytest.raises(StateError, match="cannot yet determine") as error:
             await fates(away, newcomer, [newcomer])
         assert witness.id[-6:] in str(error.value)
@@ -331,7 +331,7 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(run_scenario: RunScenario
         else:
             await asyncio.sleep(ABSENT_RETRY_S)
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)
-        assert away.tip == newcomer.tip and held(away).ledger.pending_tokens == (2000 + learnt if comes_back else 0)
+        assert away.tip == newcomer.tip and held(away).ledger.pending_tokens == (2000 + learned if comes_back else 0)
 
     run_scenario(scenario)
 
@@ -468,7 +468,7 @@ def test_signatures_count_only_for_a_state_that_their_signers_confirm(
         held(away).applier.voters.is_newcomer = False
         beating = asyncio.create_task(beat(peers))
         await asyncio.sleep(1)
-        await away.averager.synchroniser.download(held(away).applier, source=donor.id)
+        await away.averager.synchronizer.download(held(away).applier, source=donor.id)
         beating.cancel()
         assert (away.tip == donor.tip) is not is_forged
 

@@ -20,7 +20,7 @@ def test_a_peer_that_is_known_from_other_fragments_is_believed(make_run, keys, n
         applier = fragment_of(starter, 0).applier
         applier.mark_damaged("have changed on disk")
         starter.hear(other.id, other.status())
-        sources = starter.averager.synchroniser.sources
+        sources = starter.averager.synchronizer.sources
         assert sources.has_only_unknown_holders(1) is not is_colleague and not sources.has_only_unknown_holders(2)
         assert bool(sources.believed_tips(0)) is is_colleague, "otherwise it returns to an intact checkpoint"
         starter.start(tokens=0)

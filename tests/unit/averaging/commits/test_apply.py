@@ -13,8 +13,8 @@ import torch
 from simulators import simulated_swarm
 from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.replay import replay_commits
-from swarm.averaging.catch_up.state_sync import Synchroniser
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.catch_up.state_sync import Synchronizer
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import (
     Commit,
     Contributor,
@@ -25,7 +25,7 @@ from swarm.averaging.commits.messages import (
     member_message,
     result_message,
 )
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.state import policy
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
@@ -54,10 +54,10 @@ class Peer:
         self.events: list[Event] = []
         self.parameters = {name: torch.nn.Parameter(v.clone()) for name, v in layout.views(start)}
         self.ledger = Ledger(initial_state(0, start, 1), Drift(layout, self.parameters))
-        self.context = Context(run, key, self, self, Boundary(), self.events.append)  # type: ignore[arg-type]
-        self.applier = Applier(self.context, fragment=0, layout=layout, ledger=self.ledger)
+        self.context = RoundContext(run, key, self, self, Boundary(), self.events.append)  # type: ignore[arg-type]
+        self.applier = CommitApplier(self.context, fragment=0, layout=layout, ledger=self.ledger)
         self.donor = Donor(lambda: [self.ledger.state], lambda: 0.0)
-        self.learnt = torch.zeros(layout.numel, dtype=torch.float64)
+        self.learned = torch.zeros(layout.numel, dtype=torch.float64)
         self.trained = 0
         self.unheard: set[str] = set()
         self.applier.voters.abstains = lambda: True  # type: ignore[method-assign]
@@ -80,7 +80,7 @@ class Peer:
         with torch.no_grad():
             for name, values in self.layout.views(change * 1e-3):
                 self.parameters[name].add_(values)
-        self.learnt -= (change * 1e-3).double()
+        self.learned -= (change * 1e-3).double()
         self.ledger.trained(tokens)
 
     def drift(self) -> torch.Tensor:
@@ -301,10 +301,10 @@ def test_of_two_commits_of_one_version_all_end_at_the_better(peers: list[Peer], 
         assert {peer.tip for peer in peers} == {(1, d.ledger.state.digest)}
         assert [peer.ledger.pending_tokens for peer in peers] == [10, 10, 0, 0]
         for peer in (a, b):
-            assert torch.allclose(peer.drift(), peer.learnt, atol=1e-5)
+            assert torch.allclose(peer.drift(), peer.learned, atol=1e-5)
         for peer in (c, d):
             sent = peer.ledger._contributions[better.proposal.id].absorbed_values()[:]
-            assert torch.allclose(peer.drift(), peer.learnt - sent, atol=1e-5), "only the quantization error is left"
+            assert torch.allclose(peer.drift(), peer.learned - sent, atol=1e-5), "only the quantization error is left"
             assert peer.applier.history.commit(1) == better
 
     play(scene())
@@ -344,7 +344,7 @@ def test_absent_peer_replays_the_commits(peers: list[Peer]) -> None:
             await consider(commit_of([a, b], [a]), a, b)
         assert await replay_commits(late.applier, b.id)
         assert late.tip == a.tip and late.ledger.pending_tokens == 25
-        assert torch.allclose(late.drift(), late.learnt, atol=1e-5)
+        assert torch.allclose(late.drift(), late.learned, atol=1e-5)
 
     play(scene())
 
@@ -382,21 +382,21 @@ def test_the_loser_of_a_fork_moves_over_and_loses_nothing(peers: list[Peer], was
             a.train(100)
             await consider(commit_of([a, b], [a]), a, b, peers[2])
         assert not await replay_commits(lone.applier, a.id), "no commits lead from here to there"
-        await synchroniser(lone).download(lone.applier)
+        await synchronizer(lone).download(lone.applier)
         assert lone.tip == a.tip == b.tip
         absorbed = 30 if was_in_the_other else 0
         assert lone.ledger.pending_tokens == lone.trained - absorbed
         committed, pending = a.ledger.state.tokens, sum(peer.ledger.pending_tokens for peer in peers)
         assert committed + pending == sum(peer.trained for peer in peers)
         if not was_in_the_other:
-            assert torch.allclose(lone.drift(), lone.learnt, atol=1e-5)
+            assert torch.allclose(lone.drift(), lone.learned, atol=1e-5)
         assert not lone.applier.history.attests(1, "0" * 64) and lone.applier.history.attests(*a.tip)
 
     play(scene())
 
 
-def synchroniser(peer: Peer) -> Synchroniser:
-    return Synchroniser(peer.context, lambda: [peer.applier])
+def synchronizer(peer: Peer) -> Synchronizer:
+    return Synchronizer(peer.context, lambda: [peer.applier])
 
 
 def test_download_tries_another_donor_if_a_version_is_dropped(peers: list[Peer]) -> None:
@@ -423,7 +423,7 @@ def test_download_tries_another_donor_if_a_version_is_dropped(peers: list[Peer])
 
         for peer in others:
             peer.answer = forgetful(peer)  # type: ignore[method-assign]
-        await synchroniser(late).sync_fragment(late.applier)
+        await synchronizer(late).sync_fragment(late.applier)
         assert late.tip == others[0].tip and len(asked) == 2 and asked[0] is not asked[1]
 
     play(scene())
@@ -431,7 +431,7 @@ def test_download_tries_another_donor_if_a_version_is_dropped(peers: list[Peer])
 
 @pytest.mark.parametrize("alone", [2, 5])
 def test_a_parted_swarm_comes_together_and_loses_no_token(peers: list[Peer], alone: int) -> None:
-    """Two went on by themselves for some rounds; the other two trained more. All that was learnt is in the end in one
+    """Two went on by themselves for some rounds; the other two trained more. All that was learned is in the end in one
     history, or in a drift."""
 
     async def scene() -> None:
@@ -450,7 +450,7 @@ def test_a_parted_swarm_comes_together_and_loses_no_token(peers: list[Peer], alo
             assert peer.ledger.pending_tokens == 0
             peer.train(3)
             assert not await replay_commits(peer.applier, left[0].id)
-            await synchroniser(peer).download(peer.applier)
+            await synchronizer(peer).download(peer.applier)
             assert peer.tip == left[0].tip
             assert peer.ledger.pending_tokens == 5 * alone + 3
         pending = sum(peer.ledger.pending_tokens for peer in peers)
@@ -477,7 +477,7 @@ def test_a_download_keeps_what_is_in_the_history_that_it_leads_to(peers: list[Pe
         for _ in range(2):
             a.train(10)
             await consider(commit_of([a, b], [a]), a, b, c)
-        await synchroniser(late).download(late.applier)
+        await synchronizer(late).download(late.applier)
         assert late.tip == a.tip
         assert late.ledger.pending_tokens == 3
         assert a.ledger.state.tokens + sum(p.ledger.pending_tokens for p in peers) == sum(p.trained for p in peers)
@@ -512,7 +512,7 @@ def test_a_peer_abstains_after_a_download_only_if_it_has_left_its_history(peers:
         await consider(commit_of(others, others[:1]), *others)
         del late.applier.voters.abstains
         late.applier.voters.poll(0.0)
-        await synchroniser(late).download(late.applier)
+        await synchronizer(late).download(late.applier)
         assert late.tip == others[0].tip and late.applier.voters.abstains() == has_forked
 
     play(scene())
@@ -524,7 +524,7 @@ def test_a_join_waits_for_a_holder_that_is_briefly_absent(peers: list[Peer]) -> 
         peers[2].dead = peers[3].dead = True
         holder.train(10)
         await consider(commit_of([holder], [holder]), holder)
-        joining = asyncio.ensure_future(synchroniser(late).sync_fragment(late.applier))
+        joining = asyncio.ensure_future(synchronizer(late).sync_fragment(late.applier))
         await asyncio.sleep(0)
         holder.dead = True
         await asyncio.sleep(5)
@@ -539,7 +539,7 @@ def test_download_without_holders_fails(peers: list[Peer]) -> None:
         for peer in peers[1:]:
             peer.dead = True
         with pytest.raises(StateError, match="no peer holds fragment 0"):
-            await synchroniser(peers[0]).download(peers[0].applier)
+            await synchronizer(peers[0]).download(peers[0].applier)
 
     play(scene())
 
@@ -547,10 +547,10 @@ def test_download_without_holders_fails(peers: list[Peer]) -> None:
 def test_a_newcomer_joins_only_where_it_has_to(peers: list[Peer]) -> None:
     async def scene() -> None:
         newcomer = peers[3]
-        assert not await synchroniser(newcomer).sync_fragment(newcomer.applier), "all are at the start"
+        assert not await synchronizer(newcomer).sync_fragment(newcomer.applier), "all are at the start"
         peers[0].train(10)
         await consider(commit_of(peers[:3], peers[:1]), *peers[:3])
-        assert await synchroniser(newcomer).sync_fragment(newcomer.applier)
+        assert await synchronizer(newcomer).sync_fragment(newcomer.applier)
         assert newcomer.tip == peers[0].tip
 
     play(scene())
@@ -560,7 +560,7 @@ def test_a_start_that_is_not_the_runs_is_replaced_even_at_the_same_tokens(peers:
     async def scene() -> None:
         odd = peers[3]
         odd.applier.start_is_valid = False
-        assert await synchroniser(odd).sync_fragment(odd.applier)
+        assert await synchronizer(odd).sync_fragment(odd.applier)
         assert odd.applier.start_is_valid and odd.tip == peers[0].tip
 
     play(scene())

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.commits.messages import Commit, Contributor, Invitation, RoundProposal
+from swarm.averaging.commits.messages import Commit, Contributor, RoundInvitation, RoundProposal
 from swarm.averaging.commits.result_fetcher import sources_of_part
 from swarm.averaging.round.invitations import MADDRS_PER_MEMBER
 from swarm.averaging.state.policy import MAX_MEMBERS
@@ -280,10 +280,10 @@ def test_the_largest_invitation_fits_a_message(signed_commit: MakeCommit) -> Non
     proposal["parts"] = [{"start": 2**40 - 1, "end": 2**40, "owner": 63}] * MAX_MEMBERS
     proposal["members"] = ["1" * 52] * MAX_MEMBERS
     contact = {"peer_id": "1" * 52, "maddrs": ["/ip6/" + "f" * 195] * MADDRS_PER_MEMBER, "reach": "public"}
-    invitation = parse(Invitation, {"proposal": proposal, "contacts": [contact] * MAX_MEMBERS}).model_dump()
+    invitation = parse(RoundInvitation, {"proposal": proposal, "contacts": [contact] * MAX_MEMBERS}).model_dump()
     assert len(frames.pack_json({"m": "open", "h": invitation, "n": 0})) < 64 * 1024
     with pytest.raises(BadMessage, match="malformed Invitation"):
-        parse(Invitation, {"proposal": proposal, "contacts": [contact] * (MAX_MEMBERS + 1)})
+        parse(RoundInvitation, {"proposal": proposal, "contacts": [contact] * (MAX_MEMBERS + 1)})
 
 
 def test_members_ask_the_reducer_for_a_result_first_and_the_sender_last(signed_commit: MakeCommit) -> None:

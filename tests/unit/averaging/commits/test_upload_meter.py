@@ -27,7 +27,7 @@ def test_the_rate_ignores_idle_time_and_small_changes():
     assert [line.send(4000, seconds) for seconds in (5.0, 40.0, 0.5)] == [1000, 100, 8000]
 
 
-def test_bodies_that_needed_no_acknowledgement_do_not_raise_the_rate():
+def test_bodies_that_needed_no_acknowledgment_do_not_raise_the_rate():
     line = Line()
     line.send(150_000, 1.0)
     assert [line.send(160_000, seconds) for seconds in (0.003, 1.5, 1.5)] == [150_000] * 3

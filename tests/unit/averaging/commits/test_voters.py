@@ -12,9 +12,9 @@ from swarm.averaging.commits.amendments import KnownAmendments
 from swarm.averaging.commits.fork_choice import choose
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.long_forks import Sides, yields
-from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, REFUSAL_S, Candidate, Voters
+from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, REFUSAL_S, CandidateCommit, Voters
 from swarm.averaging.decisions.standing import vote_weights
-from swarm.averaging.state.contributor_history import Entry
+from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.averaging.state.global_state import GlobalState, Manifest
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.records import Status, Tip
@@ -25,7 +25,7 @@ HERE, THERE = "a" * 64, "b" * 64
 
 def state(**tokens: int) -> GlobalState:
     """Version 5, to which these have contributed lately."""
-    history = tuple(Entry(peer_id, 5, count, count) for peer_id, count in sorted(tokens.items()))
+    history = tuple(HistoryEntry(peer_id, 5, count, count) for peer_id, count in sorted(tokens.items()))
     made = GlobalState(0, 5, 1000, torch.zeros(1), (), history)
     made.__dict__["digest"] = HERE
     return made
@@ -126,11 +126,11 @@ def test_initial_peers_vote_before_anybody_has_trained() -> None:
 
 def test_of_two_commits_of_one_version_the_one_with_more_votes_counts_and_then_that_with_more_tokens() -> None:
     before, here = state(ann=100, bob=100, me=100), voters({ANN: status(), BOB: status()})
-    few, many = Candidate([ANN], 9000, HERE), Candidate([BOB, ME], 1000, THERE)
+    few, many = CandidateCommit([ANN], 9000, HERE), CandidateCommit([BOB, ME], 1000, THERE)
     assert here.prefers(before, few, many) and not here.prefers(before, many, few)
-    more = Candidate([BOB], 9001, THERE)
+    more = CandidateCommit([BOB], 9001, THERE)
     assert here.prefers(before, few, more) and not here.prefers(before, more, few)
-    assert not here.prefers(before, few, Candidate([STRANGER], 10**12, THERE))
+    assert not here.prefers(before, few, CandidateCommit([STRANGER], 10**12, THERE))
 
 
 def test_a_history_without_a_common_version_needs_those_who_have_trained_here() -> None:

@@ -52,13 +52,13 @@ def test_values_at_the_limit_of_the_codec_do_not_overflow() -> None:
     assert bool(torch.isfinite(two).all())
 
 
-def test_a_verdict_is_what_counts_and_the_centre_makes_up_for_what_is_cut_off() -> None:
+def test_a_verdict_is_what_counts_and_the_center_makes_up_for_what_is_cut_off() -> None:
     values = {"a": vector(0), "b": vector(1), "c": vector(2)}
     tokens = {"a": 1, "b": 1, "c": 1}
-    centre = vector(3)
-    verdict = RobustWeighting({"a": 0.5, "b": 0.25, "c": 0.0}, {"a": 1.0, "b": 0.5, "c": 0.0}, centre.clone(), 0.125)
+    center = vector(3)
+    verdict = RobustWeighting({"a": 0.5, "b": 0.25, "c": 0.0}, {"a": 1.0, "b": 0.5, "c": 0.0}, center.clone(), 0.125)
     mean = combine(values, tokens, verdict)
-    assert torch.allclose(mean, 0.5 * values["a"] + 0.25 * values["b"] + 0.125 * centre, atol=1e-6)
+    assert torch.allclose(mean, 0.5 * values["a"] + 0.25 * values["b"] + 0.125 * center, atol=1e-6)
     data, left, _ = reduce_part(
         values,
         tokens,

@@ -129,7 +129,7 @@ def test_moving_one_contribution_arbitrarily_far_moves_the_result_by_a_bounded_a
     assert moved <= longest * (share * NORM_LIMIT * math.sqrt(2) + 1.0)
 
 
-def test_the_bound_holds_where_the_others_have_learnt_nothing() -> None:
+def test_the_bound_holds_where_the_others_have_learned_nothing() -> None:
     values = {name: torch.zeros(N) for name in "abc"} | {"liar": vector(0, 1e9)}
     assert torch.count_nonzero(robust_mean(values)) == 0
 
@@ -243,7 +243,7 @@ def test_a_sync_run_gets_the_exact_mean_without_accidents() -> None:
     values = {f"peer-{number}": vector(number, 1 / 10**number) for number in range(5)} | {"idle": torch.zeros(N)}
     tokens = {f"peer-{number}": 100 ** (number + 1) // 100 for number in range(5)} | {"idle": 100}
     verdict = verdict_of(values, tokens, exact=True)
-    assert verdict.factors == pytest.approx(policy.contribution_shares(tokens), rel=1e-12) and verdict.centre is None
+    assert verdict.factors == pytest.approx(policy.contribution_shares(tokens), rel=1e-12) and verdict.center is None
     values["peer-0"] *= 10 * SCALE_LIMIT
     left_out = verdict_of(values, tokens, exact=True)
     assert left_out.too_large == {"peer-0"} and left_out.factors["peer-0"] == 0.0
@@ -256,7 +256,7 @@ def test_run_config_selects_the_reduction(make_run) -> None:
     values, tokens = swarm(4) | {"peer-0": vector(0, 20.0)}, dict.fromkeys(swarm(4), 100)
     shares = policy.contribution_shares(tokens)
     believed = Trust(make_run(robust=False), fragment=0, emit=print).judge(values, tokens, {})
-    assert believed.factors == shares and believed.centre is None
+    assert believed.factors == shares and believed.center is None
     assert Trust(make_run(), fragment=0, emit=print).judge(values, tokens, {}).too_large == {"peer-0"}
     exact = Trust(make_run(mode="sync", bits=32), fragment=0, emit=print).judge(swarm(4), tokens, {})
-    assert exact.factors == pytest.approx(shares) and exact.centre is None
+    assert exact.factors == pytest.approx(shares) and exact.center is None

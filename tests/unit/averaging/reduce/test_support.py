@@ -13,7 +13,7 @@ from swarm.averaging.reduce import robust
 from swarm.averaging.reduce import trust as support
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import agreement
-from swarm.averaging.state.contributor_history import Entry
+from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.config import AccessConfig, AveragingConfig
 from swarm.network.access.peer_names import PeerNames
 from swarm.network.wire.keys import Keypair
@@ -23,7 +23,7 @@ from tests.unit.averaging.test_seats_by_speed import RUN as SEATED_RUN
 KEYS = [Keypair(f"{number:32}".encode()) for number in range(8)]
 IDS = [key.peer_id for key in KEYS]
 OWNER, ADA = IDS[0], IDS[-1]
-HISTORY = tuple(Entry(peer_id, 1, 100, 100) for peer_id in IDS)
+HISTORY = tuple(HistoryEntry(peer_id, 1, 100, 100) for peer_id in IDS)
 
 
 def drifts(steps, *, signal=0.1):

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from swarm.averaging import context
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit, Contributor, Part, PartResult, RoundProposal, result_message
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.round import in_parts, member
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.reducer import ContributorTokens
@@ -44,8 +44,8 @@ class World:
         weights = torch.zeros(layout.numel)
         self.parameters = {name: torch.nn.Parameter(values.clone()) for name, values in layout.views(weights)}
         self.ledger = Ledger(initial_state(0, weights, 1), Drift(layout, self.parameters), keep)
-        self.context = Context(run, keys[0], self, self, Boundary(), lambda event: None, keep)
-        self.applier = Applier(self.context, fragment=0, layout=layout, ledger=self.ledger)
+        self.context = RoundContext(run, keys[0], self, self, Boundary(), lambda event: None, keep)
+        self.applier = CommitApplier(self.context, fragment=0, layout=layout, ledger=self.ledger)
         self.proposals: list[str] = []
         self.results: list[tuple[int, ContributorTokens, PartResult]] = []
         self.member = Member(

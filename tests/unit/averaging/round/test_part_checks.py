@@ -11,7 +11,7 @@ from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.reduce.robust import plain
 from swarm.averaging.round import part_checks, worksheet
 from swarm.averaging.state.layout import fragment_layout
-from swarm.codec.quantise import QuantisedVector
+from swarm.codec.quantise import QuantizedVector
 from swarm.errors import PeerRefused
 from swarm.model.fragments import FragmentSpec, TensorSpec
 
@@ -177,7 +177,7 @@ def weights_as_it_likes(reducer):
 def invents_feedback(reducer):
     def invent(proposal, part, real=reducer._feedback_for):
         feedback = real(proposal, part)
-        junk = QuantisedVector.of(1e-4 * torch.randn((part.end - part.start) * 256))  # within the size limit
+        junk = QuantizedVector.of(1e-4 * torch.randn((part.end - part.start) * 256))  # within the size limit
         return worksheet.Feedback(junk, feedback.version, feedback.worksheet) if feedback else None
 
     reducer._feedback_for = invent

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import torch
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Contributor, Part, PartResult, RoundProposal, make_commit, push_message
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import reducer
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
-from swarm.averaging.state.contributor_history import LEAST_WARMTH, Entry
+from swarm.averaging.state.contributor_history import LEAST_WARMTH, HistoryEntry
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout
@@ -47,9 +47,9 @@ class World:
         parameters = {name: torch.nn.Parameter(values.clone()) for name, values in layout.views(weights)}
         ledger = Ledger(initial_state(0, weights, 1), Drift(layout, parameters))
         nothing: Any = object()
-        self.context = Context(run, keys[0], nothing, nothing, Boundary(), lambda event: None)
+        self.context = RoundContext(run, keys[0], nothing, nothing, Boundary(), lambda event: None)
         self.context.notify = self._send
-        applier = Applier(self.context, fragment=0, layout=layout, ledger=ledger)
+        applier = CommitApplier(self.context, fragment=0, layout=layout, ledger=ledger)
         self.ledger = ledger
         self.reducer = PartReducer(
             self.context,
@@ -156,7 +156,9 @@ def test_a_newcomer_weighs_less_until_it_has_contributed_as_much(play: Callable[
     async def scenario(world: World) -> None:
         start, run = world.ledger.state, world.run
         warm_tokens = 40 * run.train.batch_sequences * run.train.sequence_length
-        old = tuple(sorted((Entry(peer_id, 1, 100, warm_tokens) for peer_id in world.ids[:2]), key=lambda e: e.peer_id))
+        old = tuple(
+            sorted((HistoryEntry(peer_id, 1, 100, warm_tokens) for peer_id in world.ids[:2]), key=lambda e: e.peer_id)
+        )
         world.ledger.state = dataclasses.replace(start, contributor_history=old)
         for number in range(3):
             await world.push(number, tokens=1000)
@@ -311,7 +313,7 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
         parts = [Part(start=0, end=cut, owner=0), Part(start=cut, end=layout.num_blocks, reducer=0)]
         proposal = world.proposal = RoundProposal(**{**world.proposal.model_dump(), "parts": parts})
         await world.reducer.expect(proposal)
-        values = torch.linspace(0.5, 1.0, layout.numel)  # so that quantising loses something
+        values = torch.linspace(0.5, 1.0, layout.numel)  # so that quantizing loses something
 
         async def push(number: int, index: int) -> None:
             span = parts[index]

@@ -187,7 +187,7 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
             newcomer.hear(peer.id, peer.status())
         newcomer.averager._fragments[1].applier.start_is_valid = True  # it has drawn the run's start
         assert await newcomer.averager.sync_all() == 1
-        assert tip_in(newcomer, 1) == newest and not newcomer.averager.synchroniser.sources.attested_by_one
+        assert tip_in(newcomer, 1) == newest and not newcomer.averager.synchronizer.sources.attested_by_one
         assert f"resumed from a spare copy of version {newest.version}" in warnings(newcomer)
         newcomer.start()
         await until(lambda: newcomer.tip_of(1)[0] > newest.version)
@@ -236,7 +236,7 @@ def test_another_peer_that_is_placed_there_downloads_it(make_run: MakeRun, keys:
 
 
 @pytest.mark.nightly
-def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_has_learnt(
+def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_has_learned(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
     """The old state comes back later, with more tokens: its history wins."""
@@ -260,7 +260,7 @@ def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_h
         await until(lambda: not any(mover.averager.pending()[1:2]), limit_s=120)
         history = fragment_of(mover, 1).applier.history
         assert history.attests(newest.version, newest.digest)
-        # what it had learnt on the other side is in a round of this history
+        # what it had learned on the other side is in a round of this history
         assert mover.tip_of(1)[2] > newest.tokens
 
     play(scenario())

@@ -1,5 +1,5 @@
 """The swarm waits for the holder of a trained fragment of which no copy is left. At the start of a run, or if it is
-asked for, the fragment is made anew from its neighbours instead, and all who hold it then agree.
+asked for, the fragment is made anew from its neighbors instead, and all who hold it then agree.
 """
 
 import asyncio
@@ -70,7 +70,7 @@ def test_a_block_s_tensors_are_those_under_its_own_number() -> None:
     assert {name: len(values) for name, values in of_block(named, "h", 1).items()} == {"a": 1, "h.1.b": 3}
 
 
-def test_a_single_block_becomes_the_mean_of_its_neighbours() -> None:
+def test_a_single_block_becomes_the_mean_of_its_neighbors() -> None:
     made = interpolate_blocks(tensors(1, fill=9.0), "h", (1, 2), {0: inside(0), 2: inside(2)})
     assert set(made) == {"h.1.bias", "h.1.matrix"} and all(torch.all(values == 1.0) for values in made.values())
 
@@ -80,15 +80,15 @@ def test_several_blocks_lie_evenly_between_them() -> None:
     assert [made[f"h.{n}.matrix"].mean().item() for n in (2, 3, 4)] == [2.0, 3.0, 4.0]
 
 
-@pytest.mark.parametrize(("span", "neighbour", "value"), [((0, 2), 2, 2.0), ((2, 4), 1, 1.0)])
-def test_at_the_ends_there_is_one_neighbour(span: tuple[int, int], neighbour: int, value: float) -> None:
-    made = interpolate_blocks(tensors(*range(*span), fill=9.0), "h", span, {neighbour: inside(neighbour)})
+@pytest.mark.parametrize(("span", "neighbor", "value"), [((0, 2), 2, 2.0), ((2, 4), 1, 1.0)])
+def test_at_the_ends_there_is_one_neighbor(span: tuple[int, int], neighbor: int, value: float) -> None:
+    made = interpolate_blocks(tensors(*range(*span), fill=9.0), "h", span, {neighbor: inside(neighbor)})
     assert all(torch.all(values == value) for values in made.values())
 
 
 def test_tensor_without_a_neighbor_keeps_its_initial_value() -> None:
     start = {**tensors(1, fill=9.0), "embed": torch.full((4,), 5.0), "h.1.odd": torch.full((2,), 7.0)}
-    start["h.1.bias"] = torch.full((4,), 6.0)  # of another shape than its neighbours'
+    start["h.1.bias"] = torch.full((4,), 6.0)  # of another shape than its neighbors'
     made = interpolate_blocks(start, "h", (1, 2), {0: inside(0), 2: inside(2)})
     assert made["embed"].tolist() == [5.0] * 4 and made["h.1.odd"].tolist() == [7.0] * 2
     assert made["h.1.bias"].tolist() == [6.0] * 4 and torch.all(made["h.1.matrix"] == 1.0)
@@ -97,7 +97,7 @@ def test_tensor_without_a_neighbor_keeps_its_initial_value() -> None:
 
 @settings(max_examples=50, deadline=None)
 @given(st.integers(0, 5), st.integers(1, 5), st.integers(0, 3), st.integers(0, 3), st.integers(0, 2**30))
-def test_every_value_lies_between_its_neighbours(first: int, length: int, gap: int, far: int, seed: int) -> None:
+def test_every_value_lies_between_its_neighbors(first: int, length: int, gap: int, far: int, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     before, after = first, first + gap + length + far + 1
     near = {number: {"w": torch.randn(20, generator=generator)} for number in (before, after)}
@@ -219,7 +219,7 @@ def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
         await asyncio.sleep(30)
         await peers[1].kill()
         if seed % 2 == 0:
-            await settled(peers)  # or the neighbours move on meanwhile, and what is rebuilt differs
+            await settled(peers)  # or the neighbors move on meanwhile, and what is rebuilt differs
         newcomers = [joining(world, key, (1,)) for key in keys[4:6]]
         first = asyncio.create_task(newcomers[0].averager.sync_all())
         await asyncio.sleep(3.0 * (seed % 2))
@@ -329,7 +329,7 @@ def test_a_copy_on_anybody_s_disk_is_better_than_a_rebuilt_state(
 @pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("key", "value"), [("source", "somebody/model"), slow("lora", LoraConfig())])
-def test_weights_that_the_run_began_with_are_nearer_than_any_neighbour(
+def test_weights_that_the_run_began_with_are_nearer_than_any_neighbor(
     key: str, value: object, make_run: MakeRun, keys: list[Keypair], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A fine-tuning run: its start is in no checkpoint of ours, but on the hub; or its adapters begin as nothing."""

@@ -15,7 +15,7 @@ from swarm.averaging.state.contributor_history import (
     MAX_ENTRIES,
     PRESENT_VERSIONS,
     ContributorHistory,
-    Entry,
+    HistoryEntry,
     is_membership_shock,
     updated_history,
     warmth,
@@ -79,7 +79,7 @@ def test_long_absent_contributor_is_forgotten() -> None:
     others = [{"b": 10}] * (KEPT_VERSIONS - 1)
     assert "a" in contributor_history.recent_contributors(history({"a": 500}, {"b": 10}), 2)
     [known, _] = history({"a": 500}, *others, {"a": 7, "b": 10})
-    assert known == Entry("a", KEPT_VERSIONS + 1, 7, 7), "sixteen versions later it is new"
+    assert known == HistoryEntry("a", KEPT_VERSIONS + 1, 7, 7), "sixteen versions later it is new"
     [known, _] = history({"a": 500}, *others[:-1], {"a": 7, "b": 10})
     assert known.trained == 507
 
@@ -88,7 +88,7 @@ def test_history_is_bounded_and_keeps_the_newest() -> None:
     crowd = [{f"peer-{number:03}": 1 for number in range(64 * i, 64 * i + 64)} for i in range(4)]
     found = history(*crowd)
     assert len(found) == MAX_ENTRIES and {entry.version for entry in found} == {3, 4}
-    huge = history(*[{"a": 2**40}] * 15, start=(Entry("a", 1, 1, 10**15 - 5),), version=1)
+    huge = history(*[{"a": 2**40}] * 15, start=(HistoryEntry("a", 1, 1, 10**15 - 5),), version=1)
     assert huge[0].trained == 10**15, "a number of tokens that travels"
 
 
@@ -107,9 +107,9 @@ def test_history_does_not_depend_on_the_order_of_contributors(rounds: list[dict[
 
 def test_peers_that_take_turns_in_a_full_commit_have_not_left() -> None:
     halves = [equal([f"{side}{number:02}" for number in range(40)]) for side in "ab"]  # type: ignore[arg-type]
-    turns = [halves[0]] * 4 + [halves[1]] * 4
-    assert shocks(*turns) == [], "80 peers of late: too many for one commit"
-    assert shocks(*[dict(list(half.items())[:30]) for half in turns]) == [5], "60 would all have had a place"
+    rounds = [halves[0]] * 4 + [halves[1]] * 4
+    assert shocks(*rounds) == [], "80 peers of late: too many for one commit"
+    assert shocks(*[dict(list(half.items())[:30]) for half in rounds]) == [5], "60 would all have had a place"
 
 
 # ---- as it travels ----
@@ -124,7 +124,7 @@ def test_history_round_trips_through_json(rounds: list[dict[str, int]]) -> None:
 
 
 def test_largest_history_fits_a_tip_and_a_file_header() -> None:
-    longest = tuple(Entry("Q" * 79 + f"{i}"[:1], 2**40, 2**40, 10**15) for i in range(1, MAX_ENTRIES + 1))
+    longest = tuple(HistoryEntry("Q" * 79 + f"{i}"[:1], 2**40, 2**40, 10**15) for i in range(1, MAX_ENTRIES + 1))
     assert len(contributor_history.canonical_history(longest)) < 24_000
     assert len(json.dumps({"roll": contributor_history.canonical_history(longest).decode()})) < 32_000
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from swarm.averaging.state import contributor_history, credit, outer_step
-from swarm.averaging.state.contributor_history import Entry
+from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.averaging.state.credit import MAX_LISTED, OTHERS
 from swarm.averaging.state.global_state import initial_state
 from swarm.config import RunConfig
@@ -35,9 +35,11 @@ def test_each_commit_adds_its_contributions_and_the_digest_does_not_depend_on_th
 
 
 def test_a_state_without_a_table_begins_with_what_its_contributor_history_knows() -> None:
-    history = (Entry(ADA, 9, 10, 300), Entry(BOB, 8, 10, 40))
+    history = (HistoryEntry(ADA, 9, 10, 300), HistoryEntry(BOB, 8, 10, 40))
     assert credit.agreed_credit([], history, 1000) == {ADA: 300, BOB: 40, OTHERS: 660}
-    after = credit.with_commit({ADA: 300, BOB: 40, OTHERS: 660}, {EVE: 5}, (*history, Entry(EVE, 10, 5, 5)), 1005)
+    after = credit.with_commit(
+        {ADA: 300, BOB: 40, OTHERS: 660}, {EVE: 5}, (*history, HistoryEntry(EVE, 10, 5, 5)), 1005
+    )
     assert after == {ADA: 300, BOB: 40, EVE: 5, OTHERS: 660}
 
 
@@ -45,9 +47,9 @@ def test_the_smallest_fall_out_and_come_back_once_they_have_enough(monkeypatch: 
     monkeypatch.setattr(credit, "MAX_CREDITED", MAX_LISTED)
     crowd = {Keypair(i.to_bytes(32, "big")).peer_id: 1000 + i for i in range(1, MAX_LISTED + 1)}
     total = sum(crowd.values())
-    full = credit.with_commit(crowd, {ADA: 600}, (Entry(ADA, 1, 600, 600),), total + 600)
+    full = credit.with_commit(crowd, {ADA: 600}, (HistoryEntry(ADA, 1, 600, 600),), total + 600)
     assert full == {**crowd, OTHERS: 600}
-    again = credit.with_commit(full, {ADA: 600}, (Entry(ADA, 2, 600, 1200),), total + 1200)
+    again = credit.with_commit(full, {ADA: 600}, (HistoryEntry(ADA, 2, 600, 1200),), total + 1200)
     assert again[ADA] == 1200 and len(again) == MAX_LISTED + 1
     assert again[OTHERS] == 1001 and sum(again.values()) == total + 1200
 

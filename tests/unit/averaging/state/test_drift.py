@@ -31,7 +31,7 @@ def test_drift_works_with_half_precision_weights(layout: FragmentLayout) -> None
 
 @pytest.mark.parametrize("halved", [False, True])
 def test_bfloat16_rounding_error_stays_in_the_drift(layout: FragmentLayout, halved: bool) -> None:
-    """With 8 further bits: what was learnt comes out of the drift, and after a commit nothing is left that was not
+    """With 8 further bits: what was learned comes out of the drift, and after a commit nothing is left that was not
     there. Nobody learns the rounding error of a start."""
     state = initial_state(0, draw(0), 1)
     parameters = {name: torch.nn.Parameter(v.clone()) for name, v in layout.views(state.weights)}
@@ -84,7 +84,7 @@ def test_a_parameter_may_have_more_dimensions_than_its_slot(layout: FragmentLayo
 
 
 def test_write_is_retried_after_running_out_of_memory(layout: FragmentLayout, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It was lost, while the books said otherwise: the next round then took back what the others had learnt."""
+    """It was lost, while the books said otherwise: the next round then took back what the others had learned."""
     state = initial_state(0, draw(0), 1)
     parameters = {name: torch.nn.Parameter(v.clone()) for name, v in layout.views(state.weights)}
     ledger = Ledger(state, Drift(layout, parameters))

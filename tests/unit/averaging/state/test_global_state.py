@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.state.contributor_history import Entry
+from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.averaging.state.global_state import (
     STATE_CHUNK_BYTES,
@@ -61,7 +61,7 @@ def test_version_tokens_and_fragment_change_the_digest() -> None:
 def test_digest_covers_a_non_empty_contributor_history() -> None:
     """Versions from before there were rolls keep their digests; the start of a run is one of them."""
     state = state_of(300)
-    one, two = Entry("a", 7, 5, 9), Entry("b", 7, 5, 9)
+    one, two = HistoryEntry("a", 7, 5, 9), HistoryEntry("b", 7, 5, 9)
     rolls = [(), (one,), (two,), (one, two), (dataclasses.replace(one, trained=10),)]
     assert len({dataclasses.replace(state, contributor_history=roll).digest for roll in rolls}) == len(rolls)
     assert dataclasses.replace(state, contributor_history=()).digest == state.digest

@@ -1,4 +1,4 @@
-"""The books (I2): whatever happens, what a peer learnt is in exactly one commit of its history, or still in its drift.
+"""The books (I2): whatever happens, what a peer learned is in exactly one commit of its history, or still in its drift.
 
 A state machine plays one peer and compares with books kept in float64 beside it; the two are compared through the
 public side only: what the peer would offer now.
@@ -34,7 +34,7 @@ LAYOUT = fragment_layout(
     )
 )
 TOLERANCE = 2e-5
-"""fp32 weights of about 1 that are moved a hundred times; what is learnt in one step is 50 times as much"""
+"""fp32 weights of about 1 that are moved a hundred times; what is learned in one step is 50 times as much"""
 
 
 def draw(seed: int, scale: float = 1.0) -> torch.Tensor:
@@ -77,7 +77,7 @@ class OnePeer(RuleBasedStateMachine):
         self.parameters = parameters_of(state.weights)
         self.work = self.make_work()
         self.ledger = Ledger(state, self.work)
-        self.learnt = torch.zeros(LAYOUT.numel, dtype=torch.float64)
+        self.learned = torch.zeros(LAYOUT.numel, dtype=torch.float64)
         self.trained = 0
         self.offers: dict[str, Offer] = {}
         self.history: list[Offer | None] = []
@@ -110,7 +110,7 @@ class OnePeer(RuleBasedStateMachine):
     def train(self, tokens: int) -> None:
         change = draw(next(self.seeds), 1e-3)
         learn(self.parameters, change)
-        self.learnt -= change.double()  # as a pseudo-gradient
+        self.learned -= change.double()  # as a pseudo-gradient
         self.ledger.trained(tokens)
         self.trained += tokens
 
@@ -123,8 +123,8 @@ class OnePeer(RuleBasedStateMachine):
             self.train(tokens)
         key = f"opening-{next(self.ids)}"
         contribution = self.ledger.contribute(key, self.ledger.state.version + 1)
-        data = quantise.quantise_values(contribution.values, 1, self.bits)
-        said = quantise.dequantise_values(data, 3, 1, self.bits)
+        data = quantise.quantize_values(contribution.values, 1, self.bits)
+        said = quantise.dequantize_values(data, 3, 1, self.bits)
         self.ledger.mark_sent(key, lambda: said)
         sent = self.ledger._contributions[key]
         self.offers[key] = Offer(key, sent, self.ledger.state.digest, said.double(), self.keys())
@@ -259,13 +259,13 @@ class OnePeer(RuleBasedStateMachine):
         self.values_balance(probe, absorbed)
 
     def values_balance(self, probe: OfferedContribution, absorbed: list[Offer]) -> None:
-        drift = self.learnt - sum(offer.contribution.absorbed_values().double() for offer in absorbed)
+        drift = self.learned - sum(offer.contribution.absorbed_values().double() for offer in absorbed)
         assert torch.allclose(probe.values.double(), drift, atol=TOLERANCE), "the drift is what no commit has absorbed"
         if not self.owing():
             working = LAYOUT.flatten(self.parameters).double()
             assert torch.allclose(working, self.ledger.state.weights.double() - drift, atol=TOLERANCE)
         heard = sum(offer.said for offer in absorbed)
-        assert torch.allclose(probe.values.double(), self.learnt - heard, atol=TOLERANCE), (
+        assert torch.allclose(probe.values.double(), self.learned - heard, atol=TOLERANCE), (
             "what was learnt is what others have heard plus what is still to be said"
         )
 
@@ -280,12 +280,12 @@ class OneSyncPeer(OnePeer):
 
     def train(self, tokens: int) -> None:
         gradient = draw(next(self.seeds), 1e-2)
-        self.learnt += gradient.double() * tokens
+        self.learned += gradient.double() * tokens
         self.ledger.trained(tokens, dict(LAYOUT.views(gradient)))
         self.trained += tokens
 
     def values_balance(self, probe: OfferedContribution, absorbed: list[Offer]) -> None:
-        left = self.learnt - sum(o.contribution.absorbed_values().double() * o.contribution.tokens for o in absorbed)
+        left = self.learned - sum(o.contribution.absorbed_values().double() * o.contribution.tokens for o in absorbed)
         assert torch.allclose(probe.values.double() * probe.tokens, left, atol=1e-3, rtol=1e-4)
         assert torch.equal(LAYOUT.flatten(self.parameters), self.ledger.state.weights)
 
@@ -327,7 +327,7 @@ def peer(layout: FragmentLayout) -> tuple[Ledger, dict[str, torch.nn.Parameter]]
     return Ledger(state, Drift(layout, parameters)), parameters
 
 
-def test_weights_after_a_commit_keep_what_was_learnt_meanwhile(
+def test_weights_after_a_commit_keep_what_was_learned_meanwhile(
     peer: tuple[Ledger, dict[str, torch.nn.Parameter]],
 ) -> None:
     """w += (G' - G) + (d if included else 0)."""
@@ -359,12 +359,12 @@ def test_ledger_changes_at_once_and_weights_at_the_next_boundary(
     learn(parameters, draw(1, 0.1))
     ledger.trained(10)
     ledger.contribute("a", 1)
-    learnt = LAYOUT.flatten(parameters)
+    learned = LAYOUT.flatten(parameters)
     for version, proposal in enumerate(("a", "of others", "of others, too"), 1):
         new = replace(ledger.state, version=version, weights=ledger.state.weights + draw(version + 5))
         ledger.apply(new, proposal, included=proposal == "a")
     assert ledger.state.version == 3 and ledger.pending_tokens == 0
-    assert torch.equal(LAYOUT.flatten(parameters), learnt), "a microbatch is under way"
+    assert torch.equal(LAYOUT.flatten(parameters), learned), "a microbatch is under way"
     learn(parameters, draw(2, 0.1))  # it ends
     ledger.trained(5)
     contribution = ledger.contribute("b", 4)

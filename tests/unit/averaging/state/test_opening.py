@@ -3,20 +3,27 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.averaging.decisions.opening import FOLLOW_ROLLBACK_S, HEAD_S, Decision, RoundQueue, View, decide
+from swarm.averaging.decisions.opening import (
+    FOLLOW_ROLLBACK_S,
+    HEAD_S,
+    OpeningDecision,
+    OpeningView,
+    RoundQueue,
+    decide,
+)
 
-FIRST = View(due_s=0.0, place=0)
+FIRST = OpeningView(due_s=0.0, place=0)
 
 
 @pytest.mark.parametrize(
     ("changes", "decision"),
     [
-        ({}, Decision.OPEN),
-        ({"place": None, "due_s": 1e6}, Decision.NOT_REACHABLE),
-        ({"awaits_invitation": True, "due_s": 1e6}, Decision.AWAITS_INVITATION),
-        ({"may_follow_rollback": True}, Decision.FOLLOWS_ROLLBACK),
-        ({"may_follow_rollback": True, "due_s": FOLLOW_ROLLBACK_S}, Decision.OPEN),
-        ({"has_just_failed": True}, Decision.HAS_FAILED),
+        ({}, OpeningDecision.OPEN),
+        ({"place": None, "due_s": 1e6}, OpeningDecision.NOT_REACHABLE),
+        ({"awaits_invitation": True, "due_s": 1e6}, OpeningDecision.AWAITS_INVITATION),
+        ({"may_follow_rollback": True}, OpeningDecision.FOLLOWS_ROLLBACK),
+        ({"may_follow_rollback": True, "due_s": FOLLOW_ROLLBACK_S}, OpeningDecision.OPEN),
+        ({"has_just_failed": True}, OpeningDecision.HAS_FAILED),
     ],
 )
 def test_the_first_opener_waits_only_for_a_reason(changes, decision):
@@ -34,8 +41,8 @@ def test_the_first_opener_waits_only_for_a_reason(changes, decision):
     ],
 )
 def test_a_later_opener_waits_for_those_before_it(changes, wait_s):
-    assert decide(replace(FIRST, due_s=wait_s - 0.1, **changes)) is Decision.OTHERS_FIRST
-    assert decide(replace(FIRST, due_s=wait_s, **changes)) is Decision.OPEN
+    assert decide(replace(FIRST, due_s=wait_s - 0.1, **changes)) is OpeningDecision.OTHERS_FIRST
+    assert decide(replace(FIRST, due_s=wait_s, **changes)) is OpeningDecision.OPEN
 
 
 def test_the_fragment_that_has_waited_longest_is_the_head_until_it_has_failed_for_too_long():

@@ -16,7 +16,7 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.methods.base import RoundResult, learning_rate
 from swarm.averaging.methods.diloco import DiLoCo, expected_rounds, momentum_of, outer_settings, rate_of
 from swarm.averaging.state import outer_step
-from swarm.averaging.state.contributor_history import Entry
+from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.policy import round_tokens
 from swarm.config import ModelConfig, RunConfig
@@ -156,7 +156,7 @@ def test_commit_makes_the_next_version_and_contributor_history(make_run: MakeRun
     first, second, third = advanced(run, {"a": 30}, {"a": 10, "b": 10})
     assert (first.version, second.version, third.version) == (0, 1, 2)
     assert (third.fragment, third.tokens, first.contributor_history) == (2, 50, ())
-    assert third.contributor_history == (Entry("a", 2, 10, 40), Entry("b", 2, 10, 10))
+    assert third.contributor_history == (HistoryEntry("a", 2, 10, 40), HistoryEntry("b", 2, 10, 10))
     exact = apply(Step(run, 2, 30, 50), second.weights, list(second.buffers), vector(2, 0.01), torch.zeros(N))
     assert torch.equal(third.weights, exact[0]) and torch.equal(third.buffers[0], exact[1][0])
 
@@ -336,7 +336,7 @@ def test_explicit_settings_override_the_derived_ones(make_run: MakeRun) -> None:
     ],
 )
 def test_momentum_ramps_up_from_random_weights(make_run: MakeRun, tokens: int, rate: float, momentum: float) -> None:
-    """Where everything is still to be learnt, what was right ten rounds ago is not any more."""
+    """Where everything is still to be learned, what was right ten rounds ago is not any more."""
     run = make_run({"total_tokens": 35_000}, tokens_per_round=1000)
     assert outer_settings(run, tokens) == (rate, momentum)
     trained = dataclasses.replace(run, model=ModelConfig(source="somebody/trained"))

@@ -292,12 +292,12 @@ def test_all_are_invited_while_there_is_room() -> None:
 
 def test_of_many_others_have_their_turn_each_time_and_nobody_is_left_out_for_long() -> None:
     peers = [f"peer {number}" for number in range(150)]
-    turns = [policy.select_members(peers, fragment=0, version=version, most=50) for version in range(1, 31)]
-    assert all(len(set(turn)) == 50 and set(turn) <= set(peers) for turn in turns)
-    assert turns[0] == policy.select_members(peers[::-1], fragment=0, version=1, most=50), (
+    selections = [policy.select_members(peers, fragment=0, version=version, most=50) for version in range(1, 31)]
+    assert all(len(set(selected)) == 50 and set(selected) <= set(peers) for selected in selections)
+    assert selections[0] == policy.select_members(peers[::-1], fragment=0, version=1, most=50), (
         "every opener would invite the same"
     )
-    times = [sum(peer in turn for turn in turns) for peer in peers]
+    times = [sum(peer in selected for selected in selections) for peer in peers]
     assert min(times) >= 3 and max(times) <= 18 and sum(times) == 30 * 50
 
 
@@ -305,8 +305,8 @@ def test_leaving_peers_are_selected_first() -> None:
     peers = [f"peer {number}" for number in range(100)]
     leaving = peers[90:]
     for version in range(5):
-        turn = policy.select_members(peers, first=leaving, fragment=0, version=version, most=20)
-        assert set(turn[:10]) == set(leaving) and len(set(turn)) == 20
+        selected = policy.select_members(peers, first=leaving, fragment=0, version=version, most=20)
+        assert set(selected[:10]) == set(leaving) and len(set(selected)) == 20
     assert set(policy.select_members(peers, first=peers, fragment=0, version=1, most=20)) <= set(peers)
 
 

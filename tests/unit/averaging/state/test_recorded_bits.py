@@ -42,7 +42,7 @@ def digest(*parts):
 
 def encoded_digest(bits):
     values = values_of(0)
-    data = quantise.quantise_values(values, FINE_BLOCKS, bits)
+    data = quantise.quantize_values(values, FINE_BLOCKS, bits)
     _, decoded = round_trip(values, FINE_BLOCKS, bits)
     return digest(data, decoded.numpy().tobytes())
 

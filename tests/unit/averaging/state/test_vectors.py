@@ -19,7 +19,7 @@ from swarm.averaging.state.whitening import Whitening
 from swarm.checkpoint import tensor_file
 from swarm.checkpoint.resume_state import PausedState
 from swarm.codec import compress, seekable
-from swarm.codec.quantise import QuantisedVector
+from swarm.codec.quantise import QuantizedVector
 from swarm.codec.seekable import SeekablePart, WirePart, to_seekable
 from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
@@ -160,7 +160,7 @@ def test_a_new_lookahead_ledger_copies_nothing():
 @pytest.mark.parametrize("has_feedback", [False, True])
 def test_paused_work_resumes_with_its_stored_error_feedback(has_feedback, tmp_path, monkeypatch):
     def write_with_feedback(path, tensors, *arguments, **options):
-        feedback = torch.frombuffer(bytearray(QuantisedVector.of(draw(2)).data), dtype=torch.uint8)
+        feedback = torch.frombuffer(bytearray(QuantizedVector.of(draw(2)).data), dtype=torch.uint8)
         return write_tensors(path, tensors | {"feedback": feedback}, *arguments, **options)
 
     write_tensors = tensor_file.write_tensors

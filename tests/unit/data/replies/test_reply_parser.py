@@ -24,7 +24,7 @@ from tests.unit.inference.test_generation import Parrot, reads_out
 QUESTION = {"role": "user", "content": "Hi"}
 
 
-def labelled():
+def labeled():
     tokenizer = letter_tokenizer()
     tokenizer.add_tokens(["<|spam|>", "<|ham|>", "<|pad|>"], special_tokens=True)
     tokenizer.pad_token = "<|pad|>"
@@ -44,13 +44,13 @@ def model_that_says(tokenizer, text):
 
 
 def test_only_padding_stops_and_the_templates_tokens_are_dropped():
-    tokenizer = labelled()
+    tokenizer = labeled()
     text = "<|spam|><|pad|> a<|start|><|end|>"
     assert parsed(tokenizer, text).content == reply_parser(tokenizer).text(tokenizer.encode(text)) == "<|spam|> a"
 
 
 def test_labels_that_an_exported_system_prompt_names_are_kept():
-    tokenizer = with_default_system(labelled(), "Say <|spam|> or <|ham|>, after your <reasoning>.")
+    tokenizer = with_default_system(labeled(), "Say <|spam|> or <|ham|>, after your <reasoning>.")
     assert parsed(tokenizer, "<reasoning>a</reasoning><|ham|>").content == "<reasoning>a</reasoning><|ham|>"
 
 
@@ -62,7 +62,7 @@ def test_a_control_token_that_is_only_spelled_stays_text():
 
 @pytest.mark.parametrize("ending", ["", " after the rain"])
 def test_a_model_that_always_gives_one_label_is_right_half_of_the_time(ending):
-    tokenizer = labelled()
+    tokenizer = labeled()
     rows = [{"messages": [QUESTION, {"role": "assistant", "content": f"<|{one}|>{ending}"}]} for one in ("spam", "ham")]
     dataset = make_dataset({"mail": rows}, [], tokenizer, length=200, is_scored=True)
     [score], answers = ask_questions(model_that_says(tokenizer, f"<|spam|>{ending}"), dataset)

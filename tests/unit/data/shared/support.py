@@ -1,4 +1,4 @@
-"""A shared text whose rows can be recognised, and simulated peers that read it."""
+"""A shared text whose rows can be recognized, and simulated peers that read it."""
 
 import dataclasses
 import re

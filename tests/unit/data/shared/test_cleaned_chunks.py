@@ -12,10 +12,10 @@ from swarm.data.sources import chunk_writer
 from swarm.network.wire.keys import Keypair
 from swarm.shared_data import text_exchange
 from swarm.shared_data.shared_stream import SharedStream
-from swarm.shared_data.text_exchange import HAS_TOKEN, TEXT, TextFetcher, TextShelf
+from swarm.shared_data.text_exchange import HAS_TOKEN, TEXT, TextFetcher, TextObjectSource
 from tests.unit.data.shared.support import LENGTH, numbered, rows_of, share
 from tests.unit.data.task_sets import run_over, write_jsonl
-from tests.unit.store.test_shelves import Swarm
+from tests.unit.store.test_object_sources import Swarm
 
 TOKEN = "gsk_" + "aB3d" * 13
 OWNER, MEMBER, NEWCOMER = (Keypair(bytes([number]) * 32) for number in range(3))
@@ -36,7 +36,7 @@ def fetched(run, store, cleaner, folder):
         return False
 
     async def fetch():
-        swarm = Swarm(TEXT, ada=TextShelf(store, cleaner, is_withheld))
+        swarm = Swarm(TEXT, ada=TextObjectSource(store, cleaner, is_withheld))
         fetcher = TextFetcher(swarm, ChunkCleaner(run, NEWCOMER), warn=lambda text: None)
         fetcher.limit_bytes = 10**9
         copy = await fetcher.fetch_manifest(folder, run.text_digest)

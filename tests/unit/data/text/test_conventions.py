@@ -1,5 +1,5 @@
-"""The same conversation gives the same tokens and targets in every convention and container, and whatever is not learnt
-of a row is named."""
+"""The same conversation gives the same tokens and targets in every convention and container, and whatever is not
+learned of a row is named."""
 
 import csv
 import gzip

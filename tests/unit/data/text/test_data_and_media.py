@@ -1,4 +1,4 @@
-"""JSON that is data is learnt whole, and chats about pictures are refused. A stored run reads both as it did."""
+"""JSON that is data is learned whole, and chats about pictures are refused. A stored run reads both as it did."""
 
 import json
 

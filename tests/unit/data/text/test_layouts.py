@@ -302,7 +302,7 @@ def segments(*parts, key="label"):
         (segments("q ", "A ", "r ", "B") | {"id": 3}, {"prompt": "q A r ", "completion": "B", "learnt": [[2, 4]]}),
     ],
 )
-def test_only_the_marked_segments_of_a_row_are_learnt(read, name, row, wanted):
+def test_only_the_marked_segments_of_a_row_are_learned(read, name, row, wanted):
     assert read([row, segments("q ")] if "label" in row["segments"][0] else [row], name=name) == [wanted]
     assert read([row | {"source": "web"}], "chat", name=name) == [wanted]
 
@@ -318,7 +318,7 @@ def test_segments_stay_documents_without_marks_and_in_a_stored_run(read):
 
 
 @pytest.mark.parametrize("mark", [{"loss": False}, {"masked": True}, {"step_loss_mask": 0}, {"trainable": "false"}])
-def test_a_message_that_is_marked_in_any_spelling_is_not_learnt(read, mark):
+def test_a_message_that_is_marked_in_any_spelling_is_not_learned(read, mark):
     (chat,) = read([{"messages": [Q, A | mark, Q, B]}])
     assert [message.get("weight") for message in chat["messages"]] == [None, 0, None, None]
 

@@ -13,7 +13,7 @@ from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.post_training import AnswerEncoder
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.rewards.rollouts import RolloutSampler
-from swarm.data.stream.concatenated_stream import tokenise_parts
+from swarm.data.stream.concatenated_stream import tokenize_parts
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.stop_tokens import stop_ids
 from tests.unit.data.chat_support import examples_of, letter_tokenizer
@@ -35,7 +35,7 @@ def made(sample, format_name="text", **options):
 @pytest.mark.parametrize("text", ["a", "<s>a", "a</s>", "<s>a</s>"])
 def test_a_document_has_one_start_and_one_end_token(text):
     assert made(Sample("a", text)) == ["<s>a</s>"]
-    assert TOKENIZER.decode(np.concatenate([*tokenise_parts([(text, True)] * 2, TOKENIZER)])) == "<s>a</s>" * 2
+    assert TOKENIZER.decode(np.concatenate([*tokenize_parts([(text, True)] * 2, TOKENIZER)])) == "<s>a</s>" * 2
 
 
 @pytest.mark.parametrize(

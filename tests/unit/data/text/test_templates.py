@@ -1,4 +1,4 @@
-"""Whatever a chat template drops or refuses, an answer is learnt whole, after its inference prompt, with a stop token.
+"""Whatever a chat template drops or refuses, an answer is learned whole, after its inference prompt, with a stop token.
 The templates are small ones with the traits of real families; scripts/chat_templates.py tries real ones."""
 
 import pytest
@@ -20,7 +20,7 @@ RESULT = {"role": "tool", "content": "2"}
 
 
 def trained(template, *messages, length=2000, told=None, **chat):
-    """Each example as text, with what is learnt in square brackets."""
+    """Each example as text, with what is learned in square brackets."""
     tokenizer, texts = letter_tokenizer(template), []
     warn = print if told is None else told.append
     for tokens, _, answers in examples_of(tokenizer, {"messages": messages, **chat}, length=length, warn=warn):
@@ -44,7 +44,7 @@ OWN_THOUGHTS = CHATML.replace(CONTENT, "{% if message.thinking %}({{ message.thi
     (OWN_THOUGHTS, "^user: Who?$^assistant:[ (Hm.)Me.$]"),
     (OWN_THOUGHTS.replace("if message.thinking", "if enable_thinking"), "^user: ()Who?$^assistant:[ (Hm.)Me.$]"),
 ])  # fmt: skip
-def test_reasoning_is_learnt_in_the_form_of_the_template(template, text, said):
+def test_reasoning_is_learned_in_the_form_of_the_template(template, text, said):
     assert trained(template, ASKED, {**SAID, **said}) == [text]
 
 

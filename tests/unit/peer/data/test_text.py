@@ -180,12 +180,12 @@ class Waiting:
 
 def test_a_loop_goes_on_while_text_is_waited_for():
     async def play():
-        stream, turns = Waiting(), 0
+        stream, polls = Waiting(), 0
         batch = asyncio.ensure_future(next_batch_async(stream, 2))
         for _ in range(5):
             await asyncio.sleep(0)
-            turns += 1
-        assert not batch.done() and turns == 5
+            polls += 1
+        assert not batch.done() and polls == 5
         stream.there.set()
         assert len(await batch) == 2
 

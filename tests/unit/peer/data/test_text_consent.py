@@ -29,9 +29,9 @@ from tests.unit.data.task_sets import write_jsonl
 from tests.unit.pipeline.chains import Peer, World, finish
 from tests.unit.pipeline.test_answer_checks import check_answers, play
 from tests.unit.pipeline.toy import microbatches
+from tests.unit.train.memory.test_offload_plans import ROOM
 from tests.unit.train.memory.test_planner import CPU, GPTJ, holding, run_with, with_room
-from tests.unit.train.memory.test_planner import without_turns as without_turns
-from tests.unit.train.memory.test_turn_plans import ROOM
+from tests.unit.train.memory.test_planner import without_offloading as without_offloading
 
 UNSHARED = TextNeeds(is_own=True, is_unshared=True)
 AGREED = replace(UNSHARED, has_consent=True)
@@ -70,7 +70,7 @@ def test_unshared_text_takes_a_slower_mode_with_the_whole_model(previous):
 
 
 @pytest.mark.slow
-def test_slow_bfloat16_comes_before_a_stage_unless_the_user_has_agreed(without_turns, monkeypatch):
+def test_slow_bfloat16_comes_before_a_stage_unless_the_user_has_agreed(without_offloading, monkeypatch):
     monkeypatch.setattr(memory_modes, "fast_half_dtype", lambda device: None)
     monkeypatch.setattr(memory_modes, "cpu_bf16_slowdown", lambda: 100.0)
     monkeypatch.setitem(GPTJ, "n_embd", 2048)

@@ -14,13 +14,13 @@ from swarm.home.run_store import RunStore
 from swarm.network.wire.records import LossRecord
 from swarm.peer.health.amendment_keeper import LOAD_AGAIN_S, AmendmentKeeper
 from swarm.peer.health.loss_watch import LossWatch
-from swarm.peer.health.recovery import ALONE, COLLAPSED, FIRST_PAUSE_S, NO_CHECKPOINT, RECOVERED_STEPS, Recovery
+from swarm.peer.health.recovery import ALONE, COLLAPSED, FIRST_PAUSE_S, NO_CHECKPOINT, RECOVERED_STEPS, LossRecovery
 from tests.unit.averaging.live_swarm import OWNER, applier_of, play_live, state_of, warnings_of
 from tests.unit.store.support import write_into
 
 
 class Watched:
-    """A simulated peer with a `Recovery`. Its loss is `loss` until a rollback, and then `restored_loss`."""
+    """A simulated peer with a `LossRecovery`. Its loss is `loss` until a rollback, and then `restored_loss`."""
 
     def __init__(self, peer, parent, *, loss=3.0, text=""):
         self.peer = peer
@@ -29,7 +29,7 @@ class Watched:
         self.restored_loss = 3.0
         self.folder = parent / peer.name
         self.folder.mkdir(exist_ok=True)
-        self.recovery = Recovery(peer.averager, self.folder, text)
+        self.recovery = LossRecovery(peer.averager, self.folder, text)
         status = peer.status
         peer.status = lambda: status().model_copy(update={"health": self.recovery.health})
         peer.process.begin(self._run())

@@ -19,7 +19,7 @@ from swarm.peer.join.arrive import SwarmConnection, covers
 PUBLISHING_S = 9.0
 RUN = SimpleNamespace(run_id="r", fragments=2)
 RTT_S = 0.1
-DIALLED_S = 10.0
+DIALED_S = 10.0
 """until a machine that has lost its power is given up"""
 REACHED_S = 0.25
 """seconds in which a peer that was called has found out whether others can dial it"""
@@ -48,7 +48,7 @@ class Directory:
         pass
 
     async def exchange_status(self, peer_id: str) -> None:
-        await asyncio.sleep(DIALLED_S if peer_id in self._dead else RTT_S)
+        await asyncio.sleep(DIALED_S if peer_id in self._dead else RTT_S)
         self.told.append(peer_id)
 
     def subscribe(self, **listeners: object) -> None:
@@ -71,7 +71,7 @@ class Endpoint:
         pass
 
     async def link_to(self, peer_id: str) -> None:
-        await asyncio.sleep(DIALLED_S if peer_id in self._dead else RTT_S)
+        await asyncio.sleep(DIALED_S if peer_id in self._dead else RTT_S)
         if peer_id in self._dead:
             raise PeerGone("no answer in time")
         self._linked.add(peer_id)
@@ -147,7 +147,7 @@ async def nothing(*_: Any) -> None:
     """Publishing."""
 
 
-def test_the_others_are_met_while_they_find_out_whether_this_peer_can_be_dialled(
+def test_the_others_are_met_while_they_find_out_whether_this_peer_can_be_dialed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario() -> None:
@@ -183,7 +183,7 @@ def test_pending_request_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> Non
         others = {"a": holder([0, 1]), "b": holder([1, 2])}
         made, directory = arriving(monkeypatch, others, nothing, answered=("a",), dead=("b",))
         await made.meet_peers(RUN, lambda: holder([0, 1]), [])  # type: ignore[arg-type]
-        await asyncio.sleep(2 * DIALLED_S)
+        await asyncio.sleep(2 * DIALED_S)
         assert directory.told.count("b") == 1 and directory.told.count("a") > 2
 
     play(scenario())
@@ -272,7 +272,7 @@ def test_lone_peer_publishes_the_run_before_it_starts(monkeypatch: pytest.Monkey
     play(scenario())
 
 
-def test_lone_peer_keeps_dialling_its_address_book() -> None:
+def test_lone_peer_keeps_dialing_its_address_book() -> None:
     ids = [Keypair(bytes([number]) * 32).peer_id for number in (1, 2)]
     book = [f"/ip4/{host}/tcp/1/p2p/{peer_id}" for peer_id in ids for host in ("8.8.8.8", "192.168.1.5")]
     met: list[tuple[str, list[str]]] = []
@@ -293,7 +293,7 @@ def test_lone_peer_keeps_dialling_its_address_book() -> None:
 
 
 def test_reachability_is_probed_again_after_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A neighbour in the same home came first; then somebody from outside; then the laptop is carried elsewhere."""
+    """A neighbor in the same home came first; then somebody from outside; then the laptop is carried elsewhere."""
     asked: Counter[str] = Counter()
     answers = {"neighbour": reachability.PUBLIC, "outside": reachability.PUNCHED}
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from swarm.codec.quantise import NotFinite
+from swarm.codec.quantise import ValuesNotFinite
 from swarm.codec.round_codec import QUANTIZED, codec_of
 from swarm.codec.seekable import PartShape
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig, canonical_json, run_from_json
@@ -106,7 +106,7 @@ def test_top_k_keeps_the_largest_values_and_leaves_the_rest_as_feedback():
 
 def test_bad_values_and_bad_bytes_are_rejected_for_the_plug_in(example, monkeypatch):
     codec = codec_of(sparse(), 4)
-    with pytest.raises(NotFinite):
+    with pytest.raises(ValuesNotFinite):
         codec.pack(torch.full((5120,), math.nan), SHAPE)
     good = codec.pack(torch.arange(5120.0), SHAPE)
     too_long = example._encode(torch.arange(5120.0), 1000)

@@ -10,7 +10,7 @@ from swarm.home.run_store import RunStore
 from swarm.home.unwritten import RecordWatch
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
-from swarm.peer.reports.contributor_book import MAX_KEPT_NAMES, ContributorBook, learnt_names, read_names
+from swarm.peer.reports.contributor_book import MAX_KEPT_NAMES, ContributorBook, learned_names, read_names
 
 
 def called(name: str) -> Status:
@@ -56,7 +56,7 @@ def test_a_damaged_file_has_no_names(tmp_path: Path, text: str) -> None:
 
 def test_saved_names_are_bounded(tmp_path: Path) -> None:
     known = {f"p{number}": "x" for number in range(MAX_KEPT_NAMES)}
-    names = learnt_names(known, {"ada": called("Ada")}, ["ada"])
+    names = learned_names(known, {"ada": called("Ada")}, ["ada"])
     assert len(names) == MAX_KEPT_NAMES and names["ada"] == "Ada" and "p0" not in names
     nowhere = book(tmp_path / "full")
     nowhere.save(averager({"ada": 1}), {"ada": called("Ada")})

@@ -11,7 +11,7 @@ from swarm.evaluation.online.best_checkpoint import keep_if_best
 from swarm.events import Validation
 from swarm.home.run_store import RunStore
 from swarm.inference.global_weights import from_folder
-from swarm.peer.result.agreement import Agreement
+from swarm.peer.result.agreement import ResultAgreement
 from swarm.peer.result.own_result import propose_result
 from tests.unit.inference.support import make_home, make_weights, moved
 
@@ -101,5 +101,5 @@ def test_an_owner_takes_a_friends_best_checkpoint_only_if_all_have_the_same_text
     keep_if_best(RunStore(tmp_path), Validation(1000, 2.0), None, run=weights.run)
     offers = {"ada": propose_result(weights.run, RunStore(tmp_path), final, amendment=0)}
     run = Mock(fragments=2, access=Mock(owner="bo"))
-    owner = Agreement(run, "bo", own, [0, 1], {}, offers, {}, total_tokens=1000, has_several_texts=has_other_text)
+    owner = ResultAgreement(run, "bo", own, [0, 1], {}, offers, {}, total_tokens=1000, has_several_texts=has_other_text)
     assert bool(owner.candidates()[0].best) != has_other_text

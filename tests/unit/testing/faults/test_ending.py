@@ -9,7 +9,7 @@ from simulators.faults.ending import DRAWN_KEYS, RUN_TOKENS, _tips, draw_ending,
 from simulators.faults.harm import Broken
 from swarm.network.wire.records import Status
 from swarm.peer.result import agreement
-from swarm.peer.result.agreement import Agreement
+from swarm.peer.result.agreement import ResultAgreement
 from swarm.peer.result.ending import Action, EndingDriver, EndingEffects, EndingView
 from swarm.peer.result.result_file import RunResult
 
@@ -30,9 +30,14 @@ def test_endings_terminate_with_one_model(count):
     ("owner", "name", "rule", "problem"),
     [
         (agreement, "overtakes", lambda further, signed, total_tokens: further.tokens > signed.tokens, "different"),
-        (Agreement, "awaited_peers", lambda self: [], "different"),
-        (Agreement, "may_sign", lambda self: self.is_owner and not self.result.signature, "weights that it lacks"),
-        (Agreement, "may_sign", lambda self: False, "different|terminate"),
+        (ResultAgreement, "awaited_peers", lambda self: [], "different"),
+        (
+            ResultAgreement,
+            "may_sign",
+            lambda self: self.is_owner and not self.result.signature,
+            "weights that it lacks",
+        ),
+        (ResultAgreement, "may_sign", lambda self: False, "different|terminate"),
     ],
     ids=["more tokens beat a signature", "nobody is awaited", "the owner signs at once", "the owner never signs"],
 )
@@ -47,7 +52,7 @@ class LoneFriend(EndingEffects):
 
     def __init__(self, is_obsolete=False, **options):
         result = RunResult(amendment=0, final=_tips(RUN_TOKENS))
-        known = Agreement(draw_ending(0).run, DRAWN_KEYS[1].peer_id, result, [0, 1], {}, {}, {}, RUN_TOKENS)
+        known = ResultAgreement(draw_ending(0).run, DRAWN_KEYS[1].peer_id, result, [0, 1], {}, {}, {}, RUN_TOKENS)
         self.seen = EndingView(replace(known, is_obsolete=is_obsolete), **options)
         self.actions = []
 

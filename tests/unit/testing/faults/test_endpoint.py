@@ -129,7 +129,7 @@ def test_a_call_ends_with_its_link() -> None:
     run_scenario(scenario)
 
 
-def test_a_cut_line_cannot_be_dialled() -> None:
+def test_a_cut_line_cannot_be_dialed() -> None:
     async def scenario(one: Endpoint, other: Endpoint) -> None:
         one.network.cut({"one"})
         began = asyncio.get_running_loop().time()

@@ -11,10 +11,10 @@ import torch
 from simulators.faults.scenario import outcome_of
 from simulators.faults.schedule import Crash, Cut, Schedule
 from swarm.averaging.catch_up import state_sync
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit, RoundProposal
-from swarm.averaging.context import Context
+from swarm.averaging.context import RoundContext
 from swarm.averaging.round import reducer
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
@@ -45,14 +45,14 @@ def test_without_a_bug_all_holds() -> None:
 
 
 def test_a_step_that_is_not_the_same_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    step = Applier._step
+    step = CommitApplier._step
 
-    def off(self: Applier, state: GlobalState, commit: Commit, average: torch.Tensor, *more: Any) -> GlobalState:
+    def off(self: CommitApplier, state: GlobalState, commit: Commit, average: torch.Tensor, *more: Any) -> GlobalState:
         average = average[:]
         average[0] += 1e-6 if self.context.keypair.peer_id == commit.proposal.opener else 0.0
         return step(self, state, commit, average, *more)
 
-    monkeypatch.setattr(Applier, "_step", off)
+    monkeypatch.setattr(CommitApplier, "_step", off)
     assert outcome_of(CALM).problem.startswith("I1: ")
 
 
@@ -98,7 +98,9 @@ def test_a_second_contribution_to_the_same_proposal(monkeypatch: pytest.MonkeyPa
 def test_what_the_losing_side_committed_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     reconcile = state_sync.reconcile_with
 
-    async def nothing_is_lost(context: Context, applier: Applier, *more: Any, **named: Any) -> Reconciliation:
+    async def nothing_is_lost(
+        context: RoundContext, applier: CommitApplier, *more: Any, **named: Any
+    ) -> Reconciliation:
         return replace(await reconcile(context, applier, *more, **named), lost=())
 
     monkeypatch.setattr(state_sync, "reconcile_with", nothing_is_lost)

@@ -4,7 +4,7 @@ import pytest
 
 from simulators.faults.returns import ReturnScenario, draw_returns
 from simulators.faults.scenario import outcome_of
-from swarm.averaging.company import Company
+from swarm.averaging.company import LastActivePeers
 from swarm.averaging.spares.last_holders import LastHolders
 from swarm.peer.health.hang_watch import HangWatch
 
@@ -39,7 +39,7 @@ def test_invariants_hold(seed):
 @pytest.mark.parametrize(
     ("seed", "safeguard", "harm"),
     [
-        (17, (Company, "_poll_return", lambda company, statuses: company.release()), "are discarded"),
+        (17, (LastActivePeers, "_poll_return", lambda company, statuses: company.release()), "are discarded"),
         (14, (LastHolders, "_may_be_lost", lambda *arguments: True), "training stands still"),
         (174, (HangWatch, "poll", lambda *arguments: None), "training stands still"),
     ],

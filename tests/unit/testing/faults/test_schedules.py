@@ -1,4 +1,4 @@
-"""Swarms under drawn faults: one history, no work stale or counted twice, nobody waits for ever, no centre.
+"""Swarms under drawn faults: one history, no work stale or counted twice, nobody waits for ever, no center.
 
 Some thirty of them have every kind of fault. They are the same ones as those of `scripts/faults.py`, which searches
 among any number of them and shows one by its seed.
@@ -38,13 +38,13 @@ def test_invariants_hold_with_two_places_per_round() -> None:
 
 HARD = [
     (2520, 64),  # a peer parted from the others, without memory for old versions, averaged with itself faster than they
-    # could download what it had (turns.py)
+    # could download what it had (slow_uploads.py)
     (238, 1),  # a peer moved to a version that its donors had just given up, so nobody could tell what of its own was
     # in it (fates.py)
     (9374, 64),  # two that were started again had gone on apart, and neither could tell what was in its own checkpoint
     (11456, 64),  # the same, with a version in between (checkpoint.py: commits)
     (6003, 64),  # a newcomer's only friend died, and all others were parted from it for good: it waits, as it must
-    (27526, 64),  # nobody had memory for old versions, and rounds were quicker than downloads (turns.py)
+    (27526, 64),  # nobody had memory for old versions, and rounds were quicker than downloads (slow_uploads.py)
     (18777, 64),  # what led to a state was asked for one version at a time, and then the state was gone (results.py)
     (7100051, 64),  # a contribution carried the error feedback of a commit that was then undone (ledger.py)
 ]

@@ -48,7 +48,7 @@ def test_plan_has_the_fastest_correct_precision(monkeypatch, base, bf16_s, mixed
 
     def injected(run, precision):
         gradient = real(run, precision).gradient * (1 + error * (precision != FP32))
-        return cpu_precision._Trial({FP32: 1.0, BF16: bf16_s, MIXED: mixed_s}[precision], gradient)
+        return cpu_precision._TimedStep({FP32: 1.0, BF16: bf16_s, MIXED: mixed_s}[precision], gradient)
 
     monkeypatch.setattr(cpu_precision, "_try", injected)
     mode = plan_holding(run_of(base), PeerConfig(), device=CPU, statuses={}, peer_id="").planner.memory_mode

@@ -82,8 +82,8 @@ def eight_bit(**config: Any) -> dict[str, Any]:
 
 
 @pytest.fixture
-def without_turns(monkeypatch):
-    monkeypatch.setattr("swarm.train.memory.turn_modes.can_take_turns", lambda run: False)
+def without_offloading(monkeypatch):
+    monkeypatch.setattr("swarm.train.memory.offload_modes.can_offload", lambda run: False)
 
 
 def test_peer_holds_the_whole_model_if_it_fits() -> None:
@@ -140,7 +140,7 @@ def test_fewer_microbatches_come_before_fewer_fragments() -> None:
         ([(0, 6), (0, 2), (4, 6)], 3),
     ],
 )
-def test_peer_takes_the_least_held_fragments(others: list[tuple[int, int]], gap: int, without_turns) -> None:
+def test_peer_takes_the_least_held_fragments(others: list[tuple[int, int]], gap: int, without_offloading) -> None:
     statuses = {f"peer{number}": holding(*stage) for number, stage in enumerate(others)}
     first, end = place(statuses, **with_room(170)).fragment_span
     assert first <= gap < end
@@ -448,7 +448,7 @@ def test_products_are_in_bfloat16_where_it_is_faster_and_nothing_must_be_exact(w
     assert mode.autocast == autocast == ("products in bfloat16" in mode.description)
 
 
-def test_a_gpu_keeps_room_for_many_microbatches_once_others_hold_the_model(monkeypatch, without_turns):
+def test_a_gpu_keeps_room_for_many_microbatches_once_others_hold_the_model(monkeypatch, without_offloading):
     monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda index: (80 * MB, 80 * MB))
     config = PeerConfig(weights="fp32", optimizer_bits="32")
     needed, free = (
@@ -460,7 +460,7 @@ def test_a_gpu_keeps_room_for_many_microbatches_once_others_hold_the_model(monke
 
 
 @pytest.mark.nightly
-def test_the_base_of_a_new_run_is_quantised_only_if_that_lets_the_whole_model_fit(monkeypatch):
+def test_the_base_of_a_new_run_is_quantized_only_if_that_lets_the_whole_model_fit(monkeypatch):
     qwen3 = {
         "model_type": "qwen3",
         "num_hidden_layers": 28,
@@ -496,7 +496,7 @@ def test_two_peers_that_cannot_hold_a_model_take_its_halves_in_fp32(monkeypatch)
         assert all(plan.memory_plan.fits and not plan.planner.memory_mode.uses_bf16 for plan in plans)
 
 
-def test_newcomer_plans_again_when_another_has_chosen_the_same_gap(monkeypatch, without_turns):
+def test_newcomer_plans_again_when_another_has_chosen_the_same_gap(monkeypatch, without_offloading):
     monkeypatch.setattr("swarm.peer.join.first_part.MAX_BACKOFF_S", 0)
     before, announced = {"starter": holding(0, 2)}, []
 

@@ -8,7 +8,7 @@ import torch
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig, plugins
 from swarm.errors import ConfigError
 from swarm.train.memory.memory_modes import memory_modes
-from swarm.train.memory.turn_modes import can_take_turns
+from swarm.train.memory.offload_modes import can_offload
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.optim.torch_optimizer import state_bytes
 from tests.plugins import installed_plugins
@@ -84,7 +84,7 @@ def test_only_memory_modes_with_fp32_state_and_trained_weights_are_planned(lora)
     assert {(mode.optimizer_bits, mode.splits_weights, mode.may_use_eight_bits) for mode in modes()} == {
         (32, False, False)
     }
-    assert not can_take_turns(run)
+    assert not can_offload(run)
     for options in [{"optimizer_bits": "8"}, {"optimizer_bits": "0"}, *([] if lora else [{"weights": "bf16"}])]:
         with pytest.raises(ConfigError, match="its optimizer sgd keeps"):
             modes(**options)

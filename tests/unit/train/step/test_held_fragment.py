@@ -25,9 +25,9 @@ def test_weights_return_from_the_device_only_under_the_lock_of_the_rounds(monkey
         has_changed.append(bool(weight.all()))
 
     fragment.prefetch(will_step=True, with_low_bits=False)
-    fragment.begin_turn()
+    fragment.load_on_device()
     fragment.weights["weight"].grad = torch.ones(4, 4)
     fragment.step(0.1, lock())
-    fragment.end_turn()
+    fragment.unload_from_device()
     fragment.finish_copies()
     assert has_changed == [False, True]

@@ -79,14 +79,14 @@ def test_a_gradient_that_is_not_finite_changes_and_counts_nothing(way):
 
 
 def test_a_step_in_turns_ends_at_the_first_gradient_that_is_not_finite():
-    step = Holder(run_of(), takes_turns=True).step
+    step = Holder(run_of(), offloads_layers=True).step
     step.parameters["model.layers.1.mlp.up_proj.weight"].register_hook(lambda gradient: gradient * torch.inf)
     updated = []
     assert not step.run(PLAIN, updated.extend).is_finite and updated == [2]
 
 
 def test_only_one_fragment_has_a_gradient_in_turns():
-    step = Holder(run_of(), takes_turns=True, forward_sequences=2).step
+    step = Holder(run_of(), offloads_layers=True, forward_sequences=2).step
     seen = []
 
     def update(complete):
@@ -99,13 +99,13 @@ def test_only_one_fragment_has_a_gradient_in_turns():
 
 
 def test_rounds_cannot_write_between_the_turns_of_a_step():
-    step = Holder(run_of(), takes_turns=True, forward_sequences=2).step
+    step = Holder(run_of(), offloads_layers=True, forward_sequences=2).step
     step.between = pytest.fail
     assert step.train(PLAIN, 0.01) > step.train(PLAIN, 0.01)
 
 
 def test_each_microbatch_repeats_its_own_dropout():
-    step = Holder(run_of(GPT2), takes_turns=True, forward_sequences=1).step
+    step = Holder(run_of(GPT2), offloads_layers=True, forward_sequences=1).step
     outputs = []
     step.stage.model.transformer.h[1].mlp.register_forward_hook(lambda *call: outputs.append(call[2] == 0))
     step.train(Batch(TOKENS[:2]), 0.01)
@@ -117,7 +117,7 @@ def test_a_retry_in_the_middle_of_a_step_updates_each_fragment_once():
         if torch.is_grad_enabled() and len(args[0]) > 2:
             raise torch.OutOfMemoryError
 
-    holder = Holder(run_of(), takes_turns=True)
+    holder = Holder(run_of(), offloads_layers=True)
     layers_of(holder)[0].register_forward_pre_hook(limit_memory)
     holder.updates.train(holder.step, PLAIN)
     assert [told[:2] for told in holder.books.told] == [(2, 64), (1, 64), (0, 64)]
@@ -144,8 +144,8 @@ def test_a_stage_in_turns_divides_a_step_that_exceeds_its_memory(rows, tokens):
 
 def test_a_peer_in_turns_answers_inference_like_a_resident_one():
     answers = []
-    for takes_turns in (False, True):
-        holder = Holder(run_of(GPT2), takes_turns=takes_turns, forward_sequences=3)
+    for offloads_layers in (False, True):
+        holder = Holder(run_of(GPT2), offloads_layers=offloads_layers, forward_sequences=3)
         loss, _ = holder.compute.loss(0, TOKENS, TOKENS, keep=False, **holder.span)
         answers.append((loss, holder.compute.logits(TOKENS, positions=2, **holder.span)))
     torch.testing.assert_close(*answers)

@@ -30,7 +30,7 @@ class DeferredStep:
     tokens: int
 
 
-class StageInTurns(StageCompute):
+class OffloadedStage(StageCompute):
     def __init__(self, step: TrainingStep, *, uses_trees: bool = False) -> None:
         super().__init__(
             step.stage,

@@ -71,7 +71,7 @@ def plans_for(name, gpu_gb, main_gb, *, is_long=False, lora=None):
 def test_one_home_machine_holds_a_large_model(name, gpu_gb, main_gb, bits, is_long):
     (plan,) = plans_for(name, gpu_gb, main_gb, is_long=is_long)
     mode = plan.planner.memory_mode
-    assert mode.takes_turns and plan.planner.validates and mode.optimizer_bits == bits
+    assert mode.offloads_layers and plan.planner.validates and mode.optimizer_bits == bits
     assert bool(mode.step_sequences) == is_long, "the inputs of a grown step would not fit"
 
 
@@ -150,7 +150,7 @@ def test_stages_stream_their_base_if_that_takes_fewer_machines():
 @pytest.mark.parametrize("bits, widens_weights", [(32, False), (8, True), (0, True)])
 def test_the_plan_is_the_sum_of_the_live_tensors(optimizer, bits, widens_weights):
     run = run_of(LLAMA | {"hidden_size": 128}, optimizer=optimizer)
-    mode = {"takes_turns": True, "optimizer_bits": bits, "widens_weights": widens_weights}
+    mode = {"offloads_layers": True, "optimizer_bits": bits, "widens_weights": widens_weights}
     step = Holder(run, **mode).step
     gradient_bytes = []
 
@@ -193,10 +193,10 @@ def test_a_peer_takes_turns_if_there_is_no_pipeline(timed, others):
     assert plan.fragment_span == (0, 6) and "layers offloaded" in plan.description
 
 
-@pytest.mark.parametrize("upload, takes_turns", [(10**5, True), (GB, False)])
-def test_beside_a_pipeline_the_line_decides(timed, upload, takes_turns):
+@pytest.mark.parametrize("upload, offloads_layers", [(10**5, True), (GB, False)])
+def test_beside_a_pipeline_the_line_decides(timed, upload, offloads_layers):
     plan = place({"first": holding(0, 3), "second": holding(3, 6)}, max_upload=upload, **ROOM)
-    assert plan.planner.memory_mode.takes_turns == takes_turns == (plan.fragment_span == (0, 6))
+    assert plan.planner.memory_mode.offloads_layers == offloads_layers == (plan.fragment_span == (0, 6))
 
 
 def test_a_stored_stage_resumes_as_that_stage(timed):
@@ -206,4 +206,4 @@ def test_a_stored_stage_resumes_as_that_stage(timed):
 
 def test_a_sync_run_never_takes_turns():
     run = replace(run_with(), averaging=AveragingConfig(mode="sync", bits=32))
-    assert not any(place(run=run, **with_room(room)).planner.memory_mode.takes_turns for room in (200, 300, 400))
+    assert not any(place(run=run, **with_room(room)).planner.memory_mode.offloads_layers for room in (200, 300, 400))

@@ -4,7 +4,7 @@ checkpoint/*    the reference to the newest checkpoint
 best/*          the reference to the checkpoint that did best on held-out text
 notes/*         the validation record, the scorecard and the contributors' names
 
-The receiver pulls the objects under a lease, and then adopts the parcel.
+The receiver pulls the objects under a lease, and then adopts the bundle.
 """
 
 import contextlib
@@ -28,9 +28,9 @@ from swarm.store.garbage import open_objects
 from swarm.store.models import NO_MODEL, StoredModel, Wanted, best_model, newest_model, stored_progress
 from swarm.store.references import FILE_NAME, MANIFEST, Files, Reference, add_reference, fragment_name
 
-CHECKPOINT, BEST, NOTES = PARCEL_GROUPS = "checkpoint", RunStore.best.name, "notes"
+CHECKPOINT, BEST, NOTES = BUNDLE_GROUPS = "checkpoint", RunStore.best.name, "notes"
 MAX_KEPT_NAMES = 2000
-MAX_PARCEL_BYTES = 2**28
+MAX_BUNDLE_BYTES = 2**28
 
 
 class DamagedCheckpoint(StateError):
@@ -54,8 +54,8 @@ def note_name(file: StoredFile) -> str:
 
 
 def pack(store: RunStore, run: RunConfig, newest: Reference, *, with_scores: bool) -> Files:
-    """The parcel with a checkpoint of `store`. Raises OSError."""
-    parcel = in_group(CHECKPOINT, newest.files())
+    """The bundle with a checkpoint of `store`. Raises OSError."""
+    bundle = in_group(CHECKPOINT, newest.files())
     notes = [store.names]
     if with_scores:
         notes.append(store.scorecard)
@@ -63,24 +63,24 @@ def pack(store: RunStore, run: RunConfig, newest: Reference, *, with_scores: boo
         if best is not None or not numbered_folders(store.best):  # the record of a damaged checkpoint is of no use
             notes.append(store.validation)
         if best is not None and store.validation.exists():
-            parcel |= in_group(BEST, best.files())
-    return parcel | {note_name(file): content for file in notes if (content := file.read(bytes)) is not None}
+            bundle |= in_group(BEST, best.files())
+    return bundle | {note_name(file): content for file in notes if (content := file.read(bytes)) is not None}
 
 
-def listed_objects(store: RunStore, parcel: Files) -> dict[str, str]:
-    """The digest of each object that a parcel lists, by the name of its file in a mailbox. Raises DamagedCheckpoint."""
+def listed_objects(store: RunStore, bundle: Files) -> dict[str, str]:
+    """The digest of each object that a bundle lists, by the name of its file in a mailbox. Raises DamagedCheckpoint."""
     try:
-        found = {group: _reference_in(store, parcel, group) for group in (CHECKPOINT, BEST)}
+        found = {group: _reference_in(store, bundle, group) for group in (CHECKPOINT, BEST)}
     except UNREADABLE as error:
         raise DamagedCheckpoint("its checkpoint is damaged", why=one_line(error)) from None
     entries = [(group, entry) for group, reference in found.items() if reference for entry in reference.entries]
     return {f"{group}/{fragment_name(entry.fragment)}": entry.digest for group, entry in entries}
 
 
-def object_blobs(store: RunStore, parcel: Files) -> dict[str, Blob]:
-    """The objects of a parcel from `pack`, which stay readable if they are deleted. Raises OSError and SwarmError."""
+def object_blobs(store: RunStore, bundle: Files) -> dict[str, Blob]:
+    """The objects of a bundle from `pack`, which stay readable if they are deleted. Raises OSError and SwarmError."""
     objects = open_objects(store)
-    return {name: open_blob(objects.path(digest)) for name, digest in listed_objects(store, parcel).items()}
+    return {name: open_blob(objects.path(digest)) for name, digest in listed_objects(store, bundle).items()}
 
 
 def wants_model(store: RunStore, run: RunConfig, rank: tuple[int, int]) -> bool:
@@ -90,37 +90,37 @@ def wants_model(store: RunStore, run: RunConfig, rank: tuple[int, int]) -> bool:
 
 
 def adopt(
-    store: RunStore, parcel: Files, run: RunConfig, *, with_scores: bool = True, result: bytes | None = None
+    store: RunStore, bundle: Files, run: RunConfig, *, with_scores: bool = True, result: bytes | None = None
 ) -> Adopted:
     """Verify another peer's model, whose objects are in `store`, and make it the newest one together with its scores.
     After a crash, the store has all of it or none. The previous checkpoint is kept.
 
     `with_scores` is False if this peer validates on other rows than the sender. If the weights are those of a
-    `result`, that is stored with them, and the parcel needs only what this peer lacks or holds.
+    `result`, that is stored with them, and the bundle needs only what this peer lacks or holds.
     Raises DamagedCheckpoint, HomeError and OSError."""
-    with open_objects(store).writing(listed_objects(store, parcel).values()):
+    with open_objects(store).writing(listed_objects(store, bundle).values()):
         own = newest_model(store, Wanted(run.fragments))
-        theirs = _verified(store, parcel, CHECKPOINT, run, own)
-        best = _verified(store, parcel, BEST, run, own)
+        theirs = _verified(store, bundle, CHECKPOINT, run, own)
+        best = _verified(store, bundle, BEST, run, own)
         if result is None and len(theirs.states) < run.fragments:
             raise DamagedCheckpoint("its checkpoint is incomplete")
 
         scratch = store.checkpoints / f".adoption-{secrets.token_hex(4)}.tmp"
         changes = Transaction(store.folder, scratch)
         try:
-            _take_names(store, parcel, changes)
-            has_record = with_scores and _take_note(store.validation, parcel, changes)
+            _take_names(store, bundle, changes)
+            has_record = with_scores and _take_note(store.validation, bundle, changes)
             if with_scores:
-                _take_note(store.scorecard, parcel, changes)
+                _take_note(store.scorecard, bundle, changes)
             if best.checkpoint is not None and (has_record or result is not None):
-                changes.replace_numbered(store.best, _group(parcel, BEST))
+                changes.replace_numbered(store.best, _group(bundle, BEST))
             elif has_record and result is None:
                 changes.delete(store.best)  # the new record does not describe it
             if result is None:
                 changes.delete(store.result.path)  # this peer's proposal, for the weights that are replaced
             else:
                 changes.write(store.result.path, result)
-            adopted = _take_checkpoint(store, own, theirs, _group(parcel, CHECKPOINT), changes)
+            adopted = _take_checkpoint(store, own, theirs, _group(bundle, CHECKPOINT), changes)
             changes.commit()
             copy_newest(store)
         finally:
@@ -163,22 +163,22 @@ def _ranges(*lists: Iterable[Collection[int]]) -> list[tuple[int, int]]:
     return sorted({(int(first), int(end)) for ranges in lists for first, end in ranges})
 
 
-def _group(parcel: Files, group: str) -> Files:
+def _group(bundle: Files, group: str) -> Files:
     """Names from the network become paths only if a reference has such files."""
-    files = {name.partition("/")[2]: content for name, content in parcel.items() if name.startswith(f"{group}/")}
+    files = {name.partition("/")[2]: content for name, content in bundle.items() if name.startswith(f"{group}/")}
     return {name: content for name, content in files.items() if FILE_NAME.fullmatch(name)}
 
 
-def _reference_in(store: RunStore, parcel: Files, group: str) -> Reference | None:
-    files = _group(parcel, group)
+def _reference_in(store: RunStore, bundle: Files, group: str) -> Reference | None:
+    files = _group(bundle, group)
     return Reference.parse(store, store.pending, files[MANIFEST]) if files else None
 
 
-def _verified(store: RunStore, parcel: Files, group: str, run: RunConfig, own: StoredModel) -> StoredModel:
+def _verified(store: RunStore, bundle: Files, group: str, run: RunConfig, own: StoredModel) -> StoredModel:
     """Raises DamagedCheckpoint."""
     sizes = {state.fragment: state.sizes for state in own.states}
     try:
-        if (reference := _reference_in(store, parcel, group)) is None:
+        if (reference := _reference_in(store, bundle, group)) is None:
             return NO_MODEL
         reference.check_run(run.fragments)
         states = [reference.state(entry) for entry in reference.entries]
@@ -191,23 +191,23 @@ def _verified(store: RunStore, parcel: Files, group: str, run: RunConfig, own: S
     return StoredModel(reference, states)
 
 
-def _read_note(file: StoredFile, parcel: Files) -> Mapping[str, Any] | None:
+def _read_note(file: StoredFile, bundle: Files) -> Mapping[str, Any] | None:
     """A damaged note is left out, since the weights are good without it."""
     with contextlib.suppress(*UNREADABLE):
-        if isinstance(found := json.loads(parcel[note_name(file)]), dict):
+        if isinstance(found := json.loads(bundle[note_name(file)]), dict):
             return found
     return None
 
 
-def _take_note(file: StoredFile, parcel: Files, changes: Transaction) -> bool:
-    """Returns whether the parcel has this note."""
-    if has_note := _read_note(file, parcel) is not None:
-        changes.write(file.path, parcel[note_name(file)])
+def _take_note(file: StoredFile, bundle: Files, changes: Transaction) -> bool:
+    """Returns whether the bundle has this note."""
+    if has_note := _read_note(file, bundle) is not None:
+        changes.write(file.path, bundle[note_name(file)])
     return has_note
 
 
-def _take_names(store: RunStore, parcel: Files, changes: Transaction) -> None:
-    if theirs := _read_note(store.names, parcel):
+def _take_names(store: RunStore, bundle: Files, changes: Transaction) -> None:
+    if theirs := _read_note(store.names, bundle):
         merged = {**theirs, **(store.names.read_dict() or {})}
         names = [(peer_id, name) for peer_id, name in merged.items() if isinstance(name, str)]
         changes.write(store.names.path, json.dumps(dict(names[-MAX_KEPT_NAMES:]), indent=1).encode())

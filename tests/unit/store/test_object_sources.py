@@ -20,9 +20,9 @@ from swarm.home.run_store import RunStore
 from swarm.inference.swarm_download import fetch_model
 from swarm.network.wire.keys import Keypair
 from swarm.peer.join.kept_model import has_base_digest
-from swarm.peer.join.model_sharing import MODEL, ModelReceiver, ModelShelf, tensors_of
+from swarm.peer.join.model_sharing import MODEL, ModelObjectSource, ModelReceiver, tensors_of
 from swarm.peer.join.run_folder import FROM_PEERS, resolve_base_folder
-from swarm.shared_data.text_exchange import TEXT, TextFetcher, TextShelf
+from swarm.shared_data.text_exchange import TEXT, TextFetcher, TextObjectSource
 from swarm.store import chunks, garbage, inputs, pull, server
 from swarm.store.server import Server
 from swarm.train.held_model import build_held_model
@@ -32,15 +32,15 @@ from tests.unit.store.support import flip_bit, object_names
 
 
 class Swarm:
-    """The network of a newcomer, in which each other peer has one shelf."""
+    """The network of a newcomer, in which each other peer has one object source."""
 
-    def __init__(self, kind, **shelves):
+    def __init__(self, kind, **object_sources):
         self.endpoint = self.directory = self
         self.calls = Counter()
-        self._handlers = {peer_id: {} for peer_id in shelves}
-        for peer_id, shelf in shelves.items():
+        self._handlers = {peer_id: {} for peer_id in object_sources}
+        for peer_id, object_source in object_sources.items():
             self._registering = self._handlers[peer_id]
-            Server(self).share(kind, shelf)
+            Server(self).share(kind, object_source)
 
     def register_handler(self, method, handler, *, rate):
         self._registering[method] = handler
@@ -77,8 +77,8 @@ def starter(tmp_path_factory):
     return run, tensors_of(held), folder
 
 
-def shelf_of(run, tensors, folder):
-    return ModelShelf(run, tensors, base=str(folder), store=RunStore(folder.parent))
+def object_source_of(run, tensors, folder):
+    return ModelObjectSource(run, tensors, base=str(folder), store=RunStore(folder.parent))
 
 
 def base_file(folder, run, index):
@@ -101,14 +101,14 @@ def receive(run, swarm, folder):
 @pytest.fixture
 def ada(starter):
     run, tensors, folder = starter
-    return shelf_of(run, tensors, folder / "model")
+    return object_source_of(run, tensors, folder / "model")
 
 
 @pytest.fixture
 def bob(starter, ada, tmp_path):
     """A peer that has received the base, and has none of it in memory."""
     receive(starter[0], Swarm(MODEL, ada=ada), tmp_path / "bob")
-    return shelf_of(starter[0], lambda fragment: {}, RunStore(tmp_path / "bob").objects)
+    return object_source_of(starter[0], lambda fragment: {}, RunStore(tmp_path / "bob").objects)
 
 
 def test_a_base_in_memory_arrives_as_files_and_is_passed_on_from_them(starter, bob, tmp_path):
@@ -121,13 +121,13 @@ def test_a_base_in_memory_arrives_as_files_and_is_passed_on_from_them(starter, b
 
 def test_a_tokenizer_arrives_as_an_object_and_is_passed_on(starter, tmp_path):
     run, tensors, folder = starter
-    shelf = shelf_of(run, tensors, folder / "model")
+    object_source = object_source_of(run, tensors, folder / "model")
     run = dataclasses.replace(run, tokenizer="./on-another-machine")
     for name in "bob", "eve":
-        receive(run, Swarm(MODEL, ada=shelf), tmp_path / name)
+        receive(run, Swarm(MODEL, ada=object_source), tmp_path / name)
         objects = RunStore(tmp_path / name).objects
         assert tokenizer_folder(run, str(objects)) == objects / f"tokenizer-{run.tokenizer_digest}"
-        shelf = shelf_of(run, tensors, objects)
+        object_source = object_source_of(run, tensors, objects)
 
 
 def test_a_model_in_a_folder_named_objects_is_the_users_own(starter, tmp_path):
@@ -216,7 +216,7 @@ def test_a_command_does_not_download_a_base_that_its_home_folder_has(starter, ad
 def test_the_digest_of_a_base_that_the_run_does_not_share_gives_no_access(starter):
     run, tensors, folder = starter
     gated = dataclasses.replace(run, base_digests=[])
-    swarm = Swarm(MODEL, ada=shelf_of(gated, tensors, folder / "model"))
+    swarm = Swarm(MODEL, ada=object_source_of(gated, tensors, folder / "model"))
     assert all(swarm.refuses(kind, run.base_digests[0]) for kind in (MODEL, TEXT, "state", "delivery"))
 
 
@@ -224,7 +224,7 @@ def test_only_the_listed_text_is_given_and_only_while_it_is_not_withheld(tmp_pat
     run, store = share_numbered(tmp_path, 300)
     is_withheld = AsyncMock(return_value=False)
     cleaner = ChunkCleaner(run, Keypair(bytes(32)))
-    swarm = Swarm(TEXT, ada=TextShelf(store, cleaner, is_withheld))
+    swarm = Swarm(TEXT, ada=TextObjectSource(store, cleaner, is_withheld))
 
     async def fetch_text():
         fetcher = TextFetcher(swarm, cleaner, warn=pytest.fail)

@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import torch
 
-from simulators.faults.storage import OpenShelf
+from simulators.faults.storage import OpenObjectSource
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import DiskFull, PeerRefused, StateError, SwarmError
@@ -28,8 +28,8 @@ from swarm.peer.result import delivery
 from swarm.store import garbage
 from swarm.store.chunks import CHUNK_BYTES
 from swarm.store.garbage import open_objects
+from swarm.store.model_bundle import DamagedCheckpoint, adopt, listed_objects, object_blobs, pack
 from swarm.store.models import stored_progress
-from swarm.store.parcel import DamagedCheckpoint, adopt, listed_objects, object_blobs, pack
 from tests.unit.store.support import file_of, flip_bit, newest_of, object_names, write_weights
 from tests.unit.store.test_faults import happens
 
@@ -62,30 +62,30 @@ def friend(tmp_path):
 
 
 def hand_over(friend, store, run=RUN):
-    """Returns a parcel whose objects are in `store`, as after their download."""
-    parcel = pack(friend, run, newest_of(friend, run).checkpoint, with_scores=True)
+    """Returns a bundle whose objects are in `store`, as after their download."""
+    bundle = pack(friend, run, newest_of(friend, run).checkpoint, with_scores=True)
     objects = open_objects(store)
-    listed = listed_objects(store, parcel)
+    listed = listed_objects(store, bundle)
     objects.lease("download", listed.values())
-    for name, blob in object_blobs(friend, parcel).items():
+    for name, blob in object_blobs(friend, bundle).items():
         objects.path(listed[name]).write_bytes(blob[:])
-    return parcel
+    return bundle
 
 
 @pytest.fixture
-def parcel(friend, store):
+def bundle(friend, store):
     return hand_over(friend, store)
 
 
 def test_the_store_imports_neither_torch_nor_pydantic():
-    program = "import sys, swarm.store.parcel; print({'torch', 'pydantic'} & set(sys.modules))"
+    program = "import sys, swarm.store.model_bundle; print({'torch', 'pydantic'} & set(sys.modules))"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
 
 
 @pytest.mark.parametrize("with_scores", [True, False])
-def test_weights_and_scores_are_replaced_and_the_old_model_is_kept(store, parcel, with_scores):
+def test_weights_and_scores_are_replaced_and_the_old_model_is_kept(store, bundle, with_scores):
     old = newest_of(store, RUN).states[0].path.read_bytes()
-    adopted = adopt(store, parcel, RUN, with_scores=with_scores)
+    adopted = adopt(store, bundle, RUN, with_scores=with_scores)
     assert stored_progress(store, RUN).is_final and not store.result.exists()
     assert adopted.lost_tokens == 400 and file_of(adopted.kept).read_bytes() == old
     assert store.names.read_dict() == {"A": "400", "B": "1000"}
@@ -95,11 +95,11 @@ def test_weights_and_scores_are_replaced_and_the_old_model_is_kept(store, parcel
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("result", [None, b"{}"])
-def test_a_kill_at_any_file_operation_leaves_the_old_or_the_new_state(store, parcel, tmp_path, result):
+def test_a_kill_at_any_file_operation_leaves_the_old_or_the_new_state(store, bundle, tmp_path, result):
     outcomes = []
     for operation in itertools.count():
         copy = RunStore(shutil.copytree(store.folder, tmp_path / str(operation)))
-        killed, _ = happens("kill", operation, copy, lambda one, _: adopt(one, parcel, RUN, result=result), [], None)
+        killed, _ = happens("kill", operation, copy, lambda one, _: adopt(one, bundle, RUN, result=result), [], None)
         outcomes.append(content_of(copy))
         if not killed:
             break
@@ -108,14 +108,14 @@ def test_a_kill_at_any_file_operation_leaves_the_old_or_the_new_state(store, par
     assert outcomes.count(outcomes[0]) > 20 and outcomes.count(outcomes[-1]) > 20
 
 
-def replace_with_another_model(store, parcel, group):
+def replace_with_another_model(store, bundle, group):
     other = RunStore(store.folder.with_name("other"))
     write_weights(other.checkpoints, RUN, 1000, numel=5)
-    parcel[f"{group}/manifest.json"] = hand_over(other, store)["checkpoint/manifest.json"]
+    bundle[f"{group}/manifest.json"] = hand_over(other, store)["checkpoint/manifest.json"]
 
 
-def first_file(store, parcel, group):
-    return open_objects(store).path(listed_objects(store, parcel)[f"{group}/fragment-000.safetensors"])
+def first_file(store, bundle, group):
+    return open_objects(store).path(listed_objects(store, bundle)[f"{group}/fragment-000.safetensors"])
 
 
 @pytest.mark.slow_repeats
@@ -126,20 +126,20 @@ def first_file(store, parcel, group):
         lambda *given: flip_bit(first_file(*given)),
         lambda *given: os.truncate(first_file(*given), 20),
         lambda *given: first_file(*given).unlink(),
-        lambda store, parcel, group: parcel.update({f"{group}/manifest.json": b"[]"}),
+        lambda store, bundle, group: bundle.update({f"{group}/manifest.json": b"[]"}),
         replace_with_another_model,
     ],
 )
-def test_a_damaged_checkpoint_changes_nothing(store, parcel, group, damage):
+def test_a_damaged_checkpoint_changes_nothing(store, bundle, group, damage):
     before = content_of(store)
-    damage(store, parcel, group)
+    damage(store, bundle, group)
     with pytest.raises(DamagedCheckpoint):
-        adopt(store, parcel, RUN)
+        adopt(store, bundle, RUN)
     assert content_of(store) == before
 
 
-def test_names_in_a_parcel_lead_to_no_other_file(store, parcel):
-    adopt(store, parcel | {"checkpoint/../../../../outside": b"x", "best/fragment-000.safetensors": b"x"}, RUN)
+def test_names_in_a_bundle_lead_to_no_other_file(store, bundle):
+    adopt(store, bundle | {"checkpoint/../../../../outside": b"x", "best/fragment-000.safetensors": b"x"}, RUN)
     assert not list(store.folder.parent.rglob("outside")) and not list(store.best.rglob("*.safetensors"))
 
 
@@ -147,12 +147,12 @@ class Member:
     """The link to a member. `fault(method, answer)` may change an answer, or raise."""
 
     def __init__(self, store, fault=lambda method, answer: answer):
-        self.shelf = OpenShelf(store, RUN)
+        self.object_source = OpenObjectSource(store, RUN)
         self.fault = fault
         self.calls = Counter()
 
     async def call(self, peer_id, method, header, **_):
-        answer = self.fault(method, await getattr(self.shelf, method)(Mock(waiting_bytes=0), header))
+        answer = self.fault(method, await getattr(self.object_source, method)(Mock(waiting_bytes=0), header))
         self.calls[method] += 1
         return answer
 
@@ -171,7 +171,7 @@ def large(tmp_path, monkeypatch):
 
 
 WHOLE = 1 + 4 * RUN.fragments
-"""The chunks of the parcel and of its objects"""
+"""The chunks of the bundle and of its objects"""
 
 
 def test_a_byte_that_is_damaged_at_the_member_costs_one_chunk(large):
@@ -242,19 +242,19 @@ def test_a_member_that_cannot_save_delivers_its_newest_intact_weights(large, err
     weights = torch.arange(7 * CHUNK_BYTES // 8, dtype=torch.float32)
     states = [GlobalState(index, 2, 950, weights + index, (), credit={"A" * 30: 950}) for index in range(RUN.fragments)]
     member = Member(friend)
-    vars(member.shelf).update(_write_checkpoint=Mock(side_effect=error), _states=lambda: states)
-    member.shelf._home.last_run_id = RUN.run_id
+    vars(member.object_source).update(_write_checkpoint=Mock(side_effect=error), _states=lambda: states)
+    member.object_source._home.last_run_id = RUN.run_id
     assert f"{tokens} tokens" in member.deliver(store) and stored_progress(store, RUN).tokens == tokens
 
 
-def test_a_parcel_that_is_not_the_offered_one_is_refused(large):
-    def name_another_parcel(method, answer):
+def test_a_bundle_that_is_not_the_offered_one_is_refused(large):
+    def name_another_bundle(method, answer):
         if method == "refs":
-            [(digest, content)] = (blobs := member.shelf._in_memory[RUN.run_id]).items()
+            [(digest, content)] = (blobs := member.object_source._in_memory[RUN.run_id]).items()
             blobs[digest] = content.replace(b'"stream": {}', b'"stream":{ }')
         return answer
 
-    member = Member(large[0], name_another_parcel)
+    member = Member(large[0], name_another_bundle)
     with pytest.raises(SwarmError, match="does not match its digest"):
         member.deliver(large[1])
 
@@ -297,8 +297,8 @@ def test_a_damaged_model_in_the_mailbox_is_replaced_and_a_good_one_collected(sto
         box.snapshot = RunSnapshot(ticket="", config="", progress=StateProgress(tokens=1000), files=files)
         return asyncio.run(mailbox.collect(RUN, with_files=True, text_bytes=0))
 
-    parcel = pack(friend, RUN, newest_of(friend, RUN).checkpoint, with_scores=True)
-    blobs = parcel | object_blobs(friend, parcel)
+    bundle = pack(friend, RUN, newest_of(friend, RUN).checkpoint, with_scores=True)
+    blobs = bundle | object_blobs(friend, bundle)
     name = "checkpoint/fragment-000.safetensors"
     store.mailbox_found.write("")
     mailbox = RunMailbox(Mock(membership=Mock(ticket="")), store, print)

@@ -46,7 +46,7 @@ def test_offloaded_fragments_have_the_released_losses(meter, way, case, capabili
 
 
 def test_copies_run_beside_the_step_and_write_only_under_the_lock(monkeypatch):
-    holder = Holder(run_of(), device=GPU, takes_turns=True, uses_bf16=True, optimizer_bits=0)
+    holder = Holder(run_of(), device=GPU, offloads_layers=True, uses_bf16=True, optimizer_bits=0)
     versions = [holder.weights()]
     buffers = []
     allocate = transfer.staging_buffer
@@ -78,7 +78,7 @@ def test_the_gradient_of_a_large_table_is_summed_without_a_copy_in_fp32(meter, m
     gradients = []
     for threshold in (table_values, table_values - 1):
         monkeypatch.setattr("swarm.pipeline.span.LARGE_TABLE_VALUES", threshold)
-        holder = Holder(run, device=GPU, takes_turns=True, uses_bf16=True, optimizer_bits=0, forward_sequences=1)
+        holder = Holder(run, device=GPU, offloads_layers=True, uses_bf16=True, optimizer_bits=0, forward_sequences=1)
         before = meter.allocated_bytes
         with monkeypatch.context() as patch, meter.measure() as used:
             patch.setattr(OffloadedFragment, "step", lambda fragment, *_: gradients.append(gradients_of(fragment)))
@@ -96,7 +96,7 @@ def test_the_peak_on_the_gpu_does_not_grow_with_the_layers(meter):
     peaks = []
     for layers in (4, 8):
         run = replace(run_of(WIDE | {"num_hidden_layers": layers}), fragments=layers)
-        holder = Holder(run, device=GPU, takes_turns=True, uses_bf16=True, offloads_inputs=True)
+        holder = Holder(run, device=GPU, offloads_layers=True, uses_bf16=True, offloads_inputs=True)
         before = meter.allocated_bytes
         with meter.measure() as used:
             holder.step.train(PLAIN, 0.01)
@@ -109,10 +109,10 @@ def test_the_peak_on_the_gpu_does_not_grow_with_the_layers(meter):
 def test_inputs_move_to_main_memory_if_the_gpu_gets_fuller(meter):
     run = replace(run_of(LLAMA | {"num_hidden_layers": 8}), fragments=8)
     batch = Batch(torch.randint(64, (4, 256), generator=torch.Generator().manual_seed(0)))
-    holder = Holder(run, device=GPU, takes_turns=True, optimizer_bits=0, forward_sequences=1)
+    holder = Holder(run, device=GPU, offloads_layers=True, optimizer_bits=0, forward_sequences=1)
     step = holder.step
     step.compute.oom_splitter.next_mode = NextMode(
-        MemoryMode(takes_turns=True), lambda: step.stage.model, step.fragments
+        MemoryMode(offloads_layers=True), lambda: step.stage.model, step.fragments
     )
     before = meter.allocated_bytes
     with meter.measure() as used:
@@ -138,6 +138,6 @@ def test_an_overflow_in_the_middle_of_a_step_counts_each_fragment_once(meter, mo
     meter.capability = 7
     monkeypatch.setattr(loss_scale, "MAX_SCALE", 2.0**24)
     run, batch, _ = CASES["prefix"]
-    holder = Holder(run, device=GPU, takes_turns=True, autocast=True)
+    holder = Holder(run, device=GPU, offloads_layers=True, autocast=True)
     assert holder.updates.train(holder.step, batch).is_finite and holder.step.compute.precision.scale < 2.0**24
     assert [told[0] for told in holder.books.told] == [2, 1, 0] and holder.weights().isfinite().all()

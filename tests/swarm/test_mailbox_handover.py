@@ -16,8 +16,8 @@ from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.errors import NotAdmitted, PeerRefused
 from swarm.mailbox import base_files, run_mailbox
 from swarm.mailbox.client import MailboxClient
+from swarm.mailbox.handover import deposit_work, reason_to_rejoin
 from swarm.mailbox.store import MailboxStore
-from swarm.mailbox.taking_turns import deposit_work, reason_to_rejoin
 from swarm.peer.invitations.invitation import invite_line
 from tests.full_disk import FullDisk
 from tests.swarm.network_support import LOOPBACK, Nets
@@ -47,7 +47,7 @@ def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_pee
 
     with Swarm(tmp_path) as swarm:
 
-        def turn(number, *arguments):
+        def shift(number, *arguments):
             peer = swarm.start_peer(*arguments, number=number)
             swarm.wait_for(lambda: "left" in peer.newest, timeout_s=WAIT_S, what="the end of a turn")
             assert peer.process.wait(WAIT_S) == 0 and not [text for text in peer.warnings if "discarded" in text]
@@ -58,21 +58,21 @@ def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_pee
         file = write_private_run(tmp_path / "turns", total_tokens=TOTAL_TOKENS)
         start = ["--new-swarm", "--run", file, "--rendezvous", *rendezvous.last("ready", "maddrs")]
         alone = swarm.start_peer("--new-swarm", "--run", file, number=2)
-        turns = [turn(0, *start, "--until-tokens", str(TOTAL_TOKENS // 4))]
-        assert invite.main(["--home", str(turns[0].home)]) == 0
+        shifts = [shift(0, *start, "--until-tokens", str(TOTAL_TOKENS // 4))]
+        assert invite.main(["--home", str(shifts[0].home)]) == 0
         line = shlex.split(capsys.readouterr().out)
         line = line[line.index("--initial-peers") :]
         line += ["--data", str(tmp_path / "turns")]  # or the test's swarm would name a folder of its own
-        turns += [
-            turn(1, *line, "--until-tokens", str(TOTAL_TOKENS // 2)),
-            turn(0, *start, "--until-tokens", str(3 * TOTAL_TOKENS // 4)),
-            turn(1, *line),
-            turn(0, *start),
+        shifts += [
+            shift(1, *line, "--until-tokens", str(TOTAL_TOKENS // 2)),
+            shift(0, *start, "--until-tokens", str(3 * TOTAL_TOKENS // 4)),
+            shift(1, *line),
+            shift(0, *start),
         ]
-        trained = [peer.last("progress", "tokens") for peer in turns]
-        assert min(trained[:4]) > TOTAL_TOKENS / 8 and trained[4] == 0 and "complete" in turns[4].newest
+        trained = [peer.last("progress", "tokens") for peer in shifts]
+        assert min(trained[:4]) > TOTAL_TOKENS / 8 and trained[4] == 0 and "complete" in shifts[4].newest
         swarm.wait_for(lambda: "left" in alone.newest, timeout_s=WAIT_S, what="the peer that trains alone")
-    losses = exported_loss(turns[0].home), exported_loss(alone.home)
+    losses = exported_loss(shifts[0].home), exported_loss(alone.home)
     print(f"turns: {trained} tokens, loss {losses[0]}; alone: {alone.last('progress', 'tokens')}, loss {losses[1]}")
     assert sum(trained) <= 1.1 * alone.last("progress", "tokens") and losses[0] <= 1.03 * losses[1]
     stored = b"".join(path.read_bytes() for path in (rendezvous.home / "mailbox").rglob("*") if path.is_file())

@@ -1,6 +1,6 @@
 """The loss of the leanest memory mode beside that of the run's own optimizer, on all weights of a pretrained model.
 
-    python -m benches.turns.lean MODEL TRAIN TEST --swarms full lean full+full full+lean --set total_tokens=100000
+    python -m benches.offloading.lean MODEL TRAIN TEST --swarms full lean full+full full+lean --set total_tokens=100000
 
 The run is that of `swarm start MODEL TRAIN --full`. Its peers are simulated, and the global weights are scored on TEST.
 """
@@ -25,7 +25,7 @@ from swarm.train.memory.memory_modes import MemoryMode
 from swarm.train.optim.fragment_optimizer import NO_MOMENTS
 from swarm.train.step.training_step import TrainingStep
 
-MODES = {"full": MemoryMode(), "lean": MemoryMode(optimizer_bits=NO_MOMENTS, takes_turns=True, widens_weights=True)}
+MODES = {"full": MemoryMode(), "lean": MemoryMode(optimizer_bits=NO_MOMENTS, offloads_layers=True, widens_weights=True)}
 LINE = Line(USUAL_UPLOAD_BYTES_PER_S, rtt_s=0.08)
 STEP_S = 10.0
 

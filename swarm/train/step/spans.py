@@ -49,7 +49,7 @@ class OneSpan:
         pass
 
 
-class Turns:
+class OffloadedLayers:
     """One span for each layer. The device holds at most two fragments: one that computes, and one that is copied.
 
     `dtype` is that of the hidden states. Without `will_step`, the weights get no gradients."""
@@ -72,14 +72,14 @@ class Turns:
 
     def all_but_last(self) -> Iterator[Span]:
         for fragment in self._fragments:
-            self._begin_turn(fragment)
+            self._switch_to(fragment)
             for layer in range(*fragment.spec.blocks):
                 if layer != self._last_layer:
                     yield from self._span(fragment, layer)
 
     def in_reverse(self) -> Iterator[tuple[Span, list[int]]]:
         for fragment in reversed(self._fragments):
-            self._begin_turn(fragment)
+            self._switch_to(fragment)
             layers = range(*fragment.spec.blocks)
             for layer in reversed(layers):
                 is_complete = self._will_step and layer == layers[0]
@@ -88,19 +88,19 @@ class Turns:
 
     def close(self) -> None:
         for fragment in self._fragments:
-            fragment.end_turn()
+            fragment.unload_from_device()
         for fragment in self._fragments:
             fragment.finish_copies()
 
-    def _begin_turn(self, fragment: HeldFragment) -> None:
+    def _switch_to(self, fragment: HeldFragment) -> None:
         if self._current is fragment:
             return
         if self._current is None:
             self._prefetch_next()
         else:
-            self._current.end_turn()
+            self._current.unload_from_device()
         self._current = fragment
-        fragment.begin_turn()
+        fragment.load_on_device()
         self._prefetch_next()
 
     def _prefetch_next(self) -> None:

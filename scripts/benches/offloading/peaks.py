@@ -1,6 +1,6 @@
 """The memory of a real peer in turns beside its plan, with a large model's widths and a few of its layers.
 
-    python -m swarm.testing.gpu --memory 24GB python -m benches.turns.peaks gpt-j --layers 2
+    python -m swarm.testing.gpu --memory 24GB python -m benches.offloading.peaks gpt-j --layers 2
 
 The peer has the mode that the complete model gets on a home machine. It takes a step of two microbatches, commits every
 fragment, validates, and writes a checkpoint. Main memory is the resident set without the stand-in's tensors, plus the

@@ -1,4 +1,4 @@
-"""The memory modes in which the trained layers take turns on the device (train/step/turns.py)."""
+"""The memory modes in which the trained layers take turns on the device (train/step/spans.py)."""
 
 import itertools
 from collections.abc import Callable, Iterator
@@ -16,7 +16,7 @@ from swarm.train.optim.fragment_optimizer import NO_MOMENTS
 from swarm.train.optim.step_size import fewest_step_rows
 
 
-def can_take_turns(run: RunConfig) -> bool:
+def can_offload(run: RunConfig) -> bool:
     """Whether the run can offload its layers. A frozen base is streamed instead. Sampling needs all layers for each
     token, a `sync` run keeps all gradients for its round, and a run has a single fragment if its family cannot be cut.
     An optimizer of torch's kind may replace the tensors of its state, which then could not be moved."""
@@ -26,7 +26,7 @@ def can_take_turns(run: RunConfig) -> bool:
     return trains_all_weights and run.averaging.method.has_inner_steps and run.fragments > 1
 
 
-def turn_modes(
+def offload_modes(
     fastest: MemoryMode,
     run: RunConfig,
     config: PeerConfig,
@@ -38,7 +38,7 @@ def turn_modes(
 ) -> Iterator[MemoryMode]:
     """Yield the modes with offloading, from the best to the smallest. `fastest` is the first of `memory_modes`, which
     describes the other arguments. `width` is the model's."""
-    if not can_take_turns(run):
+    if not can_offload(run):
         return
     on_gpu = has_own_memory(device)
     most_at_once = max(1, GPU_FORWARD_TOKENS // run.train.sequence_length)
@@ -65,7 +65,7 @@ def turn_modes(
 
 
 def weight_formats(fastest: MemoryMode, config: PeerConfig, device: torch.device) -> list[MemoryMode]:
-    exact = replace(fastest, takes_turns=True, keeps_parts=False, chunk_targets=0, may_use_eight_bits=False)
+    exact = replace(fastest, offloads_layers=True, keeps_parts=False, chunk_targets=0, may_use_eight_bits=False)
     can_split = not fault_of(device, optimizer_feature(splits_weights=True, bits=32))
     if fastest.uses_bf16 or (fastest.autocast and not fastest.uses_fp16 and can_split):
         return [replace(exact, uses_bf16=True, autocast=False)]  # which also halves the copies and the inputs

@@ -15,14 +15,14 @@ class SlowUploads:
         self._sent_at = -math.inf
         self._rested_at = -math.inf
 
-    def take_turn(self, fragment: int, *, upload_s: float, now: float) -> bool:
+    def claim_round(self, fragment: int, *, upload_s: float, now: float) -> bool:
         """Whether to contribute to a round that begins now."""
         passes = self._passes.setdefault(fragment, 0)
         mean_passes = statistics.mean(self._passes.values())
         # A member that is behind does not rest, or many fragments would be due at once and miss their deadlines.
         free_at = self._sent_at if mean_passes >= MAX_PASSES / 2 else self._rested_at
-        is_turn = now >= free_at and passes >= mean_passes
-        if not is_turn and passes < MAX_PASSES:
+        is_due = now >= free_at and passes >= mean_passes
+        if not is_due and passes < MAX_PASSES:
             self._passes[fragment] += 1
             return False
         self._passes[fragment] = 0
