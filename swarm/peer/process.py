@@ -33,7 +33,7 @@ from swarm.host.program import can_ask, confirm, print_error, print_wrapped, qui
 from swarm.launch.early_checks import check_early
 from swarm.launch.from_model import write_run_file
 from swarm.launch.moved_text import run_of_moved_text
-from swarm.mailbox.handover import deposit_work, reason_to_rejoin
+from swarm.mailbox.deposit import deposit_work, reason_to_rejoin
 from swarm.network.nat.first_contact import lacks_network
 from swarm.peer.join.joining import join_swarm, watch_first_contact
 from swarm.peer.join.returning import ReturnWait

@@ -5,7 +5,7 @@ import pytest
 from swarm.cli import invite
 from swarm.cli import run as run_command
 from tests.swarm.support import Swarm
-from tests.swarm.test_mailbox_handover import WAIT_S, write_private_run
+from tests.swarm.test_mailbox_runs import WAIT_S, write_private_run
 
 
 @pytest.mark.nightly

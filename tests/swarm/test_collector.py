@@ -12,7 +12,7 @@ from swarm.evaluation.scorecard import read_scorecard
 from swarm.home.run_store import RunStore
 from swarm.peer.result.result_file import load_result
 from tests.swarm.support import Swarm, peers_in_process, wait_until
-from tests.swarm.test_mailbox_handover import WAIT_S, invitation_of, train, warnings, write_private_run
+from tests.swarm.test_mailbox_runs import WAIT_S, invitation_of, train, warnings, write_private_run
 from tests.unit.inference.support import adapted
 
 pytestmark = pytest.mark.slow

@@ -16,8 +16,8 @@ from swarm.errors import JoinError
 from swarm.network.access.own_peers import own_peers_environment
 from swarm.shared_data.deleted_rows import is_text_withheld
 from tests.swarm.support import peers_in_process, wait_until, write_run
-from tests.swarm.test_mailbox_handover import friends as friends
-from tests.swarm.test_mailbox_handover import train, warnings
+from tests.swarm.test_mailbox_runs import friends as friends
+from tests.swarm.test_mailbox_runs import train, warnings
 
 WAIT_S = 120.0
 pytestmark = pytest.mark.slow

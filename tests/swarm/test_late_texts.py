@@ -7,7 +7,7 @@ from swarm.errors import ConfigError
 from swarm.private_data import text_messages
 from tests.swarm.support import GPTJ, Swarm, peers_in_process, write_run
 from tests.swarm.test_collector import joined
-from tests.swarm.test_mailbox_handover import WAIT_S, invitation_of, warnings
+from tests.swarm.test_mailbox_runs import WAIT_S, invitation_of, warnings
 from tests.swarm.test_own_texts import wait, write_texts
 from tests.unit.data.task_sets import write_jsonl
 

@@ -18,7 +18,7 @@ from swarm.private_data import text_balance, text_lister, text_messages
 from swarm.private_data.pause_notice import PauseNotice
 from tests.swarm.support import Swarm, peers_in_process, wait_until, write_run
 from tests.swarm.test_collector import joined
-from tests.swarm.test_mailbox_handover import WAIT_S, invitation_of, warnings
+from tests.swarm.test_mailbox_runs import WAIT_S, invitation_of, warnings
 
 ROUND = 1024
 

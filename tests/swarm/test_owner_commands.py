@@ -11,10 +11,10 @@ from swarm.errors import NobodyAnswers, PeerRefused
 from swarm.groups.owned_group import OwnedGroup
 from swarm.home.control_socket import ControlSocket
 from swarm.inference.global_weights import from_home
-from swarm.mailbox.handover import deposit_work
+from swarm.mailbox.deposit import deposit_work
 from swarm.network.access.tickets import Ticket, encode
 from swarm.peer.result.delivery import DELIVERY, DeliveryObjectSource
-from tests.swarm.test_mailbox_handover import friends, train, warnings, write_private_run  # noqa: F401
+from tests.swarm.test_mailbox_runs import friends, train, warnings, write_private_run  # noqa: F401
 
 pytestmark = pytest.mark.slow
 

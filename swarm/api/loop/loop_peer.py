@@ -35,7 +35,7 @@ from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.host import operations
 from swarm.host.hardware.stay_awake import stay_awake
-from swarm.mailbox.handover import deposit_work
+from swarm.mailbox.deposit import deposit_work
 from swarm.network.access.invitation_word import shortened
 from swarm.peer.invitations.invitation import invite_line
 from swarm.peer.options.mdns_choice import with_mdns_choice

@@ -38,7 +38,7 @@ TEXT_STATUS_S = 0.2
 SMALL_TEXT_BYTES = 5_000_000
 """Passes are counted only over smaller texts, since the text has to be read once more to measure it"""
 NO_BALANCE = "an open run weights each text by its peer's speed, so the model can neglect one; a private run does not"
-NO_HANDOVER = "members with different texts must be online together; the mailbox cannot replace that"
+ONLINE_TOGETHER = "members with different texts must be online together; the mailbox cannot replace that"
 
 
 class PeerText:
@@ -183,7 +183,7 @@ class PeerText:
         self.rows = self._read_rows()
         self.declared = self.rows.declared if self.rows is not None else None
         if self.declared is not None and entry.mailbox is not None and entry.mailbox.is_working:
-            self._emit(Check("texts", NO_HANDOVER, 0.0))
+            self._emit(Check("texts", ONLINE_TOGETHER, 0.0))
 
     def _read_rows(self) -> OwnRows | None:
         hashes = RowHashes(self._entry.run.run_id)

@@ -143,7 +143,7 @@ class CompanyKeeper:
         snapshot = self._entry.mailbox.snapshot if self._entry.mailbox is not None else None
         return snapshot is not None and snapshot.progress.is_ahead_of(self._progress())
 
-    def _has_handover_from_mailbox(self) -> bool:
+    def _has_newest_from_mailbox(self) -> bool:
         mailbox = self._entry.mailbox
         if mailbox is None or not mailbox.is_reachable or self._is_behind_mailbox():
             return False
@@ -157,7 +157,7 @@ class CompanyKeeper:
         company = self.company
         directory = self._network.directory
         mailbox = self._entry.mailbox
-        if company.is_returning and self._has_handover_from_mailbox():
+        if company.is_returning and self._has_newest_from_mailbox():
             company.release()
         absent = company.peers.keys() - directory.alive().keys()
         is_offline = lacks_network([maddr for peer_id in absent for maddr in directory.maddrs(peer_id)])

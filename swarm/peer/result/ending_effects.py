@@ -1,6 +1,6 @@
 """Performs the actions of an ending (peer/result/ending.py) that all real peers have in common."""
 
-from swarm.mailbox.handover import deposit_work
+from swarm.mailbox.deposit import deposit_work
 from swarm.peer.participant_views import ResultHolder
 from swarm.peer.result.ending import Action, EndingEffects, EndingView
 from swarm.units import printable

@@ -16,7 +16,7 @@ from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.errors import NotAdmitted, PeerRefused
 from swarm.mailbox import base_files, run_mailbox
 from swarm.mailbox.client import MailboxClient
-from swarm.mailbox.handover import deposit_work, reason_to_rejoin
+from swarm.mailbox.deposit import deposit_work, reason_to_rejoin
 from swarm.mailbox.store import MailboxStore
 from swarm.peer.invitations.invitation import invite_line
 from tests.full_disk import FullDisk
