@@ -15,14 +15,20 @@ from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.step.held_fragment import HeldFragment, OffloadedFragment
 
 METAL_CACHE_STEPS = 50
-"""Steps after which Apple's allocator is emptied. It reuses buffers of varying sizes badly, so its cache only grows"""
+"""Apple's allocator is emptied after this many steps. It reuses buffers of varying sizes badly, so its cache grows"""
 OPTIMIZER_STEPS = "optimizer steps"
 
 
 class FragmentSet(Mapping[int, HeldFragment]):
     """The fragments that a peer trains, by index. Use it on the training thread, or while that is stopped.
 
-    `device` computes. `bits` is as in `FragmentOptimizer`, and `warn` receives messages for the user."""
+    Args:
+        train: The settings of the optimizers.
+        device: The device that computes.
+        bits: The bits of the optimizers' moments, as in `FragmentOptimizer`.
+        trials: The trials that decide whether optimizer steps are compiled.
+        warn: Receives messages for the user.
+    """
 
     def __init__(
         self,
@@ -38,7 +44,7 @@ class FragmentSet(Mapping[int, HeldFragment]):
         """The working weights, by name in the whole model"""
         self.device = device
         self.offloads_inputs = False
-        """Whether the inputs of layers that take turns wait in main memory for the backward pass"""
+        """Whether the inputs of offloaded layers wait in main memory for the backward pass"""
         self._train = train
         self._copier = Copier(device)
         self._bits = bits
@@ -110,8 +116,10 @@ class FragmentSet(Mapping[int, HeldFragment]):
         """Read the gradient norms of these fragments for `are_finite` and `clip`, and return the values of `scalars`.
         All of them take one copy, so that the host waits for the device only once."""
         norms = {index: self[index].optimizer.norms() for index in indices}
-        values = iter(torch.stack([*(norm for own in norms.values() for norm in own), *scalars]).tolist())
-        self._norms |= {index: [next(values) for _ in own] for index, own in norms.items()}
+        all_norms = [norm for own in norms.values() for norm in own]
+        values = iter(torch.stack([*all_norms, *scalars]).tolist())
+        for index, own in norms.items():
+            self._norms[index] = [next(values) for _ in own]
         return list(values)
 
     def are_finite(self, indices: Collection[int]) -> bool:
@@ -140,15 +148,20 @@ class FragmentSet(Mapping[int, HeldFragment]):
         *,
         within: Callable[[int], AbstractContextManager[object]] = nullcontext,
     ) -> bool:
-        """Clip and step these fragments. Their working weights change only inside `within(index)`.
+        """Clip the gradients of some fragments, and take a step of their optimizers.
 
-        Returns False, and changes nothing, if a gradient is not finite."""
+        Args:
+            learning_rate: The learning rate of this step.
+            indices: The fragments, whose gradients must be complete.
+            within: Returns a context for a fragment's index. Its working weights change only inside that context.
+
+        Returns:
+            False if a gradient is not finite. Nothing has changed then.
+        """
         if not self.clip(indices):
             return False
         if self._trials.is_open:
-            runs = {shape: run for index in indices for shape, run in self[index].optimizer.dry_runs().items()}
-            if runs:
-                self._trials.try_if_due(OPTIMIZER_STEPS, lambda: (run() for run in runs.values()), can_replay=True)
+            self._try_compiling(indices)
         with self._trials.timing(), self._trials.running(OPTIMIZER_STEPS, can_replay=True):
             for index in indices:
                 self[index].step(learning_rate, within(index))
@@ -157,3 +170,9 @@ class FragmentSet(Mapping[int, HeldFragment]):
             self._steps = 0.0
             release_cached_memory()
         return True
+
+    def _try_compiling(self, indices: Collection[int]) -> None:
+        """Offer the trials one dry run of the optimizer for each distinct shape."""
+        runs = {shape: run for index in indices for shape, run in self[index].optimizer.dry_runs().items()}
+        if runs:
+            self._trials.try_if_due(OPTIMIZER_STEPS, lambda: (run() for run in runs.values()), can_replay=True)

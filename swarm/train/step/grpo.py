@@ -26,7 +26,7 @@ from swarm.train.step.training_step import StepResult, TrainingStep, Update
 ADVANTAGE_EPSILON = 1e-4
 RECENT_GROUPS = 64
 MAX_UNUSABLE_PROMPTS = 1_000
-"""in a row"""
+"""The run is refused after this many consecutive prompts that cannot be used"""
 NO_SIGNAL_WARNING = (
     "all answers to a prompt get the same reward, so the model learns nothing. Use prompts that it sometimes gets "
     "right and sometimes wrong, or a reward with partial credit"
@@ -37,7 +37,7 @@ class RolloutStats(NamedTuple):
     reward: float | None
     answer_tokens: float
     no_signal: float
-    """share of the groups whose rewards are all equal"""
+    """The share of the groups whose rewards are all equal"""
 
     @classmethod
     def of(cls, groups: Sequence[Sequence[Rollout]]) -> RolloutStats:
@@ -53,8 +53,15 @@ class RolloutStats(NamedTuple):
 class GrpoStep(TrainingStep):
     """A training step that samples answers, and learns from their rewards.
 
-    `prompts_at_once`: most prompts that are answered together; None: all. `options`: as for `TrainingStep`. `between`
-    is not called: no round may change the weights between sampling and the gradient."""
+    Args:
+        stage: The whole model.
+        fragments: All its fragments.
+        run: The run, whose objective samples answers.
+        sampler: Reads the prompts, and samples and scores their answers.
+        prompts_at_once: The most prompts that are answered together. With None, all of a batch are.
+        options: The further arguments of `TrainingStep`. `between` is never called, since no round may change the
+            weights between sampling and the gradient.
+    """
 
     def __init__(
         self,
@@ -66,20 +73,37 @@ class GrpoStep(TrainingStep):
         prompts_at_once: int | None = None,
         **options: Any,
     ) -> None:
-        super().__init__(stage, fragments, run, **{**options, "between": self._check_open})
+        options["between"] = self._check_open
+        super().__init__(stage, fragments, run, **options)
         self._warn = self.compute.oom_splitter.warn
-        self._sampler, self._is_closed = sampler, threading.Event()
-        # a limit of its own, because a cache takes far less memory than a backward pass
+        self._sampler = sampler
+        self._is_closed = threading.Event()
+        # Sampling has a limit of its own, because a cache takes far less memory than a backward pass.
         self._sampling_splitter = OomSplitter(max_sequences=prompts_at_once, warn=self._warn)
         self._generator = torch.Generator(self.compute.device).manual_seed(run.seed)
         self._recent: deque[list[Rollout]] = deque(maxlen=RECENT_GROUPS)
-        self._unusable, self._entropy, self._has_warned = 0, 0.0, False
+        self._unusable = 0
+        self._entropy = 0.0
+        self._has_warned = False
         self.stats: RolloutStats | None = None
-        """of the recent steps; any thread may read it"""
+        """The statistics of the recent steps. Any thread may read them"""
 
     def run(self, batch: Batch, update: Update) -> StepResult:
-        """Train on the prompts of `batch`. The reported loss is the cross-entropy of the model's own samples, since the
-        value of GRPO's loss says nothing. Raises RewardError, and TextClosed after `close`."""
+        """Sample answers to the prompts of a batch, and train on them.
+
+        Args:
+            batch: The prompts.
+            update: Is called as in `TrainingStep.run`. If no group has a signal, the gradients are zero.
+
+        Returns:
+            The result, whose loss is the cross-entropy of the model's own samples. The value of GRPO's loss would say
+            nothing.
+
+        Raises:
+            ConfigError: None of the recent prompts could be used.
+            RewardError: The reward function has failed.
+            TextClosed: `close` has been called.
+        """
         groups = self._sample(batch)
         rollouts = [rollout for group in groups for rollout in group]
         if rollouts:
@@ -87,7 +111,8 @@ class GrpoStep(TrainingStep):
             self._record(groups)
         answers = advantage_batch(groups, max_length=self._sampler.longest_row, pad=self._sampler.end)
         if answers is not None:
-            return StepResult(self._entropy, super().run(answers, update).is_finite)
+            result = super().run(answers, update)
+            return StepResult(self._entropy, result.is_finite)
         is_finite = math.isfinite(self._entropy)  # a model that has diverged gives no signal either
         self.fragments.report(is_finite)
         self.fragments.zero_grad()
@@ -111,16 +136,17 @@ class GrpoStep(TrainingStep):
         self._unusable = 0 if prompts else self._unusable + len(batch)
         if self._unusable >= MAX_UNUSABLE_PROMPTS:
             raise ConfigError("none of the prompts can be used", why="see the warnings above", do="check --data")
+
+        def sample(at_once: int) -> list[list[Rollout]]:
+            return self._sampler.sample(
+                self.stage.model, prompts, generator=self._generator, at_once=at_once, between=self._check_open
+            )
+
         precision = self.compute.precision
         try:
             # Sampling is not repeated after an overflow, and a model that needs float16 has large values.
             with nullcontext() if precision.replaces_fp32 else precision.autocast():
-                return self._sampling_splitter.run(
-                    max(1, len(prompts)),
-                    lambda at_once: self._sampler.sample(
-                        self.stage.model, prompts, generator=self._generator, at_once=at_once, between=self._check_open
-                    ),
-                )
+                return self._sampling_splitter.run(max(1, len(prompts)), sample)
         except RewardError:
             self._check_open()
             raise
@@ -134,7 +160,7 @@ class GrpoStep(TrainingStep):
 
 
 def advantage_batch(groups: Sequence[Sequence[Rollout]], *, max_length: int, pad: int) -> Batch | None:
-    """The answers, weighted by their advantages; None if no group has a signal.
+    """Return a batch of the answers, weighted by their advantages, or None if no group has a signal.
 
     An advantage is a reward's distance from the mean of its group, in standard deviations. Equal answers are computed
     once and groups without a signal not at all. The weights make up for that, so the gradient is that of all samples.
@@ -142,10 +168,16 @@ def advantage_batch(groups: Sequence[Sequence[Rollout]], *, max_length: int, pad
     weights: defaultdict[Continuation, float] = defaultdict(float)
     for group in filter(has_signal, groups):
         rewards = [(rollout, rollout.reward) for rollout in group if rollout.reward is not None]
-        mean, deviation = (measure([value for _, value in rewards]) for measure in (statistics.fmean, statistics.stdev))
+        values = [reward for _, reward in rewards]
+        mean = statistics.fmean(values)
+        deviation = statistics.stdev(values)
         for rollout, reward in rewards:
-            weights[Continuation(rollout.prompt.ids, rollout.ids)] += (reward - mean) / (deviation + ADVANTAGE_EPSILON)
+            advantage = (reward - mean) / (deviation + ADVANTAGE_EPSILON)
+            weights[Continuation(rollout.prompt.ids, rollout.ids)] += advantage
     if not weights:
         return None
-    share = sum(len(one.answer) for one in weights) / sum(len(one.ids) for group in groups for one in group)
-    return weighted_batch([*weights], [share * weight for weight in weights.values()], max_length=max_length, pad=pad)
+    computed_tokens = sum(len(continuation.answer) for continuation in weights)
+    sampled_tokens = sum(len(rollout.ids) for group in groups for rollout in group)
+    share = computed_tokens / sampled_tokens
+    scaled_weights = [share * weight for weight in weights.values()]
+    return weighted_batch(list(weights), scaled_weights, max_length=max_length, pad=pad)

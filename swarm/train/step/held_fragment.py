@@ -1,9 +1,9 @@
 """A fragment in a peer's memory. It owns the tensors that change at every step, and moves them between tiers.
 
     tensors            resident     offloaded
-    working weights    device       main memory, and on the device during the fragment's turn
+    working weights    device       main memory, and on the device while the fragment computes
     optimizer state    device       the same
-    gradient           device       on the device during the fragment's turn
+    gradient           device       on the device while the fragment computes
 
 What changes only once a round belongs to the fragment's ledger (averaging/state/), in main memory or in files.
 """
@@ -24,7 +24,12 @@ from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 class HeldFragment:
     """A fragment whose tensors are on the device that computes with them.
 
-    `tensors` has at least the fragment's parameters. `bits` is as in `FragmentOptimizer`."""
+    Args:
+        spec: The fragment.
+        tensors: The model's tensors by name. They include at least the fragment's parameters.
+        train: The settings of the optimizer.
+        bits: The bits of the optimizer's moments, as in `FragmentOptimizer`.
+    """
 
     def __init__(self, spec: FragmentSpec, tensors: Mapping[str, torch.Tensor], train: TrainConfig, bits: int) -> None:
         self.spec = spec
@@ -45,7 +50,7 @@ class HeldFragment:
         )
 
     def state(self) -> list[torch.Tensor]:
-        """All tensors that last from one step to the next. The memory plan is the sum of their sizes."""
+        """Return all tensors that last from one step to the next. The memory plan is the sum of their sizes."""
         return [*self.weights.values(), *self._low_bits(), *self.optimizer.state()]
 
     def step(self, learning_rate: float, within: AbstractContextManager[object]) -> None:
@@ -54,27 +59,28 @@ class HeldFragment:
             self.optimizer.step(learning_rate)
 
     def prefetch(self, *, will_step: bool, with_low_bits: bool) -> None:
-        """Begin to copy what the next turn needs."""
+        """Begin to copy the weights to the device, and with `will_step` the optimizer's state too."""
 
     def load_on_device(self) -> None:
         """Wait until `weights` are on the device."""
 
     def unload_from_device(self) -> None:
-        """Free the memory that only a turn needs."""
+        """Free the memory that the fragment needs only while it computes."""
         self.optimizer.zero_grad()
 
     def finish_copies(self) -> None:
         """Wait until `parameters` have the result of the last step."""
 
     def _low_bits(self) -> list[torch.Tensor]:
-        return [bits for bits in map(split_bf16.low_bits_of, self.weights.values()) if bits is not None]
+        found = [split_bf16.low_bits_of(weight) for weight in self.weights.values()]
+        return [bits for bits in found if bits is not None]
 
     def _make_weights(self) -> dict[str, torch.nn.Parameter]:
         return self.parameters
 
 
 class OffloadedFragment(HeldFragment):
-    """A fragment in main memory. During its turn, the `data` of each tensor in `state()` is a copy on the device, so
+    """A fragment in main memory. While it computes, the `data` of each tensor in `state()` is a copy on the device, so
     any optimizer works on it unchanged. Rounds can read `parameters` meanwhile, since these never move."""
 
     def __init__(
@@ -92,8 +98,12 @@ class OffloadedFragment(HeldFragment):
         self._write_back = self._copier.to_host([tensor.data for tensor in self._moved], self._homes, within)
 
     def prefetch(self, *, will_step: bool, with_low_bits: bool) -> None:
-        low_bits = self._low_bits() if with_low_bits else []
-        self._moved = self.state() if will_step else [*self.weights.values(), *low_bits]
+        if will_step:
+            self._moved = self.state()
+        elif with_low_bits:
+            self._moved = [*self.weights.values(), *self._low_bits()]
+        else:
+            self._moved = list(self.weights.values())
         self._homes = [tensor.data for tensor in self._moved]
         self._fetch = self._copier.to_device(self._homes)
 

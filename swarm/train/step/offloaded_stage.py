@@ -1,4 +1,4 @@
-"""Computes the microbatches that reach a stage whose layers take turns on the device.
+"""Computes the microbatches that reach a stage whose layers are offloaded.
 
 Such a stage has no memory for the gradients of all its weights. Its backward pass therefore computes only the gradient
 of the inputs, which the previous stage waits for. It keeps the inputs and the gradient of the outputs in main memory,
@@ -29,8 +29,18 @@ class DeferredStep:
     inputs: list[StepInput]
     tokens: int
 
+    def has_room_for(self, other: DeferredStep, max_tokens: int) -> bool:
+        return self.indices == other.indices and self.tokens + other.tokens <= max_tokens
+
 
 class OffloadedStage(StageCompute):
+    """Answers microbatches at once, and defers the gradients of the weights until `take_steps`.
+
+    Args:
+        step: The training step that offloads the stage's layers.
+        uses_trees: Whether the passes skip padding and repeated prefixes.
+    """
+
     def __init__(self, step: TrainingStep, *, uses_trees: bool = False) -> None:
         super().__init__(
             step.stage,
@@ -51,7 +61,7 @@ class OffloadedStage(StageCompute):
         """Remove the confirmed microbatches, and group them into steps of up to `max_tokens`."""
         steps: list[DeferredStep] = []
         for one in sorted(self._confirmed, key=lambda one: one.indices):
-            if steps and steps[-1].indices == one.indices and steps[-1].tokens + one.tokens <= max_tokens:
+            if steps and steps[-1].has_room_for(one, max_tokens):
                 steps[-1].inputs += one.inputs
                 steps[-1].tokens += one.tokens
             elif self.fragments.keys() >= set(one.indices):  # the peer may have moved while a verdict took long
@@ -77,8 +87,9 @@ class OffloadedStage(StageCompute):
 
     def _forward(self, graph: MicrobatchGraph, at_once: int) -> torch.Tensor:
         found = list(self._outputs(graph, at_once))
+        outputs = [values for _, values in found]
         references = [part.reference_inputs for part, _ in found if part.reference_inputs is not None]
-        return torch.cat([*(outputs for _, outputs in found), *references]).to(torch.float32)
+        return torch.cat(outputs + references).to(torch.float32)
 
     def _backward(self, key: Hashable, graph: MicrobatchGraph, gradient: torch.Tensor | None) -> BackwardResult:
         microbatch = replace(graph.microbatch, inputs=graph.microbatch.inputs.cpu())
@@ -89,6 +100,7 @@ class OffloadedStage(StageCompute):
         result = BackwardResult()
         if graph.has_loss or 0 not in graph.fragments:  # a first stage owes nobody an answer
             found = self.step.run_part(self.stage, deferred.indices, [kept], None)
-            result = BackwardResult(found.loss, [one for one in found.input_gradients if one is not None])
+            input_gradients = [one for one in found.input_gradients if one is not None]
+            result = BackwardResult(found.loss, input_gradients)
         self.gradients.defer(key, lambda: self._confirmed.append(deferred))
         return result

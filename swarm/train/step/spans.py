@@ -19,21 +19,24 @@ class Spans(Protocol):
 
     def __len__(self) -> int: ...
 
-    def all_but_last(self) -> Iterator[Span]: ...
+    def all_but_last(self) -> Iterator[Span]:
+        """Yield the spans of the forward pass. The last span has its only forward pass in `in_reverse`."""
 
     def in_reverse(self) -> Iterator[tuple[Span, list[int]]]:
         """Yield the spans in reverse order, each with the fragments whose gradients are complete after its backward
         pass."""
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Free the device's memory, and wait until the updated weights are back in main memory."""
 
 
 class OneSpan:
-    """The whole model, if it fits the device."""
+    """A single span with the whole model, which fits the device."""
 
     def __init__(self, stage: Stage, fragments: Sequence[HeldFragment]) -> None:
         weights = {name: weight for fragment in fragments for name, weight in fragment.weights.items()}
-        self._span = Span(stage, range(fragments[-1].spec.blocks[1]), weights, has_loss=True, is_whole_model=True)
+        _, num_layers = fragments[-1].spec.blocks
+        self._span = Span(stage, range(num_layers), weights, has_loss=True, is_whole_model=True)
         self._indices = [fragment.spec.index for fragment in fragments]
 
     def __len__(self) -> int:
@@ -52,7 +55,13 @@ class OneSpan:
 class OffloadedLayers:
     """One span for each layer. The device holds at most two fragments: one that computes, and one that is copied.
 
-    `dtype` is that of the hidden states. Without `will_step`, the weights get no gradients."""
+    Args:
+        stage: The layers of the fragments.
+        fragments: Consecutive fragments, which are in main memory.
+        dtype: The type of the hidden states.
+        has_loss: Whether the last layer computes the loss.
+        will_step: Whether the weights get gradients and an optimizer step.
+    """
 
     def __init__(
         self, stage: Stage, fragments: Sequence[HeldFragment], dtype: torch.dtype, *, has_loss: bool, will_step: bool
@@ -64,6 +73,7 @@ class OffloadedLayers:
         self._has_loss = has_loss
         self._will_step = will_step
         self._schedule = deque((fragment, False) for fragment in fragments[:-1])
+        """The fragments in the order in which they are copied, and whether each is then updated"""
         self._schedule.extend((fragment, will_step) for fragment in reversed(fragments))
         self._current: HeldFragment | None = None
 
@@ -83,8 +93,9 @@ class OffloadedLayers:
             layers = range(*fragment.spec.blocks)
             for layer in reversed(layers):
                 is_complete = self._will_step and layer == layers[0]
+                complete = [fragment.spec.index] if is_complete else []
                 for span in self._span(fragment, layer):
-                    yield span, [fragment.spec.index] if is_complete else []
+                    yield span, complete
 
     def close(self) -> None:
         for fragment in self._fragments:
@@ -109,14 +120,15 @@ class OffloadedLayers:
             fragment.prefetch(will_step=will_step, with_low_bits=self._dtype == torch.float32)
 
     def _span(self, fragment: HeldFragment, layer: int) -> Iterator[Span]:
-        """Yields one span, and frees its converted weights before those of the next one are allocated."""
+        """Yield one span, and free its converted weights before those of the next one are allocated."""
         names = [tensor.name for tensor in fragment.spec.tensors if tensor.block == layer]
         weights = {name: self._for_passes(fragment.weights[name]) for name in names}
-        yield Span(self._stage, range(layer, layer + 1), weights, self._has_loss and layer == self._last_layer)
+        has_loss = self._has_loss and layer == self._last_layer
+        yield Span(self._stage, range(layer, layer + 1), weights, has_loss)
         weights.clear()
 
     def _for_passes(self, weight: torch.Tensor) -> torch.Tensor:
-        """A device without fast bfloat16 computes with an fp32 copy of a split weight."""
+        """Return the tensor that the passes use. Without fast bfloat16, that is an fp32 copy of a split weight."""
         if weight.dtype in (self._dtype, torch.float32):
             return weight if self._will_step else weight.detach()
         copy = split_bf16.read_all_fp32(weight)
@@ -142,8 +154,9 @@ class LayerInputs:
             self._stack.append(inputs)
             return
         self._wait_for_store()  # otherwise inputs could pile up on the device
-        self._stack.append([torch.empty(one.shape, dtype=one.dtype, device="cpu") for one in inputs])
-        self._store = self._copier.to_host(inputs, self._stack[-1])
+        on_host = [torch.empty(one.shape, dtype=one.dtype, device="cpu") for one in inputs]
+        self._stack.append(on_host)
+        self._store = self._copier.to_host(inputs, on_host)
 
     def in_reverse(self, inputs: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
         """Yield `inputs`, which are those of the last span, and then those that were pushed."""

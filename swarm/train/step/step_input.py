@@ -12,19 +12,23 @@ from swarm.pipeline.span import Microbatch, Span, SpanCompute
 
 @dataclass(eq=False)
 class StepInput:
+    """One microbatch of a step, with what is needed to repeat its passes."""
+
     microbatch: Microbatch
-    """At the entrance of the first span, except that its reference inputs advance with `pass_through`"""
+    """The rows as they enter the first span. Only their reference inputs advance, with each `pass_through`"""
     gradient: torch.Tensor | None = None
     """The gradient of the summed loss at the exit of the last span, if the next stage has sent it"""
     random_states: dict[tuple[int, int], RandomState] = field(default_factory=dict)
-    """By first layer and first row"""
+    """The random state at the first pass through each span, by its first layer and the microbatch's first row"""
     first_row: int = 0
 
     def split(self, at_once: int) -> list[StepInput]:
+        """Divide the rows into microbatches of up to `at_once` rows, which share `random_states`."""
         parts = []
         for rows in sequence_slices(len(self.microbatch.batch), at_once):
             gradient = None if self.gradient is None else self.gradient[rows]
-            parts.append(StepInput(self.microbatch.slice_rows(rows), gradient, self.random_states, rows.start))
+            microbatch = self.microbatch.slice_rows(rows)
+            parts.append(StepInput(microbatch, gradient, self.random_states, rows.start))
         return parts
 
     def with_inputs(self, inputs: torch.Tensor) -> Microbatch:
@@ -35,7 +39,7 @@ class StepInput:
         return None if self.gradient is None else self.gradient / max(1, total_count)
 
     def pass_through(self, span: Span, inputs: torch.Tensor, compute: SpanCompute) -> torch.Tensor:
-        """The outputs of a span, without a graph."""
+        """Compute the outputs of a span, without keeping a graph."""
         if self.microbatch.reference_inputs is not None:
             reference = compute.reference_outputs(span, self.microbatch)
             self.microbatch = replace(self.microbatch, reference_inputs=reference)

@@ -35,14 +35,17 @@ from swarm.train.step.step_input import StepInput
 PASSES = "passes"
 
 Update = Callable[[Collection[int]], object]
-"""Uses the complete and finite gradients of these fragments, usually for an optimizer step"""
+"""A function that gets the indices of fragments with complete and finite gradients. It usually updates them"""
 
 
 @dataclass(frozen=True)
 class OffloadSettings:
+    """How a step computes when the weights are in main memory."""
+
     device: torch.device
+    """The device to which each fragment is copied for its passes"""
     dtype: torch.dtype = torch.float32
-    """Of the hidden states"""
+    """The type of the hidden states"""
     offloads_inputs: bool = False
     """Whether the inputs of the layers wait in main memory for the backward pass"""
 
@@ -50,16 +53,28 @@ class OffloadSettings:
 @dataclass(frozen=True)
 class StepResult:
     loss: float
+    """The mean loss before the update"""
     is_finite: bool = True
     """False if the step ended at a gradient that is not finite"""
     input_gradients: Sequence[torch.Tensor | None] = ()
+    """The gradient of each microbatch's inputs. Only a step without an update returns them"""
 
 
 class TrainingStep:
     """Computes the gradient of a step, and updates the weights with it.
 
-    Without `offloading`, the weights must be on the device. `at_once` limits the rows of a microbatch, `between` is
-    called before each microbatch of a single span, and `warn` receives messages for the user."""
+    Args:
+        stage: The layers that the peer holds.
+        fragments: The fragments of those layers. Each one gets an optimizer.
+        run: The run, which determines the loss and the optimizer.
+        offloading: How to compute with weights that are in main memory. With None, they must be on the device.
+        optimizer_bits: The bits of the optimizer's moments, as in `FragmentOptimizer`.
+        at_once: The most rows in a microbatch. With 0, that is the run's batch size.
+        autocast: Whether the passes use mixed precision.
+        trials: The trials that decide what is compiled.
+        between: Is called before each microbatch, unless layers are offloaded. It may change the weights.
+        warn: Receives messages for the user.
+    """
 
     def __init__(
         self,
@@ -81,8 +96,13 @@ class TrainingStep:
         self.between = between
         prepare_for_loss(stage.model, self.loss)
         parameters = dict(stage.model.named_parameters())
-        device = offloading.device if offloading else parameters[fragments[0].tensors[0].name].device
-        dtype = offloading.dtype if offloading else hidden_dtype(stage.model)
+        if offloading is None:
+            first_tensor = fragments[0].tensors[0]
+            device = parameters[first_tensor.name].device
+            dtype = hidden_dtype(stage.model)
+        else:
+            device = offloading.device
+            dtype = offloading.dtype
         splitter = OomSplitter(max_sequences=at_once or run.train.batch_sequences, warn=warn)
         self.compute = SpanCompute(device, dtype, autocast=autocast, oom_splitter=splitter, trials=trials)
         self.fragments = FragmentSet(run.train, device, bits=optimizer_bits, trials=trials, warn=warn)
@@ -93,7 +113,18 @@ class TrainingStep:
         self._input_copier = Copier(device)
 
     def run(self, batch: Batch, update: Update) -> StepResult:
-        """Train the whole model on a batch. Raises the device's error if not even one row fits into memory."""
+        """Train the whole model on a batch. A batch that exceeds the memory is split into smaller microbatches.
+
+        Args:
+            batch: The rows of the step.
+            update: Is called with the fragments whose gradients are complete, at most once for each fragment.
+
+        Returns:
+            The loss, and whether all gradients were finite.
+
+        Raises:
+            torch.OutOfMemoryError: Not even one row fits into the device's memory.
+        """
         reference = batch.tokens if self.loss.has_reference else None
         microbatch = Microbatch(batch, self.loss, batch.tokens, reference, has_chunked_loss(self.stage.model))
         return self.run_part(self.stage, sorted(self.fragments), [StepInput(microbatch)], update)
@@ -101,7 +132,24 @@ class TrainingStep:
     def run_part(
         self, stage: Stage, indices: Sequence[int], inputs: Sequence[StepInput], update: Update | None
     ) -> StepResult:
-        """Train consecutive fragments. Without `update`, only the gradients of the inputs are computed."""
+        """Train consecutive fragments, which may be only a part of the model.
+
+        Args:
+            stage: The layers of those fragments.
+            indices: The fragments, in the order of their layers.
+            inputs: The microbatches at the first layer. Unless the last layer computes the loss, each one also has the
+                gradient of its outputs.
+            update: Is called as in `run`. With None, the weights get no gradients, and only those of the inputs are
+                computed.
+
+        Returns:
+            The loss, whether all gradients were finite, and without `update` the gradients of the inputs.
+
+        Raises:
+            torch.OutOfMemoryError: Not even one row fits into the device's memory.
+        """
+        will_step = update is not None
+        has_loss = inputs[0].gradient is None
         updated: set[int] = set()
 
         def update_once(complete: Collection[int]) -> None:
@@ -112,27 +160,30 @@ class TrainingStep:
 
         def attempt(at_once: int) -> StepResult:
             parts = [part for one in inputs for part in one.split(at_once)]
-            if update is not None:
+            if will_step:
                 parts = [part for part in parts if part.microbatch.count]
-            spans = self.spans(stage, indices, has_loss=inputs[0].gradient is None, will_step=update is not None)
+            spans = self.spans(stage, indices, has_loss=has_loss, will_step=will_step)
             num_passes = (2 * len(spans) - 1) * len(parts)
             with closing(spans), operations.track("taking a step", num_passes, PASSES):
                 return self._attempt(spans, parts, update_once)
 
         batches = [one.microbatch.batch for one in inputs]
         tokens = sum(batch.numel() for batch in batches)
-        result = self.compute.retrying(attempt, lambda one: one.is_finite, rows=max(map(len, batches)), tokens=tokens)
+        most_rows = max(len(batch) for batch in batches)
+        result = self.compute.retrying(attempt, lambda one: one.is_finite, rows=most_rows, tokens=tokens)
         self.fragments.report(result.is_finite)
         return result
 
     def _attempt(self, spans: Spans, parts: list[StepInput], update: Update) -> StepResult:
+        """Run the forward and backward passes once. They are repeated if memory runs out or float16 overflows."""
         compute = self.compute
         total_count = sum(part.microbatch.count for part in parts)
         loss_scale = compute.precision.scale
         self.fragments.zero_grad()
 
         # Forward: keep only the inputs of each span.
-        kept = LayerInputs(self._input_copier if self.fragments.offloads_inputs else None)
+        copier = self._input_copier if self.fragments.offloads_inputs else None
+        kept = LayerInputs(copier)
         inputs = [part.microbatch.inputs for part in parts]
         for span in spans.all_but_last():
             kept.push(inputs)
@@ -157,14 +208,21 @@ class TrainingStep:
                 del graph  # it refers to the span's weights
                 operations.advance(1, PASSES)
             if complete:
-                unscale((one for index in complete for one in self.fragments[index].optimizer.gradients()), loss_scale)
+                self._unscale_gradients(complete, loss_scale)
                 [loss_value] = self.fragments.read_norms(complete, loss)
                 if not self.fragments.are_finite(complete):
                     return StepResult(loss_value, is_finite=False)
                 update(complete)
         if loss_value is None:
-            return StepResult(float(loss), all_finite([one for one in gradients if one is not None]), gradients)
+            # No fragment was updated, so the result is the gradients of the inputs.
+            mean_loss = float(loss)
+            is_finite = all_finite([gradient for gradient in gradients if gradient is not None])
+            return StepResult(mean_loss, is_finite, gradients)
         return StepResult(loss_value)
+
+    def _unscale_gradients(self, indices: Collection[int], loss_scale: float) -> None:
+        optimizers = [self.fragments[index].optimizer for index in indices]
+        unscale((gradient for optimizer in optimizers for gradient in optimizer.gradients()), loss_scale)
 
     def _prepare_span(self, span: Span, parts: Sequence[StepInput], inputs: Sequence[torch.Tensor]) -> None:
         if len(parts) > 1:
@@ -177,6 +235,7 @@ class TrainingStep:
             add_to_large_gradients_in_place(span.weights)
 
     def spans(self, stage: Stage, indices: Sequence[int], *, has_loss: bool, will_step: bool) -> Spans:
+        """Divide these fragments into the spans of one step. The caller must close the result."""
         fragments = [self.fragments[index] for index in indices]
         if self.offloading is None:
             return OneSpan(stage, fragments)
@@ -192,10 +251,10 @@ class TrainingStep:
         return self.run(batch, partial(self.fragments.step, learning_rate)).loss
 
     def forward_backward(self, batch: Batch) -> float:
-        """The first half of `train`, which leaves the gradients in the parameters. It needs a single span."""
+        """Do the first half of `train`, and leave the gradients in the parameters. It cannot offload layers."""
         assert self.offloading is None
         return self.run(batch, lambda complete: None).loss
 
     def step(self, learning_rate: float) -> bool:
-        """The second half of `train`. Returns False, and changes nothing, if a gradient is not finite."""
+        """Do the second half of `train`. Returns False, and changes nothing, if a gradient is not finite."""
         return self.fragments.step(learning_rate, self.fragments.keys())
