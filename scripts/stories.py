@@ -3,7 +3,7 @@
 
     scripts/stories.py --count 30                  seeds 0 to 29, with a tiny model
     scripts/stories.py --commands --count 40       stories about the owner's commands
-    scripts/stories.py --story long-split turns --model EleutherAI/pythia-14m --data FOLDER
+    scripts/stories.py --story long-split shift --model EleutherAI/pythia-14m --data FOLDER
 
 People type README's commands, and stop, kill, suspend or disconnect their peers. A story passes if all exports are
 equal, and the owner's scores within 3 % of the loss (or 3 points) of an undisturbed run of the same people,

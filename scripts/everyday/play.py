@@ -123,7 +123,7 @@ class _Play:
         self._train_until(end, others)
         if absence.kind == "new-address":
             person.change_address()
-        if absence.kind == "turns":
+        if absence.kind == "shift":
             for other in others:
                 other.stop()
             person.command.append("--alone")

@@ -3,8 +3,8 @@
 import random
 from dataclasses import dataclass
 
-ABSENCES = ("ctrl-c", "kill", "suspend", "split", "new-address", "turns")
-"""In `split` and `turns` the person trains apart from the others: at the same time, or with `--alone` after all
+ABSENCES = ("ctrl-c", "kill", "suspend", "split", "new-address", "shift")
+"""In `split` and `shift` the person trains apart from the others: at the same time, or with `--alone` after all
 have left."""
 
 
@@ -50,8 +50,8 @@ class Story:
 NAMED_STORIES = {
     "long-split": Story(2, (Absence("split", 1, 0.1, 0.5),)),
     "owner-away": Story(2, (Absence("ctrl-c", 0, 0.2, 1.0),)),
-    "owner-trains-apart": Story(2, (Absence("turns", 0, 0.1, 1.0),)),
-    "turns": Story(2, (Absence("turns", 1, 0.15, 0.3),)),
+    "owner-trains-apart": Story(2, (Absence("shift", 0, 0.1, 1.0),)),
+    "shift": Story(2, (Absence("shift", 1, 0.15, 0.3),)),
     "stages": Story(2, (Absence("ctrl-c", 0, 0.4, 0.1),), has_stages=True),
 }
 

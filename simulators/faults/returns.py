@@ -73,7 +73,7 @@ def draw_returns(seed: int) -> Schedule:
         for peer in rng.sample(range(len(holds)), len(holds)):
             faults.append(Resume(at_s, peer, alone=may_go_alone and rng.random() < 0.5))
             at_s += rng.choice((rng.uniform(0.0, 3.0), rng.uniform(25.0, 40.0)))
-            if rng.random() < 0.4:  # a turn alone
+            if rng.random() < 0.4:  # one peer trains alone
                 faults.append(_departure(rng, at_s, peer))
                 at_s += 10.0
         faults += [Resume(at_s + rng.uniform(0.0, 3.0), peer) for peer in range(len(holds))]

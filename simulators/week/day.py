@@ -94,7 +94,7 @@ async def _day(swarm: HomeSwarm, *, rng: random.Random, day_s: float, halves: bo
         if is_late:
             arrivals.append(await arrival_of(swarm, friend))
         await asyncio.sleep(sleeps_at - swarm.now)
-        await swarm.until(lambda: _donors(swarm, friend), GIVE_UP_S)  # taking turns alone needs a mailbox
+        await swarm.until(lambda: _donors(swarm, friend), GIVE_UP_S)  # training at different times needs a mailbox
         await friend.sleep(sleeps_s[number])
         arrivals.append(await arrival_of(swarm, friend))
 

@@ -23,7 +23,7 @@ from swarm.plan.needs import costs_of
 FRAGMENTS = 2
 SPEED_UP = 14
 TOKENS_PER_S = 423
-"""Of an RTX 3090 that takes turns, by `swarm plan`"""
+"""The speed of an RTX 3090 with offloading, according to `swarm plan`"""
 DAY_S = 24 * HOUR / SPEED_UP
 FREE_BYTES = 200e9
 

@@ -151,7 +151,7 @@ class RoundScheduler:
         self._context.queue.requeue(fragment.index, began_at=now - fragment.rounds.last_round_s)
         proposal = commit.proposal
         has_passed = fragment.rounds.member.uplinks.passed_version == proposal.version
-        # where peers take turns, it is normal to be left out
+        # where peers rotate, it is normal to be left out
         if self._me in commit.contributions or has_passed or proposal.crowded or proposal.has_roster:
             schedule.lead.record_interval(now, was_alone=len(proposal.members) == 1)
 
@@ -166,7 +166,7 @@ class RoundScheduler:
         return state.tokens + int(method_of(fragment.applier.run).pace.pending_progress(pending))
 
     def first_openers(self) -> set[str]:
-        """The peers that are first in turn to open the next round of each fragment."""
+        """The peers that are first in line to open the next round of each fragment."""
         openers, statuses = set(), self._context.directory.alive()
         for fragment in [fragment for fragment in self._fragments.values() if fragment.lifecycle.takes_part]:
             peers, _ = self.holders(fragment, statuses)

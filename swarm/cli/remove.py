@@ -54,7 +54,7 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
     with survey_run(home, config, timeout_s=timeout_s, collects=not is_check) as survey:
         memory = load_access(store)
         observer = survey.observer
-        if survey.mailbox is not None:  # it knows the invitation of a friend who has only taken turns
+        if survey.mailbox is not None:  # it knows the invitation of a friend who has only used the mailbox
             memory = survey.mailbox.network.membership.memory
         # a peer that has chosen no name is shown under one that is made from its id
         names = {peer_id: friendly_name(peer_id) for peer_id in memory.met} | read_names(store)

@@ -141,8 +141,8 @@ class AveragingConfig:
     """Use the outer step of [long runs](tuning.md#long-runs), whose momentum follows the peers that contribute. New
     long runs on all weights get `true`, together with defaults that suit it"""
     seats: int = 48
-    """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and take
-    turns. For `local` runs"""
+    """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and rotate.
+    For `local` runs"""
     min_round_s: float = 10.0
     """Least time between two rounds of a fragment while peers stand by. Rounds then also take at most half of the time,
     so slow connections make them rarer"""

@@ -321,7 +321,7 @@ def choose_fragments(layers: int, parameters: int) -> int:
 
 
 def with_small_fragments(run: RunConfig) -> RunConfig:
-    """The run with more fragments, if its method gains from them. If fragments take turns on the line, a result is late
+    """The run with more fragments, if its method gains from them. If their uploads are staggered, a result is late
     by its own fragment's share of a round."""
     if not run.averaging.method.staggers_rounds:
         return run

@@ -1,6 +1,6 @@
 """The files of a model from a folder in a run's mailbox: its frozen base, its tokenizer and its extras.
 
-The owner commits one large file at a time, so that checkpoints get their turn and an interrupted upload resumes.
+The owner commits one large file at a time, so that checkpoints are not held up and an interrupted upload resumes.
 """
 
 from pathlib import Path

@@ -1,4 +1,5 @@
-"""Keeps a run's folder and its mailbox in step, so that people who are never online together can take turns.
+"""Keeps a run's folder and its mailbox in step, so that people who are never online together can continue each other's
+work.
 
 A peer collects a newer state before it joins, and loads it like a checkpoint of its own. It deposits its newest
 checkpoint while it trains and when it leaves. The mailbox is not a peer of the run: it takes no part in rounds, and a

@@ -43,7 +43,7 @@ class Structure:
     takes_trees: bool = False
     """rows can be computed as their prefix trees (`compute/compact_rows.py`)"""
     has_stages: bool = False
-    """the blocks can be computed one by one from hidden states alone, as in stages and turns"""
+    """Whether the blocks can be computed one by one from hidden states alone, as stages and offloading need"""
     scales_inputs: bool = False
     """the model changes `inputs_embeds` before its first block, as Granite does"""
     takes_compact_tables: bool = False

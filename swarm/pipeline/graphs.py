@@ -57,7 +57,7 @@ class MicrobatchGraph:
     """Empty if the backward pass computes them again"""
     random_state: RandomState | None = None
     layer_random_states: dict[tuple[int, int], RandomState] = field(default_factory=dict)
-    """Replaces `random_state` if the layers take turns on the device"""
+    """These states replace `random_state` if the layers are offloaded"""
     is_evicted: bool = False
 
     @property

@@ -5,7 +5,7 @@ A row comes from one of three places:
 - a shared source or a part that the owner has added to it, whose passes the peers divide among each other
   (split_reader.py);
 - the run's other sources, such as data sets on the hub, which each peer fetches by itself (mixture.py);
-- the peer's own text, when it has its turn (private_data/pacer.py). If the run does not list it, it is read about as
+- the peer's own text, when that is due (private_data/pacer.py). If the run does not list it, it is read about as
   often during the run as the shared one, and in at most half of the rows.
 
 The swarm is an argument, so a simulation uses the same code as a peer.

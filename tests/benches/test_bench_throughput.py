@@ -27,7 +27,7 @@ class FixedWorker:
         return self._report if self._steps > compare.WARM_UP_STEPS else {**self._report, "cpu_s": 1000.0}
 
 
-def test_systems_take_turns_and_rounds_are_charged_as_often_as_they_are_due():
+def test_systems_alternate_and_rounds_are_charged_as_often_as_they_are_due():
     order = []
     peers, rivals = {"peer": FixedWorker("peer", 240, 2.0, order)}, {"packed": FixedWorker("trl", 200, 4.0, order)}
     rounds = {"peer": {"alone": 30.0, "of_three": 100.0}}

@@ -1,4 +1,4 @@
-"""Layers that take turns on a GPU, and stages that stream their base."""
+"""Layers that a GPU offloads, and stages that stream their base."""
 
 import threading
 from contextlib import contextmanager
@@ -26,13 +26,13 @@ WIDE = LLAMA | {"hidden_size": 128, "intermediate_size": 256}
 @pytest.mark.parametrize(
     "way, case, capability, mode, tolerance",
     [
-        ("in turns", "adamw", 6, {"offloads_inputs": True}, 1e-4),
-        slow("in turns", "dropout", 6, {}, 1e-2),
-        slow("in turns", "lora", 6, {}, 1e-4),
-        slow("in turns", "muon", 8, {"uses_bf16": True, "optimizer_bits": 8}, 1e-2),
-        slow("in turns", "prefix", 7, {"widens_weights": True, "autocast": True}, 2e-3),
-        slow("stages in turns", "prefix", 8, {"uses_bf16": True, "offloads_inputs": True}, 1e-2),
-        slow("stages in turns", "muon", 7, {"autocast": True}, 2e-3),
+        ("offloaded", "adamw", 6, {"offloads_inputs": True}, 1e-4),
+        slow("offloaded", "dropout", 6, {}, 1e-2),
+        slow("offloaded", "lora", 6, {}, 1e-4),
+        slow("offloaded", "muon", 8, {"uses_bf16": True, "optimizer_bits": 8}, 1e-2),
+        slow("offloaded", "prefix", 7, {"widens_weights": True, "autocast": True}, 2e-3),
+        slow("offloaded stages", "prefix", 8, {"uses_bf16": True, "offloads_inputs": True}, 1e-2),
+        slow("offloaded stages", "muon", 7, {"autocast": True}, 2e-3),
     ],
 )
 def test_offloaded_fragments_have_the_released_losses(meter, way, case, capability, mode, tolerance):

@@ -63,7 +63,7 @@ def test_an_owner_without_memory_for_a_fragment_gets_the_result_and_its_score(tm
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("lora", [{"rank": 2}, None])
-def test_friends_take_turns_through_an_owner_who_does_not_train(tmp_path, capsys, monkeypatch, lora):
+def test_friends_train_at_different_times_through_an_owner_who_does_not_train(tmp_path, capsys, monkeypatch, lora):
     changes = adapted(tmp_path / "model")
     changes["model"]["lora"] = lora
     with peers_in_process() as make:

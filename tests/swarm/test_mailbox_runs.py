@@ -49,20 +49,20 @@ def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_pee
 
         def shift(number, *arguments):
             peer = swarm.start_peer(*arguments, number=number)
-            swarm.wait_for(lambda: "left" in peer.newest, timeout_s=WAIT_S, what="the end of a turn")
+            swarm.wait_for(lambda: "left" in peer.newest, timeout_s=WAIT_S, what="the end of a shift")
             assert peer.process.wait(WAIT_S) == 0 and not [text for text in peer.warnings if "discarded" in text]
             return peer
 
         rendezvous = swarm.start_peer("--role", "rendezvous", "--mailbox", "50MB", number=9)
         swarm.wait_for(lambda: "ready" in rendezvous.newest, timeout_s=WAIT_S, what="the rendezvous peer")
-        file = write_private_run(tmp_path / "turns", total_tokens=TOTAL_TOKENS)
+        file = write_private_run(tmp_path / "shifts", total_tokens=TOTAL_TOKENS)
         start = ["--new-swarm", "--run", file, "--rendezvous", *rendezvous.last("ready", "maddrs")]
         alone = swarm.start_peer("--new-swarm", "--run", file, number=2)
         shifts = [shift(0, *start, "--until-tokens", str(TOTAL_TOKENS // 4))]
         assert invite.main(["--home", str(shifts[0].home)]) == 0
         line = shlex.split(capsys.readouterr().out)
         line = line[line.index("--initial-peers") :]
-        line += ["--data", str(tmp_path / "turns")]  # or the test's swarm would name a folder of its own
+        line += ["--data", str(tmp_path / "shifts")]  # or the test's swarm would name a folder of its own
         shifts += [
             shift(1, *line, "--until-tokens", str(TOTAL_TOKENS // 2)),
             shift(0, *start, "--until-tokens", str(3 * TOTAL_TOKENS // 4)),
@@ -73,7 +73,7 @@ def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_pee
         assert min(trained[:4]) > TOTAL_TOKENS / 8 and trained[4] == 0 and "complete" in shifts[4].newest
         swarm.wait_for(lambda: "left" in alone.newest, timeout_s=WAIT_S, what="the peer that trains alone")
     losses = exported_loss(shifts[0].home), exported_loss(alone.home)
-    print(f"turns: {trained} tokens, loss {losses[0]}; alone: {alone.last('progress', 'tokens')}, loss {losses[1]}")
+    print(f"shifts: {trained} tokens, loss {losses[0]}; alone: {alone.last('progress', 'tokens')}, loss {losses[1]}")
     assert sum(trained) <= 1.1 * alone.last("progress", "tokens") and losses[0] <= 1.03 * losses[1]
     stored = b"".join(path.read_bytes() for path in (rendezvous.home / "mailbox").rglob("*") if path.is_file())
     assert len(stored) > 100_000 and b"__metadata__" not in stored and b"text.txt" not in stored
@@ -200,7 +200,7 @@ def test_the_owner_replaces_a_chunk_with_a_token_that_an_earlier_release_has_dep
 
 
 @pytest.mark.nightly
-def test_a_peer_that_has_missed_a_turn_rejoins_and_is_told_what_it_loses(friends, monkeypatch):
+def test_a_peer_that_has_missed_a_deposit_rejoins_and_is_told_what_it_loses(friends, monkeypatch):
     group = friends()
     owner, line = group.owner, group.invitation()
     assert deposit_work(owner.participant)

@@ -37,7 +37,7 @@ def test_thirty_seeds_cover_all_kinds_of_stories():
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_the_owner_exports_a_good_model(faults):
-    for name in ("long-split", "turns"):  # the owner is away in each story about commands
+    for name in ("long-split", "shift"):  # the owner is away in each story about commands
         assert faults(NAMED_STORIES[name]) == [], name
 
 

@@ -1,4 +1,5 @@
-"""What the trainer of a real peer does in each position: as a whole model, in turns, and as a first or last stage."""
+"""What the trainer of a real peer does in each position: as a whole model, with offloading, and as a first or last
+stage."""
 
 import math
 from collections import defaultdict

@@ -1,1 +1,1 @@
-"""Benchmarks of peers whose layers take turns on the device."""
+"""Benchmarks of peers that offload their layers."""

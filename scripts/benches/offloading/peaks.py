@@ -1,4 +1,4 @@
-"""The memory of a real peer in turns beside its plan, with a large model's widths and a few of its layers.
+"""The memory of a real peer with offloading beside its plan, with a large model's widths and a few of its layers.
 
     python -m swarm.testing.gpu --memory 24GB python -m benches.offloading.peaks gpt-j --layers 2
 

@@ -28,7 +28,7 @@ class Lockstep:
         return json.loads(sys.stdin.readline() or "null")
 
     def ready(self, **facts: float) -> bool:
-        """The job is prepared. Returns whether to take a turn."""
+        """The job is prepared. Returns whether to take a step."""
         goes_on = bool(self.ask(facts) == "next")
         self.restart_clock()
         return goes_on
@@ -37,7 +37,7 @@ class Lockstep:
         self._began = time.process_time()
 
     def done(self, count: int, cpu_s: float | None = None) -> bool:
-        """A turn is over. Returns whether to take another. `cpu_s`: the time that counts, by default all of it."""
+        """A step is over. Returns whether to take another. `cpu_s`: the time that counts, by default all of it."""
         cpu_s = time.process_time() - self._began if cpu_s is None else cpu_s
         peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
         return self.ready(count=count, cpu_s=cpu_s, peak_bytes=peak_bytes)

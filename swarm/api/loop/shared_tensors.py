@@ -19,7 +19,7 @@ from swarm.errors import ConfigError
 from swarm.model.specs import FragmentSpec, TensorSpec
 
 FRAGMENT_VALUES, MAX_PARAMETER_FRAGMENTS = 2_000_000, 4
-"""A larger model is averaged in several fragments, which take turns on the uplink"""
+"""A larger model is averaged in several fragments, whose uploads are staggered"""
 
 
 class SharedTensors:

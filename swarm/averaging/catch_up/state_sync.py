@@ -192,7 +192,7 @@ class Synchronizer:
 
     async def _rewind(self, applier: CommitApplier, lag: Lag, found: Reconciliation, attested: AttestedTip) -> bool:
         if len(self._moving[applier.fragment]) > 1:
-            return False  # a rollback may be waiting for this download's turn, and the replay would wait for it
+            return False  # a rollback may be waiting for this download's slot, and the replay would wait for it
         compared_digest = applier.ledger.state.digest
         state = await replay_from_common_state(applier, lag, found, attested.tip.digest, attested.peers[0])
         if state is not None:
@@ -359,7 +359,7 @@ class Synchronizer:
             raise StateError("this peer catches up first, since the newest state may be rolled back already")
         offer = (await StateDownload.begin(context.endpoint, shape, digest, donors)).offer
         applier = next((one for one in self._appliers() if one.fragment == like.fragment), None)
-        is_nested = any(self._moving[shape.fragment])  # a replay within a download may have the turn already
+        is_nested = any(self._moving[shape.fragment])  # a replay within a download may have the slot already
         with self._transferring(shape.fragment), self.backlog.track(applier or shape) as lag, ExitStack() as slot:
             if not is_nested:
                 await self._wait_for_slot(lag, slot)

@@ -62,7 +62,7 @@ class Seating(Hashed):
     """of the version before"""
     applicants: Annotated[list[PeerIdText], Field(max_length=MAX_SEATS)]
     rotates: bool = False
-    """members of this private run have brought texts, so that each of them needs a turn"""
+    """Whether members of this private run have brought texts, so that each of them needs a seat at times"""
     flops_to_beat: Annotated[float, Field(ge=0)] = 0.0
     """the opener's advice: a peer with a higher `Status.flops` should apply for a trial. 0 if it is unknown"""
 
@@ -85,7 +85,7 @@ class RoundProposal(Hashed):
     bits: Annotated[int, Field(ge=1, le=32)]
     """bits of a value on the wire; see `policy.round_bits`"""
     crowded: bool = False
-    """the fragment has more holders than a round has places, so they take turns"""
+    """Whether the fragment has more holders than a round has places, so that they rotate"""
     is_slow: bool = False
     """the opener has found its own line busy, so any other opener's round goes first"""
     amendment: Amendment | None = None

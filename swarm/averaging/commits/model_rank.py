@@ -1,6 +1,6 @@
 """Ranks the two sides of a split by their whole models, so that all fragments continue from the same one.
 
-Sides of similar speed lead in different fragments by turns. The rank is computed from statuses, so it is only for
+Sides of similar speed alternately lead in different fragments. The rank is computed from statuses, so it is only for
 invited peers, and for large fragments, whose rounds are much rarer than heartbeats.
 """
 

@@ -100,7 +100,7 @@ class Voters:
 
     def committee(self, state: GlobalState, holders: Iterable[str]) -> list[str]:
         """The holders whose missing signature counts against the version after `state`. If a round has no room for all
-        recent contributors, they take turns, and the opener must invite those whose turn it is."""
+        recent contributors, they rotate, and the opener must invite those who are due."""
         weights = self._weights(recent_contributors(state.contributor_history, state.version))
         voters = [peer_id for peer_id in holders if peer_id in weights or not weights]
         return policy.select_members(

@@ -72,7 +72,7 @@ class AdaptivePace(Pace):
         length = self.run.averaging.tokens_per_round
         if parallelism(pending) == 1:
             length = max(length, total // LONE_ROUNDS)
-        if version == 0:  # so that fragments take turns on the uplink
+        if version == 0:  # so that the uploads of the fragments are staggered
             length = length * (fragment + 1) // self.run.fragments
         return max(pending) >= length or 0 < total - tokens <= self.pending_progress(pending)
 

@@ -49,7 +49,8 @@ CHALLENGER_ODDS = 4
 
 def winning_ticket(run: RunConfig, roster: Roster, holders: float) -> float:
     """The highest ticket that wins among this many holders. From 1 on, all do. It doubles with each draw for which a
-    place has been vacant or a turn overdue without any successor, since most holders may be keys that never train."""
+    place has been vacant or the end of a term overdue without any successor, since most holders may be keys that never
+    train."""
     places = reserve_places(run.averaging.seats) + run.averaging.seats - len(roster.committee)
     proven = [seat for seat in roster.seats if seat.role == "trainer" and seat.was_active]
     ages = [seat.rounds for seat in proven if not is_owner(run, seat.peer_id)] or [0]

@@ -1,6 +1,6 @@
 """How the rounds of a fragment treat members with a busy line (commits/line_delays.py).
 
-A straggler is one of a minority whose delay would noticeably lengthen a round. It reduces no parts and is last in turn
+A straggler is one of a minority whose delay would noticeably lengthen a round. It reduces no parts and is last in line
 to open. It is still invited, so that it receives the results, but a round waits for it only if it needs its vote, its
 text or its tokens. The deadlines of a round grow with the delay of the members for which it waits.
 """

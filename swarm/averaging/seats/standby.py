@@ -28,7 +28,7 @@ STANDBY_LOOK_S = 1.0
 LINKING_S = 30.0
 """time to link to a committee. Before it is over, a member that is not linked may well be alive"""
 HAND_IN_ROUNDS = 4
-"""a peer without a seat follows this many rounds to hand in its drift. What is left then waits for its next turn"""
+"""A peer without a seat follows this many rounds to hand in its drift. What is left then waits for its next seat"""
 
 _Views = Mapping[RosterWatch, RosterView]
 

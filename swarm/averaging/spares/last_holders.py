@@ -139,7 +139,7 @@ class LastHolders:
         self.must_pause = not held.isdisjoint(self.awaited)
 
     def _updated_holder(self, index: int, peer_id: str, status: Status) -> Holder:
-        """What a holder has once left with stays on its disk, even if its next turn ends with a crash."""
+        """What a holder has once left with stays on its disk, even if its next session ends with a crash."""
         if status.leaving:
             has_last_round = any(status.pending[index : index + 1])  # it adds at least one token
             return Holder(peer_id, status.name, status.held()[index].tokens + has_last_round)

@@ -59,7 +59,7 @@ def select_members(
     peers: Sequence[str], *, first: Collection[str] = (), fragment: int, version: int, most: int
 ) -> list[str]:
     """The peers that are members of the round to `version`: all of them if they are at most `most`. Otherwise those in
-    `first` come first, then the order changes with each version, so that peers take turns. A peer without a place
+    `first` come first, then the order changes with each version, so that peers rotate. A peer without a place
     applies the result like all others, and its drift waits for a later round."""
     if len(peers) <= most:
         return list(peers)
@@ -77,9 +77,10 @@ def target_tokens(run: RunConfig, *, fragment: int, version: int, tokens: int, s
     """Tokens of the whole swarm after which the next round of a fragment is due, counted from its last commit. The
     fragment has trained `tokens` in `version` rounds.
 
-    The first round of each fragment has a different length, so that fragments take turns from then on. This uses the
-    uplink evenly. Growing rounds keep that order, since all grow by the same rule. The last round has half to one and a
-    half times the usual tokens, so that all fragments end with the run; it is a plain average (diloco.py).
+    The first round of each fragment has a different length, so that the rounds of the fragments are staggered from then
+    on. This uses the uplink evenly. Growing rounds keep that order, since all grow by the same rule. The last round has
+    half to one and a half times the usual tokens, so that all fragments end with the run; it is a plain average
+    (diloco.py).
     """
     if not staggered:
         return run.averaging.tokens_per_round

@@ -5,11 +5,11 @@ fewer than half of the seats are working. Without one, every holder trains. The 
 digest, and only a commit changes it (`next_roster`). That function needs no weights, so a peer that stands by can
 follow it too.
 
-    applicant --endorsed by most of the committee--> reserve --a free seat, a trial or a turn--> trainer --> leaving
+    applicant --endorsed by most of the committee--> reserve --a free seat, a trial or a term--> trainer --> leaving
 
 The fastest peers keep the seats. A peer that announces a much higher speed than the slowest trainer's gets a *trial*
 beside the others, after which the one with the fewest supported tokens leaves. Where peers have different texts, seats
-*rotate*: the oldest turn ends.
+*rotate*: the oldest term ends.
 
 The *committee* are the trainers whose work a commit has used. Only they open rounds, reduce, vote and admit others, and
 a seat passes on only when a successor has joined them. So keys that do not train decide nothing and displace nobody.
@@ -35,9 +35,9 @@ MISSED_ROUNDS = 3
 ARRIVAL_ROUNDS = 8
 """time for a new member of the reserve to download the state"""
 MIN_TERM_ROUNDS = 16
-"""a state has the bytes of 16 results, so a shorter turn would cost more to begin than to take"""
+"""A state has the bytes of 16 results, so a shorter term would cost more to begin than to serve"""
 LEAVING_ROUNDS = 2
-"""time for a trainer whose turn has ended to hand in the rest of its drift"""
+"""A trainer whose term has ended has this many rounds to hand in the rest of its drift"""
 DRAW_ROUNDS = 4
 """rounds between two draws of the lottery for applicants"""
 TRIAL_ROUNDS = 4

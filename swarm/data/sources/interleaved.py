@@ -1,4 +1,4 @@
-"""Reads the files of a large text in turns.
+"""Interleaves the files of a large text.
 
 Training begins with the start of a text that is not streamed, and validation searches only its first part. In the
 order of the files, both would see few topics."""

@@ -362,7 +362,7 @@ class Evaluator:
             run(losses, seconds)
 
     def _has_spare_cores(self) -> bool:
-        if self._offloads_layers:  # the plan has no memory for a validation beside a turn
+        if self._offloads_layers:  # the plan has no memory for a validation beside an offloaded step
             return False
         trainer = self._peer.trainer
         if trainer is not None and trainer.may_compile:  # tracing patches `nn.Module` for all threads

@@ -41,7 +41,8 @@ MUON_BYTES = 24
 GPU_STRIDE_VALUES, STRIDE_BYTES = 2**22, 32
 """values that AdamW converts at a time on a GPU, and its temporary bytes for each; on a CPU strides are short"""
 LARGE_TABLE_VALUES = 2**26
-"""in turns, the bfloat16 gradient of a larger tensor is added to its sum without being converted (pipeline/span.py)"""
+"""With offloading, the bfloat16 gradient of a larger tensor is added to its sum without being converted
+(pipeline/span.py)"""
 CHECKED_TOKENS = 128
 """the longest row of the precision check"""
 CHECKED_STATES = 6
@@ -201,7 +202,7 @@ def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
 def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
     logits = _logits(size, replace(work, lm_head_slice=0, chunk_targets=0), sequences=1)
     forward = max(work.block_bytes.peak + _decoding(size, work), logits)
-    # In turns, it may run between two steps, and so in the memory of a turn.
+    # With offloading, it may run between two steps, and so in the memory of the active fragments.
     active = _active_fragments(size, work) if work.offloads_layers and not work.validates_concurrently else []
     freed = sum(row.num_bytes for row in active if row.on_gpu == work.on_gpu)
     return [MemoryItem(*row) for row in validation_rows(size, work, forward_bytes=forward, freed_bytes=freed)]

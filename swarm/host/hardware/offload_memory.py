@@ -1,4 +1,4 @@
-"""Estimates the memory of training if the layers take turns on the device (train/step/spans.py)."""
+"""Estimates the memory of training if the layers are offloaded (train/step/spans.py)."""
 
 from collections.abc import Sequence
 
@@ -15,7 +15,7 @@ OFFLOADED_INPUTS_ON_DEVICE = 2
 
 
 def offload_rows(size: StageSize, work: Workload, temporary_bytes: Sequence[int]) -> list[Row]:
-    """The items of the fragment whose turn needs the most memory, and the inputs of the layers.
+    """The items of the fragment that needs the most memory while it computes, and the inputs of the layers.
     `temporary_bytes` is by fragment."""
     fragments = size.fragments
     candidates = []
@@ -25,7 +25,7 @@ def offload_rows(size: StageSize, work: Workload, temporary_bytes: Sequence[int]
         cast_bytes = FP32_BYTES * work.widens_weights + HALF_BYTES * work.autocast
         candidates.append(
             [
-                ("two fragments in their turns", copied if work.copies_fragments else 0, work.on_gpu),
+                ("two active fragments", copied if work.copies_fragments else 0, work.on_gpu),
                 ("converted weights of one layer", fragment.largest_layer * cast_bytes, work.on_gpu),
                 ("gradient of one fragment", fragment.num_parameters * work.sum_bytes, work.on_gpu),
                 ("temporary tensors", temporary_bytes[index], work.on_gpu),

@@ -154,7 +154,7 @@ class Workload:
     validates: bool = False
     """whether the global weights are validated: between two microbatches on a GPU, otherwise concurrently"""
     validates_concurrently: bool = False
-    """whether a validation may also run during a step on a GPU, or during a turn"""
+    """whether a validation may also run during a step on a GPU, or during a step with offloading"""
     cache_values: int = 0
     """values in the key-value cache of the answers to one prompt; 0: nothing is sampled"""
     panel_bytes: int = 0
@@ -165,11 +165,11 @@ class Workload:
     widens_weights: bool = False
     offloads_inputs: bool = False
     step_sequences: int = 0
-    """in turns: sequences of a step"""
+    """The number of sequences in a step with offloading"""
     has_stages: bool = True
     """whether the run's layers can be computed one by one"""
     copies_fragments: bool = False
-    """whether a turn copies its fragment, which a CPU need not"""
+    """Whether an offloaded fragment is copied before it computes, which a CPU need not do"""
 
     @property
     def cache_bytes(self) -> int:

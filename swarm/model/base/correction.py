@@ -2,7 +2,7 @@
 
 Its matrices are NF4 or bfloat16 values plus a change that is smaller than the distance between two of them, so rounding
 would return the weights to their old values. Instead a matrix W is split into such values Q and a *correction* of low
-rank, W = Q + up @ down. The two are fitted in turns, as in LoftQ (https://arxiv.org/abs/2310.08659).
+rank, W = Q + up @ down. The two are fitted alternately, as in LoftQ (https://arxiv.org/abs/2310.08659).
 
 Every peer that reads the same file must get the same bits. So no sum here depends on the order of its terms, which
 rules out the usual products and `torch.linalg`.

@@ -127,7 +127,7 @@ def _rows_in_fp32(table: Any, ids: torch.Tensor) -> Any:
 
 
 def _low_bits_on_device(weight: torch.Tensor) -> torch.Tensor | None:
-    """A layer in turns has the low bits of split weights on the device only for an optimizer step."""
+    """An offloaded layer has the low bits of split weights on the device only for an optimizer step."""
     low_bits = split_bf16.low_bits_of(weight)
     return low_bits if low_bits is not None and low_bits.device == weight.device else None
 

@@ -29,7 +29,7 @@ class FastGelu(NewGELUActivation):
             return functional.gelu(values, approximate="tanh")
         if torch.compiler.is_compiling():
             return values * torch.sigmoid(values * (_LINEAR + _CUBIC * values * values))
-        if not values.requires_grad:  # the first pass of a layer in turns, which must round as the second one does
+        if not values.requires_grad:  # the first pass of an offloaded layer, which must round as the second one does
             return _gate(values).mul_(values)
         found: torch.Tensor = _SigmoidGelu.apply(values)  # type: ignore[no-untyped-call]
         return found

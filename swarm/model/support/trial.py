@@ -283,7 +283,7 @@ class _ArchitectureTrial:
         return self._matches(chunked_loss(self._model, self._targets, input_ids=self._ids, use_cache=False))
 
     def _stages(self) -> bool:
-        """As in turns, each block is a span, and a weight gets only the gradient of the span that holds it."""
+        """As with offloading, each block is a span, and a weight gets only the gradient of the span that holds it."""
         model = self._model
         prefix, count = find_blocks(model)
         block_of = block_of_each(model) | {"": 0}

@@ -40,7 +40,7 @@ OFFER_S, ATTACH_S = 4.0, 10.0
 FORWARD_IDLE_S = 120.0
 """A link is closed after this long without a forwarded byte. Links in use carry heartbeats"""
 FORWARD_CHUNK_BYTES = 16 * 1024
-"""Links take turns chunk by chunk. At the lowest upload limit a chunk delays another link's heartbeat by 0.35 s"""
+"""Links alternate chunk by chunk. At the lowest upload limit a chunk delays another link's heartbeat by 0.35 s"""
 TOKEN_BYTES = 16
 
 _Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]

@@ -110,7 +110,7 @@ CHECK_CASES = (
 
 class _Outcome(NamedTuple):
     logits: torch.Tensor
-    """empty in turns, which do not generate"""
+    """The tensor is empty with offloading, which does not generate"""
     gradients: list[torch.Tensor]
     progress: float
     """by how much the first step lowers the loss"""

@@ -80,13 +80,13 @@ class MemoryMode:
     streamed_layers: int = 0
     """layers of the frozen base that stay in main memory (base_placement.py). `build_held_model` must know it"""
     offloads_layers: bool = False
-    """the trained layers take turns on the device"""
+    """Whether the trained layers are offloaded: they stay in main memory, and are on the device only to compute"""
     widens_weights: bool = False
-    """in turns: weights are stored as with `uses_bf16`, and each layer computes with an fp32 copy"""
+    """With offloading, whether weights are stored as with `uses_bf16`, and each layer computes with an fp32 copy"""
     offloads_inputs: bool = False
-    """in turns: the inputs of the layers wait in main memory"""
+    """With offloading, whether the inputs of the layers wait in main memory"""
     step_sequences: int = 0
-    """in turns: the most sequences in a step; 0: those of the run"""
+    """With offloading, the most sequences in a step. With 0, a step has those of the run"""
     validates_concurrently: bool = False
     """with the state in files: there is memory for a validation during a step"""
 
@@ -333,7 +333,7 @@ class NextMode:
     Recomputation comes first here, unlike in a plan, because a switch to 8-bit moments resets the optimizer.
 
     `model` returns the model that computes now; that of a stage is replaced when the peer moves. `may_offload_inputs`:
-    main memory has room for the inputs of layers that take turns."""
+    main memory has room for the inputs of offloaded layers."""
 
     def __init__(
         self,

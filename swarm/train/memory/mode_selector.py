@@ -1,8 +1,8 @@
 """Chooses the memory mode (memory_modes.py) for a given part of the model.
 
 A peer with the whole model plans its own training and validation first, and gives what is left to the microbatches of
-other peers. If the device cannot hold the layers, they are *offloaded* to main memory: trained ones take turns on the
-device, and a frozen base is streamed. A stage takes a mode with less memory before it gives up its room for
+other peers. If the device cannot hold the layers, they are *offloaded* to main memory: trained ones are copied to the
+device to compute, and a frozen base is streamed. A stage takes a mode with less memory before it gives up its room for
 microbatches in flight, without which stages would wait for each other.
 """
 

@@ -1,4 +1,4 @@
-"""The memory modes in which the trained layers take turns on the device (train/step/spans.py)."""
+"""The memory modes in which the trained layers are offloaded (train/step/spans.py)."""
 
 import itertools
 from collections.abc import Callable, Iterator

@@ -1,8 +1,9 @@
 """Which fragments a peer holds at its start: those that the user chose, or the whole model if it fits the device.
 
-Otherwise the choices are the whole model in turns, and a stage where the swarm needs it most (pipeline/placement/).
-The peer keeps what it held before. Failing that, it covers the most layers that nobody holds, since no pipeline trains
-without them. Among the remaining choices, it takes the fastest one on its line (speed_forecast.py).
+Otherwise the choices are the whole model with offloading, and a stage where the swarm needs it most
+(pipeline/placement/). The peer keeps what it held before. Failing that, it covers the most layers that nobody holds,
+since no pipeline trains without them. Among the remaining choices, it takes the fastest one on its line
+(speed_forecast.py).
 
 A peer with unshared text takes any mode that holds the whole model, and a first stage only if its user agrees.
 
@@ -228,7 +229,7 @@ def _choose_plan(
     *,
     whole: HoldingPlan | None = None,
 ) -> HoldingPlan:
-    """`whole` is the plan for the whole model in turns, if that fits."""
+    """`whole` is the plan for the whole model with offloading, if that fits."""
     planners = modes.compact_planners() if whole is None else [modes.most_compact()]
     plans = [] if whole is None else [whole]
     plans += [_plan_stage(modes, planner, snapshot, me, previous) for planner in planners if planner.stage_speeds]

@@ -1,6 +1,6 @@
 """Forecasts what a peer would add to a run's speed with each plan that it can choose.
 
-plan/outlook.py describes a whole swarm in more detail, with the same costs of turns.
+plan/outlook.py describes a whole swarm in more detail, with the same costs of offloading.
 """
 
 from dataclasses import dataclass
@@ -50,7 +50,7 @@ def added_tokens_per_s(plan: HoldingPlan, machine: MachineSpeed) -> float:
 
 
 def repeated_passes(plan: HoldingPlan) -> int:
-    """The further work of recomputation or turns, in forward passes (train/step/offloaded_stage.py)."""
+    """The further work of recomputation or offloading, in forward passes (train/step/offloaded_stage.py)."""
     mode = plan.planner.memory_mode
     if not mode.offloads_layers:
         return int(mode.recompute)
@@ -61,7 +61,7 @@ def repeated_passes(plan: HoldingPlan) -> int:
 
 
 def copy_s_per_token(plan: HoldingPlan) -> float:
-    """The time of the copies for turns. They overlap with computing, so the longer of the two counts."""
+    """The time of the copies for offloading. They overlap with computing, so the longer of the two counts."""
     size, work = plan.planner.workload_of(range(*plan.fragment_span), 0)
     if not work.offloads_layers or not work.copies_fragments:
         return 0.0

@@ -179,7 +179,7 @@ def test_only_the_last_one_to_leave_trains_alone(end, first, last):
     assert room.awaited_by(first) == last
 
 
-def test_returning_peer_trains_once_it_has_caught_up_and_then_takes_the_turn_over():
+def test_returning_peer_trains_once_it_has_caught_up_and_then_is_the_last_active_peer():
     room = evening("owner", "ada")
     room.stop("ada")
     room.train(10)
@@ -231,7 +231,7 @@ def test_exactly_one_of_the_peers_that_stop_together_trains_alone(names):
     assert room.training_alone(*names) == {"owner" if "owner" in names else min(names, key=IDS.get)}
 
 
-def test_owner_whose_stop_takes_longer_does_not_take_the_turn_from_a_friend_who_has_trained_on():
+def test_owner_whose_stop_takes_longer_does_not_take_over_from_a_friend_who_has_trained_on():
     room = evening("owner", "ada")
     room.people["owner"].is_leaving = True
     room.wait(1)
@@ -377,7 +377,7 @@ def test_peer_that_has_only_just_fallen_silent_stays_in_the_company():
 
 @pytest.mark.parametrize("is_returning", [False, True])
 @pytest.mark.parametrize("knows_ada", [False, True])
-def test_leaving_peer_hands_the_turn_only_to_one_that_it_will_wait_for(is_returning, knows_ada):
+def test_leaving_peer_hands_over_only_to_one_that_it_will_wait_for(is_returning, knows_ada):
     room = evening("owner", "ada")
     ada, last = room.people["ada"], room.people["owner"].status()
     if is_returning:
@@ -386,7 +386,7 @@ def test_leaving_peer_hands_the_turn_only_to_one_that_it_will_wait_for(is_return
     assert (ada.trains and not ada.record.peers) == knows_ada
 
 
-def test_peer_that_catches_up_just_after_its_friend_has_left_takes_the_turn():
+def test_peer_that_catches_up_just_after_its_friend_has_left_takes_over():
     room = evening("owner", "ada")
     room.stop("ada")
     room.train(10)

@@ -40,7 +40,7 @@ async def rounds(swarm, count):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("lacks_memory", [False, True])
-def test_fragments_take_turns_and_leave_half_of_the_uplink(eager, lacks_memory):
+def test_fragments_are_staggered_and_leave_half_of_the_uplink(eager, lacks_memory):
     async def story(swarm):
         owner, _, _ = (swarm.add(10) for _ in range(3))
         await rounds(swarm, 4)
@@ -55,7 +55,7 @@ def test_fragments_take_turns_and_leave_half_of_the_uplink(eager, lacks_memory):
 
 
 @pytest.mark.nightly
-def test_fragments_take_turns_in_a_run_that_is_too_short_for_rests(eager):
+def test_fragments_are_staggered_in_a_run_that_is_too_short_for_rests(eager):
     async def story(swarm):
         owner, _, _ = (swarm.add(5) for _ in range(3))
         await rounds(swarm, 3)
@@ -99,7 +99,7 @@ def test_a_friend_with_a_slow_uplink_contributes_without_slowing_the_others(eage
         assert all(new > old for new, old in zip(owner.credit_of(slow), credit, strict=True))
         assert not any(one.paused_s or one.warnings() for one in swarm.friends)
 
-    play(story, eager, join="open", seed=1)  # with which the friend misses no turn after the change
+    play(story, eager, join="open", seed=1)  # with which the friend misses no round after the change
 
 
 @pytest.mark.nightly
@@ -112,7 +112,7 @@ def test_answers_that_wait_in_a_queue_ban_nobody(eager, monkeypatch):
         assert all(one.uplink.sent["work"] for one in friends)
         assert not any(one.averager.context.reputation.caught() for one in friends)
 
-    play(story, eager, join="open", seed=1)  # with which the friend misses no turn after the change
+    play(story, eager, join="open", seed=1)  # with which the friend misses no round after the change
 
 
 @pytest.mark.nightly

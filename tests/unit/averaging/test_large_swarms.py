@@ -54,7 +54,7 @@ def test_recent_contributors_leave_a_place_for_others(make_run, monkeypatch) -> 
     play(scenario())
 
 
-def test_in_a_crowd_an_opener_that_fails_at_once_waits_for_its_turn_again(make_run, monkeypatch) -> None:
+def test_in_a_crowd_an_opener_that_fails_at_once_waits_in_line_again(make_run, monkeypatch) -> None:
     async def scenario() -> None:
         peers = make_swarm(make_run(), count=18, values=4160)
         peers[0].learn(10**6)
@@ -87,7 +87,7 @@ def test_with_memory_for_one_round_the_retries_of_different_fragments_drift_apar
 
 
 async def one_round(peers: list[Peer]) -> Commit | None:
-    """All peers train, the first in turn opens a round, and those without a place catch up."""
+    """All peers train, the first in line opens a round, and those without a place catch up."""
 
     async def beat() -> None:
         while True:

@@ -113,7 +113,7 @@ def test_a_swarm_with_a_seat_for_everybody_has_no_roster():
 
 
 @pytest.mark.nightly
-def test_all_peers_take_turns_and_rounds_keep_their_distance():
+def test_all_peers_rotate_and_rounds_keep_their_distance():
     async def scenario(swarm):
         first, began = set(swarm.roster().committee), swarm.loop.time()
         credit = swarm.state().credit

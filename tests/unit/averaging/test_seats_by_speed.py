@@ -87,7 +87,7 @@ def test_a_challenger_wins_the_lottery_more_often():
 
 
 @pytest.mark.parametrize("has_personal_texts", [False, True])
-def test_an_opener_asks_for_turns_if_members_have_brought_texts(has_personal_texts):
+def test_an_opener_asks_for_rotation_if_members_have_brought_texts(has_personal_texts):
     context = SimpleNamespace(
         run=RUN,
         keypair=SimpleNamespace(peer_id=OWNER),
@@ -122,7 +122,7 @@ def test_a_pass_is_no_miss_and_does_not_lower_the_speed():
     ],
     ids=["personal texts", "unshared text"],
 )
-def test_seats_rotate_where_each_peer_needs_a_turn(options):
+def test_seats_rotate_where_each_peer_needs_a_term(options):
     roster = after(after(None, SPEEDS, **options), SPEEDS, endorsed=[NEWCOMER], **options)
     roster = after(roster, SPEEDS | {NEWCOMER: 50}, rounds=MIN_TERM_ROUNDS + 1, **options)
     assert NEWCOMER in roster.committee

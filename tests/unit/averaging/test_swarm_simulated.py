@@ -300,13 +300,13 @@ def test_unfinished_tasks_are_cancelled_with_their_scenario() -> None:
 
 
 @pytest.mark.nightly
-def test_surplus_peers_take_turns(
+def test_surplus_peers_rotate(
     make_run: Callable[..., RunConfig],
     layout: FragmentLayout,
     keys: list[Keypair],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Four places for eight: each has some turns, and nothing is lost."""
+    """Four places for eight: each is in some rounds, and nothing is lost."""
     monkeypatch.setattr(policy, "MAX_MEMBERS", 4)
 
     async def scenario() -> None:

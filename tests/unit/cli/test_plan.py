@@ -164,7 +164,7 @@ def test_text_report_is_short_and_has_the_key_figures(tmp_path: Path, capsys: py
     lines = [line for line in text.splitlines() if "further bits" not in line]
     assert max(map(len, lines)) <= 85, "it can be read on a terminal"
     assert plan.main(["--run", run_file(tmp_path), "--memory", "24GB+56GB", "--tables"]) == 0
-    assert "| two fragments in their turns (GPU)" in capsys.readouterr().out
+    assert "| two active fragments (GPU)" in capsys.readouterr().out
 
 
 @pytest.mark.slow

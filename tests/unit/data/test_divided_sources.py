@@ -179,7 +179,7 @@ def test_copies_are_recognized_by_content(tmp_path, kind):
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", ["streamed", "data"])
-def test_friends_who_take_turns_through_a_mailbox_share_a_pass(tmp_path, kind):
+def test_friends_who_alternate_through_a_mailbox_share_a_pass(tmp_path, kind):
     write_corpus(tmp_path / "corpus", "text", ".jsonl", files=1, rows=600)
     read = []
     saved = {}

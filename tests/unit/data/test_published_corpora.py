@@ -188,9 +188,9 @@ def test_the_start_of_a_large_text_that_is_not_streamed_has_all_topics(tmp_path,
     in_order = list(source.split())
     monkeypatch.setattr(interleaved, "LARGE_BYTES", 0)
     monkeypatch.setattr(interleaved, "SLICE_CHARS", 100)
-    in_turns = list(source.split())
-    assert sorted(in_turns) == sorted(in_order)
-    assert topics_in(one.sample.text for one in in_turns[:32]) == set(TOPICS)
+    interleaved_rows = list(source.split())
+    assert sorted(interleaved_rows) == sorted(in_order)
+    assert topics_in(one.sample.text for one in interleaved_rows[:32]) == set(TOPICS)
 
 
 def test_a_restart_deep_in_compressed_files_begins_unread_ones(tmp_path, monkeypatch):

@@ -155,7 +155,7 @@ def test_in_a_crowd_what_all_are_told_is_worked_out_once(monkeypatch: pytest.Mon
             heard.append(peer.decode(A, parse(Heartbeat, sender.encode(name, status(tokens=tokens), []))))
             sender.decode(name, parse(Heartbeat, peer.encode(A, status(name=name), [])))
     assert heard == [status(tokens=tokens) for tokens in (1, 1, 2, 1) for _ in crowd]
-    by_crowd = 4 * 20 - 20  # each hears the same once more in the second turn, and need not look at it
+    by_crowd = 4 * 20 - 20  # each hears the same once more in the second pass, and need not look at it
     own = 20  # what each of the crowd says of itself never changes
     at_sender = 3 + 20  # its three news in a row, and what it hears of each
     assert len(worked_out) == by_crowd + own + at_sender

@@ -53,7 +53,7 @@ def test_all_links_together_keep_to_it_and_none_starves(num_links: int) -> None:
         ended = await asyncio.gather(*(drained(outbox, BODY) for outbox in outboxes))
         due_s = num_links * BODY * ON_TOP / RATE
         assert due_s - 2 <= max(ended) - began <= due_s + 2
-        assert min(ended) - began >= 0.8 * due_s, "they take turns"
+        assert min(ended) - began >= 0.8 * due_s, "they alternate"
 
     play(scenario())
 

@@ -219,7 +219,7 @@ def test_no_layer_moves_for_a_peer_that_is_slow_or_briefly_silent(trouble):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
-def test_two_peers_that_fall_silent_in_turns_do_not_make_layers_move_back_and_forth(seed):
+def test_two_peers_that_fall_silent_alternately_do_not_make_layers_move_back_and_forth(seed):
     """Each silence is long enough for a move, and the spare peer can stand in for only one of the two."""
 
     async def scenario():

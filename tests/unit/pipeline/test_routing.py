@@ -259,7 +259,7 @@ def test_longer_stages_are_compared_by_what_a_fragment_takes() -> None:
     assert made.choose([A, StagePeer("W", 1, 4)], 1) == StagePeer("W", 1, 4)
 
 
-def test_of_a_crowd_some_are_compared_and_everybody_gets_a_turn() -> None:
+def test_of_a_crowd_some_are_compared_and_each_is_tried() -> None:
     made, _ = router()
     crowd = [StagePeer(f"P{i}", 1, 2) for i in range(4 * SAMPLE)]
     for holder in crowd:

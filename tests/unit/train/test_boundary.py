@@ -92,7 +92,7 @@ def test_when_training_ends_everything_that_waits_runs() -> None:
 
 @pytest.mark.parametrize("error", [ValueError("no"), KeyboardInterrupt(), SystemExit(3)])
 def test_exception_is_raised_to_the_caller_only(error: BaseException) -> None:
-    """And never ends the training thread, nor keeps others from their turn."""
+    """And never ends the training thread, nor keeps others from running."""
 
     def fail() -> None:
         raise error

@@ -104,7 +104,7 @@ def optimizer_steps(monkeypatch):
     return seen
 
 
-@pytest.mark.parametrize("offloads_layers", [False, True], ids=["resident", "in turns"])
+@pytest.mark.parametrize("offloads_layers", [False, True], ids=["resident", "offloaded"])
 @pytest.mark.parametrize("fragment", [None, 1], ids=["leaves", "drops a fragment"])
 def test_a_quarter_of_a_step_has_half_the_learning_rate(offloads_layers, fragment, optimizer_steps):
     holder = local_holder(offloads_layers=offloads_layers)
@@ -113,7 +113,7 @@ def test_a_quarter_of_a_step_has_half_the_learning_rate(offloads_layers, fragmen
     assert {rate for rate, _ in optimizer_steps} == {RATE / 2}
 
 
-@pytest.mark.parametrize("offloads_layers", [False, True], ids=["resident", "in turns"])
+@pytest.mark.parametrize("offloads_layers", [False, True], ids=["resident", "offloaded"])
 @pytest.mark.parametrize("fragment", [None, 1], ids=["leaves", "drops a fragment"])
 def test_a_surplus_stage_discards_the_rest_of_a_step(offloads_layers, fragment):
     holder = local_holder(offloads_layers=offloads_layers)
@@ -138,7 +138,7 @@ def test_a_step_that_an_earlier_surplus_completes_has_the_rate_of_its_own_tokens
     assert [rate for rate, _ in optimizer_steps] == [RATE, RATE, RATE / 2, RATE / 2]
 
 
-def test_a_first_stage_has_the_same_gradient_in_turns(optimizer_steps):
+def test_a_first_stage_has_the_same_gradient_with_offloading(optimizer_steps):
     for offloads_layers in False, True:
         compute = local_holder((0, 1), offloads_layers=offloads_layers).compute
         for key, part in enumerate(BATCH.split(2)):
@@ -146,8 +146,8 @@ def test_a_first_stage_has_the_same_gradient_in_turns(optimizer_steps):
             outputs = compute.forward(key, part.tokens, start=0, end=1, **options)
             compute.backward(key, outputs.detach().cos())
             compute.gradients.accumulate(key)
-    resident, in_turns = optimizer_steps
-    torch.testing.assert_close(in_turns, resident, rtol=1e-4, atol=1e-5)
+    resident, offloaded = optimizer_steps
+    torch.testing.assert_close(offloaded, resident, rtol=1e-4, atol=1e-5)
 
 
 def test_a_microbatch_in_flight_keeps_its_weights_during_a_step(optimizer_steps):

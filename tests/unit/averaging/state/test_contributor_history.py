@@ -105,7 +105,7 @@ def test_history_does_not_depend_on_the_order_of_contributors(rounds: list[dict[
     assert one == two and contributor_history.canonical_history(one) == contributor_history.canonical_history(two)
 
 
-def test_peers_that_take_turns_in_a_full_commit_have_not_left() -> None:
+def test_peers_that_rotate_in_a_full_commit_have_not_left() -> None:
     halves = [equal([f"{side}{number:02}" for number in range(40)]) for side in "ab"]  # type: ignore[arg-type]
     rounds = [halves[0]] * 4 + [halves[1]] * 4
     assert shocks(*rounds) == [], "80 peers of late: too many for one commit"

@@ -66,7 +66,7 @@ def lengths(commits: list[int]) -> list[int]:
     return [later - earlier for earlier, later in zip([0, *commits], commits, strict=False)]
 
 
-def test_fragments_take_turns_from_the_first_round_on(make_run: MakeRun) -> None:
+def test_fragments_are_staggered_from_the_first_round_on(make_run: MakeRun) -> None:
     run = make_run({"total_tokens": 10_000}, tokens_per_round=1000)
     assert [due_at(run, fragment)[:3] for fragment in range(4)] == [
         [250, 1250, 2250],
@@ -120,7 +120,7 @@ def test_rounds_grow_from_a_fresh_start_and_then_stay(make_run: MakeRun) -> None
     assert [policy.round_tokens(run.averaging, tokens) for tokens in (0, 50_000, 10**9)] == [1_000, 8_000, 8_000]
 
 
-def test_fragments_keep_their_turns_while_rounds_grow(make_run: MakeRun) -> None:
+def test_fragments_stay_staggered_while_rounds_grow(make_run: MakeRun) -> None:
     run = make_run({"total_tokens": 10**6}, tokens_per_round=8_000, first_round_tokens=1_000, ramp_tokens=50_000)
     commits = sorted((at, fragment) for fragment in range(4) for at in due_at(run, fragment)[:-1])
     order = [fragment for _, fragment in commits]
@@ -290,7 +290,7 @@ def test_all_are_invited_while_there_is_room() -> None:
     assert policy.select_members([], fragment=0, version=1, most=63) == []
 
 
-def test_of_many_others_have_their_turn_each_time_and_nobody_is_left_out_for_long() -> None:
+def test_of_many_others_have_a_place_each_time_and_nobody_is_left_out_for_long() -> None:
     peers = [f"peer {number}" for number in range(150)]
     selections = [policy.select_members(peers, fragment=0, version=version, most=50) for version in range(1, 31)]
     assert all(len(set(selected)) == 50 and set(selected) <= set(peers) for selected in selections)

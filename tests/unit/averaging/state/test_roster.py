@@ -77,7 +77,7 @@ def test_a_place_in_the_reserve_ends_if_its_peer_never_arrives() -> None:
 
 
 @pytest.mark.parametrize("seats", [8, 48])
-def test_all_take_turns_and_the_roster_stays_within_one_round(seats: int) -> None:
+def test_all_rotate_and_the_roster_stays_within_one_round(seats: int) -> None:
     run, waiting, trained = run_with(seats), IDS[seats : seats + 30], set()
     roster = after(None, workers=IDS[:seats], signers=IDS, endorsed=IDS[:seats], run=run)
     for number in range(100):
@@ -100,7 +100,7 @@ def test_keys_that_never_work_displace_nobody_and_get_no_vote() -> None:
     assert len(tried - set(honest)) >= 40, "they do not block the reserve either"
 
 
-def test_a_turn_ends_with_the_commit_that_uses_the_work_of_the_successor() -> None:
+def test_a_term_ends_with_the_commit_that_uses_the_work_of_the_successor() -> None:
     roster = after(FULL, endorsed=IDS[8:9])
     while IDS[8] not in roster.with_role("trainer"):
         roster = after(roster)

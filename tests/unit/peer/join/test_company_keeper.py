@@ -88,22 +88,22 @@ class Resumed:
         (BOB, mailbox_with("ada", VERSION), "bob"),
     ],
     ids=[
-        "nobody has taken a turn",
-        "its own turn was not uploaded",
-        "a friend's turn is not collected yet",
+        "nobody has trained",
+        "its own work was not uploaded",
+        "a friend's work is not collected yet",
         "the mailbox is off",
         "a home without a record",
-        "the friend's turn is collected",
-        "the friend's turn is not collected",
-        "the friend has not uploaded their turn",
+        "the friend's work is collected",
+        "the friend's work is not collected",
+        "the friend has not uploaded their work",
         "the friend has uploaded nothing",
     ],
 )
-def test_mailbox_ends_the_wait_only_if_this_peer_has_the_newest_turn(tmp_path, peers, mailbox, awaited):
+def test_mailbox_ends_the_wait_only_if_this_peer_has_the_newest_work(tmp_path, peers, mailbox, awaited):
     assert Resumed(tmp_path, peers, mailbox).context.awaited_company == awaited
 
 
-def test_mailbox_that_comes_back_ends_the_wait_and_the_turn_is_not_lost_meanwhile(tmp_path):
+def test_mailbox_that_comes_back_ends_the_wait_and_the_work_is_not_lost_meanwhile(tmp_path):
     mailbox = unreachable_mailbox()
     ada = Resumed(tmp_path, {}, mailbox)
     assert ada.keeper.company.is_returning and load_company(ada.store).peers == {}

@@ -29,7 +29,7 @@ def test_invariants_hold_under_every_schedule() -> None:
 
 @pytest.mark.nightly
 def test_invariants_hold_with_two_places_per_round() -> None:
-    """So that most swarms are crowds, whose peers take turns."""
+    """So that most swarms are crowds, whose peers rotate."""
     for seed in CROWD_SEEDS:
         outcome = outcome_of(draw(seed, places=2))
         assert not outcome.problem, f"scripts/faults.py --places 2 --seed {seed}: {outcome.problem}"

@@ -1,4 +1,4 @@
-"""Plans for models that exceed the device, and the choice between the whole model in turns and a stage."""
+"""Plans for models that exceed the device, and the choice between the whole model with offloading and a stage."""
 
 from dataclasses import replace
 
@@ -40,7 +40,7 @@ SHAPES = {
     },
 }
 ROOM = with_room(190)
-"""Enough for the tiny model only if it takes turns"""
+"""Enough for the tiny model only if it is offloaded"""
 
 
 def plans_for(name, gpu_gb, main_gb, *, is_long=False, lora=None):
@@ -188,7 +188,7 @@ def timed(monkeypatch):
 
 
 @pytest.mark.parametrize("others", [{}, {"whole": holding(0, 6)}], ids=["alone", "beside a whole peer"])
-def test_a_peer_takes_turns_if_there_is_no_pipeline(timed, others):
+def test_a_peer_offloads_if_there_is_no_pipeline(timed, others):
     plan = place(others, max_upload=GB, **ROOM)
     assert plan.fragment_span == (0, 6) and "layers offloaded" in plan.description
 
@@ -204,6 +204,6 @@ def test_a_stored_stage_resumes_as_that_stage(timed):
     assert plan.fragment_span == (3, 6)
 
 
-def test_a_sync_run_never_takes_turns():
+def test_a_sync_run_never_offloads():
     run = replace(run_with(), averaging=AveragingConfig(mode="sync", bits=32))
     assert not any(place(run=run, **with_room(room)).planner.memory_mode.offloads_layers for room in (200, 300, 400))

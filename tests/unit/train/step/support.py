@@ -99,9 +99,9 @@ class Stages:
 
 WAYS = {
     "resident": Whole,
-    "in turns": partial(Whole, offloads_layers=True),
+    "offloaded": partial(Whole, offloads_layers=True),
     "stages": Stages,
-    "stages in turns": partial(Stages, offloads_layers=True),
+    "offloaded stages": partial(Stages, offloads_layers=True),
 }
 
 

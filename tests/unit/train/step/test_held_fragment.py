@@ -1,4 +1,4 @@
-"""A fragment whose weights are in main memory, and on a device during its turn."""
+"""A fragment whose weights are in main memory, and on a device while it computes."""
 
 from contextlib import contextmanager
 

@@ -100,7 +100,7 @@ def test_pieces_add_up_to_the_whole(model: PreTrainedModel, microbatch: int) -> 
     pieces = inner_of(model, run_with(batch_sequences=microbatch), between=lambda: between.append(1))
     assert pieces.forward_backward(BATCH) == pytest.approx(whole_loss, rel=1e-5)
     assert close(gradients_of(model), whole)
-    assert len(between) == -(-8 // microbatch), "averaging gets its turn before each piece"
+    assert len(between) == -(-8 // microbatch), "averaging may run before each piece"
 
 
 SEGMENTS = (

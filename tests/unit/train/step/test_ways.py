@@ -1,4 +1,4 @@
-"""A model trains alike whether it is resident, takes turns on the device, or is divided into stages."""
+"""A model trains alike whether it is resident, is offloaded, or is divided into stages."""
 
 import json
 from pathlib import Path
@@ -48,7 +48,7 @@ def test_gradients_of_bfloat16_weights_are_summed_in_fp32(way, optimizer_steps):
 
 @pytest.mark.nightly(after=1)
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["in turns", "stages in turns"])
+@pytest.mark.parametrize("way", ["offloaded", "offloaded stages"])
 def test_split_weights_can_compute_in_fp32(way):
     run, batch, rows = CASES["muon"]
     trained = WAYS[way](run, rows, widens_weights=True)
@@ -78,14 +78,14 @@ def test_a_gradient_that_is_not_finite_changes_and_counts_nothing(way):
         assert not holder.books.told and len(holder.warnings) == 1
 
 
-def test_a_step_in_turns_ends_at_the_first_gradient_that_is_not_finite():
+def test_an_offloaded_step_ends_at_the_first_gradient_that_is_not_finite():
     step = Holder(run_of(), offloads_layers=True).step
     step.parameters["model.layers.1.mlp.up_proj.weight"].register_hook(lambda gradient: gradient * torch.inf)
     updated = []
     assert not step.run(PLAIN, updated.extend).is_finite and updated == [2]
 
 
-def test_only_one_fragment_has_a_gradient_in_turns():
+def test_only_one_fragment_has_a_gradient_with_offloading():
     step = Holder(run_of(), offloads_layers=True, forward_sequences=2).step
     seen = []
 
@@ -98,7 +98,7 @@ def test_only_one_fragment_has_a_gradient_in_turns():
     assert seen == [[2], [1], [0], []]
 
 
-def test_rounds_cannot_write_between_the_turns_of_a_step():
+def test_rounds_cannot_write_between_the_spans_of_a_step():
     step = Holder(run_of(), offloads_layers=True, forward_sequences=2).step
     step.between = pytest.fail
     assert step.train(PLAIN, 0.01) > step.train(PLAIN, 0.01)
@@ -125,9 +125,9 @@ def test_a_retry_in_the_middle_of_a_step_updates_each_fragment_once():
 
 
 @pytest.mark.slow
-def test_a_stage_in_turns_learns_only_from_confirmed_microbatches():
+def test_an_offloaded_stage_learns_only_from_confirmed_microbatches():
     run, batch, rows = CASES["muon"]
-    stages = WAYS["stages in turns"](run, rows)
+    stages = WAYS["offloaded stages"](run, rows)
     stages.train(Batch(TOKENS.flip(1)), confirms=False)
     assert losses_of(stages, batch, 2) == pytest.approx(RELEASED["muon"]["whole"][:2], rel=1e-5)
     assert not any(holder.compute.in_flight for holder in stages.holders)
@@ -135,14 +135,14 @@ def test_a_stage_in_turns_learns_only_from_confirmed_microbatches():
 
 @pytest.mark.slow_repeats
 @pytest.mark.parametrize("rows, tokens", [(1, [48, 16]), (2, [32, 32])])
-def test_a_stage_in_turns_divides_a_step_that_exceeds_its_memory(rows, tokens):
-    stages = WAYS["stages in turns"](run_of(), rows, step_sequences=3)
+def test_an_offloaded_stage_divides_a_step_that_exceeds_its_memory(rows, tokens):
+    stages = WAYS["offloaded stages"](run_of(), rows, step_sequences=3)
     stages.train(PLAIN)
     stages.holders[1].steps.step_rest()
     assert [told[:2] for told in stages.holders[1].books.told] == [(1, count) for count in tokens]
 
 
-def test_a_peer_in_turns_answers_inference_like_a_resident_one():
+def test_an_offloading_peer_answers_inference_like_a_resident_one():
     answers = []
     for offloads_layers in (False, True):
         holder = Holder(run_of(GPT2), offloads_layers=offloads_layers, forward_sequences=3)
