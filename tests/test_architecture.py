@@ -97,12 +97,10 @@ NOT_YET_ORDERED = {
     ("evaluation", "launch"),
     ("evaluation", "ui"),
     ("groups", "ui"),
-    ("host", "home"),
     ("inference", "export"),
     ("launch", "export"),
     ("network", "groups"),
     ("network", "mailbox"),
-    ("peer", "cli"),
     ("peer", "evaluation"),
     ("peer", "export"),
     ("peer", "groups"),
@@ -111,13 +109,9 @@ NOT_YET_ORDERED = {
     ("peer", "private_data"),
     ("peer", "shared_data"),
     ("peer", "ui"),
-    ("private_data", "cli"),
     ("private_data", "observer"),
     ("private_data", "ui"),
-    ("shared_data", "cli"),
-    ("shared_data", "private_data"),
-    ("train", "evaluation"),
-    ("train", "export"),
+    ("peer", "observer"),
 }
 ROW = {part: place for place, part in enumerate(part for row in LAYERS for part in row)}
 

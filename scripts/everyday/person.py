@@ -25,7 +25,7 @@ COMMAND_S = 180.0
 ALSO_LOADED = (
     "swarm.cli.start",
     "swarm.cli.export",
-    "swarm.cli.support.run_survey",
+    "swarm.peer.run_survey",
     "swarm.export.run_export",
     "swarm.launch.settings",
     "transformers.models.llama.modeling_llama",

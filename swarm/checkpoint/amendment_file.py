@@ -135,3 +135,9 @@ def next_amendment(
     if tips is not None:
         digests = [tip.digest for tip in tips]
     return sign_amendment(keypair, run, changes, digests, texts or (before.texts if before else []))
+
+
+def is_text_withheld(store: RunStore) -> bool:
+    """Whether the shared text is withheld, by the newest amendment that this peer has stored. Raises HomeError."""
+    amendment = load_amendment(store)
+    return amendment is not None and amendment.changes.withholds_text

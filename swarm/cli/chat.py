@@ -26,7 +26,7 @@ from swarm.cli.model_options import add_options, add_system_option, at_least_zer
 from swarm.errors import SwarmError
 from swarm.host.program import CommandParser, guarded, print_stderr
 from swarm.units import without_controls
-lazy from swarm.evaluation.scorecard import prefers_greedy
+lazy from swarm.checkpoint.scores.scorecard import prefers_greedy
 lazy from swarm.inference.conversation import Conversation
 lazy from swarm.inference.generation import make_token_sampler
 lazy from swarm.inference.model_placement import explained_memory_errors

@@ -20,10 +20,10 @@ from swarm.home.home import Home
 from swarm.home.saved_run import saved_run
 from swarm.host.program import CommandParser, add_join_timeout, guarded, print_stderr
 from swarm.units import printable
-lazy from swarm.cli.support.run_survey import survey_own_peer
 lazy from swarm.groups.owned_group import OwnedGroup, refusal_of
 lazy from swarm.groups.owner_boards import call_boards
 lazy from swarm.network.wire.keys import Keypair
+lazy from swarm.peer.run_survey import survey_own_peer
 lazy from swarm.private_data.removal_cost import state_removal_cost
 
 

@@ -22,7 +22,6 @@ from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable
 lazy from swarm.cli.support.current_run import current_run
-lazy from swarm.cli.support.run_survey import survey_run
 lazy from swarm.config import RunConfig
 lazy from swarm.network.access.membership import Membership
 lazy from swarm.network.wire.keys import Keypair, friendly_name
@@ -30,6 +29,7 @@ lazy from swarm.observer import Observer, Seen
 lazy from swarm.peer.invitations.access_file import load_access, save_access
 lazy from swarm.peer.reports.contributor_book import read_names
 lazy from swarm.peer.result.delivery import fetch_further_state
+lazy from swarm.peer.run_survey import survey_run
 lazy from swarm.private_data.removal_cost import state_removal_cost
 
 MAX_PEERS_SHOWN = 10

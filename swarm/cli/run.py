@@ -44,11 +44,11 @@ lazy from swarm.checkpoint.amendment_file import (
 )
 lazy from swarm.cli.support.current_run import current_run
 lazy from swarm.cli.support.run_length import check_length, decayed_length, untrained_sources
-lazy from swarm.cli.support.run_survey import RunSurvey, is_running, survey_own_peer, survey_run, tell_peers
 lazy from swarm.config import RunConfig
 lazy from swarm.config.data import TASK_FORMATS
 lazy from swarm.network.wire.keys import Keypair
 lazy from swarm.peer.join.run_folder import resolve_base_folder
+lazy from swarm.peer.run_survey import RunSurvey, is_running, survey_own_peer, survey_run, tell_peers
 lazy from swarm.private_data.plan import TextPlan, with_added_text
 lazy from swarm.private_data.text_limits import describe_texts, limit_text
 lazy from swarm.shared_data.added_text import NewText

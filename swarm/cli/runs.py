@@ -19,10 +19,10 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from swarm.checkpoint.scores.validation_record import change_of, read_validations
 from swarm.config import RunConfig
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
 from swarm.errors import ConfigError, DiskFull, HomeError, SwarmError, one_line
-from swarm.evaluation.validation_record import change_of, read_validations
 from swarm.events import Validation
 from swarm.home.control_socket import NotRunning, ask_peer
 from swarm.home.home import Home
@@ -39,12 +39,12 @@ from swarm.ui.journal import json_safe
 from swarm.ui.status import fold_fields, score_fields
 from swarm.ui.stored_run import stored_ending
 from swarm.units import format_bytes, printable
-lazy from swarm.cli.support.run_survey import survey_run
 lazy from swarm.groups.owner_boards import withdraw_from_group
 lazy from swarm.launch.run_files import given_epochs
 lazy from swarm.network.wire.keys import Keypair
 lazy from swarm.peer.join.run_folder import is_only_copy_of_base
 lazy from swarm.peer.result.result_file import load_result
+lazy from swarm.peer.run_survey import survey_run
 
 _ASK_PEERS_S = 3.0
 _MAX_SETTINGS_SHOWN = 6

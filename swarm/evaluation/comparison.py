@@ -5,20 +5,20 @@ import re
 import statistics
 from collections.abc import Sequence
 
-from swarm.config import RunConfig
-from swarm.evaluation.dataset import Subset, spread
-from swarm.evaluation.free_text import COPIED_SHARE
-from swarm.evaluation.held_out_evaluation import target_bytes
-from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.metrics import loss_terms, plain_text_bytes, row_scores
-from swarm.evaluation.scorecard import (
+from swarm.checkpoint.scores.scorecard import (
     MAX_SAMPLES,
     MAX_TEXT_CHARS,
     ComparedAnswers,
     ComparedScore,
     Scorecard,
 )
-from swarm.evaluation.verdict import UNCLEAR, RowScores, describe_degeneration, judge_metric, paired, verdict_of
+from swarm.checkpoint.scores.verdict import UNCLEAR, RowScores, describe_degeneration, judge_metric, paired, verdict_of
+from swarm.config import RunConfig
+from swarm.evaluation.dataset import Subset, spread
+from swarm.evaluation.free_text import COPIED_SHARE
+from swarm.evaluation.held_out_evaluation import target_bytes
+from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.metrics import loss_terms, plain_text_bytes, row_scores
 from swarm.model.objectives.training_loss import CROSS_ENTROPY, loss_of
 
 OVERLAP = "overlap (chrF)"

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from transformers import PreTrainedTokenizerBase
 
+from swarm.checkpoint.scores.scorecard import MAX_SAMPLES
 from swarm.data.base.batch import Batch
 from swarm.data.examples.post_training import AnswerEncoder
 from swarm.data.replies.reply_parser import reply_parser
@@ -18,7 +19,6 @@ from swarm.data.rewards.answers import THOUGHT_TOKENS, final_answer
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.tokenizer import start_ids
 from swarm.evaluation.free_text import CHECKABLE_CHARS, is_free_text
-from swarm.evaluation.scorecard import MAX_SAMPLES
 from swarm.inference.generation import ids_to_text, text_to_ids
 
 FEWEST_ANSWER_TOKENS, SPARE_TOKENS = 32, 8

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 from transformers import PreTrainedTokenizerBase
 
+from swarm.checkpoint.scores.scorecard import Scorecard
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch, Segment
 from swarm.data.text.general_text import is_pretrained
@@ -24,7 +25,6 @@ from swarm.evaluation.dataset import Dataset, Example
 from swarm.evaluation.generation import context_length
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.online.time_budget import OutOfTime
-from swarm.evaluation.scorecard import Scorecard
 from swarm.inference.generation import PromptFormat, text_to_ids
 from swarm.inference.local_model import LocalModel
 from swarm.model.structure import structure_of

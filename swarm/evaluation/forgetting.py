@@ -10,12 +10,12 @@ from statistics import fmean
 
 from transformers import PreTrainedTokenizerBase
 
+from swarm.checkpoint.scores.scorecard import ComparedScore, Scorecard
 from swarm.config import RunConfig
 from swarm.data.text.general_text import GENERAL_TEXT as GENERAL_TEXT
 from swarm.data.text.general_text import general_row, is_pretrained
 from swarm.evaluation.dataset import GENERAL_SOURCE, Example, text_example
 from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.scorecard import ComparedScore, Scorecard
 from swarm.events import FORGETTING_TOPIC, Event, Validation, Warning
 
 FORGETTING_NATS = 0.5

@@ -7,12 +7,12 @@ from statistics import fmean, pstdev
 
 import torch
 
+from swarm.checkpoint.scores.verdict import RowScores
 from swarm.data.base.batch import Batch, packed_batch
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.forgetting import general_loss
 from swarm.evaluation.held_out_evaluation import target_bytes
 from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.verdict import RowScores
 from swarm.events import Validation
 from swarm.model.objectives.training_loss import CROSS_ENTROPY, PairLoss, Predictions, TrainingLoss
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 from transformers import PreTrainedTokenizerBase
 
+from swarm.checkpoint.scores.scorecard import MAX_SAMPLES
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.batch import Batch
@@ -25,7 +26,6 @@ from swarm.evaluation.dataset import SPARE_TOKENS, Example, Row, Subset, make_da
 from swarm.evaluation.forgetting import general_examples
 from swarm.evaluation.generation import CACHE_BYTES
 from swarm.evaluation.held_out_evaluation import held_out_tokens
-from swarm.evaluation.scorecard import MAX_SAMPLES
 from swarm.events import Validation
 from swarm.inference.generation import text_to_ids
 from swarm.inference.prompt_format import prompt_format_of_run

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import torch
 
+from swarm.export.plain_base import merged_weights
 from swarm.export.plain_weights import PlainWeights
 from swarm.inference.global_weights import GlobalWeights
 from swarm.model.architecture import architecture, from_values, read_config
 from swarm.model.model_builder import CausalModel
 from swarm.store.inputs import is_received
 from swarm.train.held_model import load_states
-from swarm.train.plain_base import merged_weights
 from swarm.train.state_weights import state_reader
 
 MAX_EXACT_PARAMETERS = 1_000_000_000

@@ -12,9 +12,9 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state.credit import mean_credit
+from swarm.checkpoint.scores.scorecard import Scorecard, exported_scores
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer import BYTES, trained_tokenizer
-from swarm.evaluation.scorecard import Scorecard, exported_scores
 from swarm.export import export_settings, exported_tokenizer, model_card
 from swarm.export.disk_space import check_disk_space
 from swarm.export.export_privacy import is_private_model, may_quote_rows

@@ -16,6 +16,7 @@ import selectors
 import socket
 import socketserver
 import struct
+import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -229,3 +230,15 @@ def _short_path(home: Path, name: str = SOCKET_FILE) -> Iterator[str]:
         yield str((alias if alias.is_dir() else home) / name)
     finally:
         os.close(folder)
+
+
+def ask_to_finish(peer: subprocess.Popen[Any], home: Path) -> None:
+    """Make a child process with this home folder finish as after Ctrl+C. On Windows, one that does not answer is
+    killed: it is starting or ending, and has nothing to hand over."""
+    if system.IS_WINDOWS and peer.poll() is None:
+        with contextlib.suppress(SwarmError, psutil.Error):
+            answering = psutil.Process(ask_peer(home, "status")["pid"])
+            if any(process.pid == peer.pid for process in (answering, *answering.parents())):
+                ask_peer(home, "finish")
+                return
+    peer.terminate()

@@ -5,7 +5,6 @@ Ctrl+C reaches all processes of a console, but does not interrupt a thread that 
 """
 
 import concurrent.futures
-import contextlib
 import math
 import os
 import signal
@@ -14,13 +13,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
-from typing import Any
 
 import psutil
 
-from swarm.errors import SwarmError
-from swarm.home.control_socket import ask_peer
 from swarm.host import system
 
 if sys.platform == "win32":
@@ -75,15 +70,3 @@ def parent_check(parent: int) -> Callable[[], bool]:
     except psutil.NoSuchProcess:
         return lambda: False
     return is_running
-
-
-def ask_to_finish(peer: subprocess.Popen[Any], home: Path) -> None:
-    """Make a child process with this home folder finish as after Ctrl+C. On Windows, one that does not answer is
-    killed: it is starting or ending, and has nothing to hand over."""
-    if system.IS_WINDOWS and peer.poll() is None:
-        with contextlib.suppress(SwarmError, psutil.Error):
-            answering = psutil.Process(ask_peer(home, "status")["pid"])
-            if any(process.pid == peer.pid for process in (answering, *answering.parents())):
-                ask_peer(home, "finish")
-                return
-    peer.terminate()

@@ -14,13 +14,8 @@ from swarm.averaging.decisions.finality import total_tokens
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
-from swarm.checkpoint.state_io import StateReader
-from swarm.config import RunConfig, run_from_json
-from swarm.data.files.local_files import LocalFiles
-from swarm.data.templates.owner_templates import use_owner_templates
-from swarm.errors import ConfigError, JoinError, NetworkError, StateError, SwarmError
-from swarm.evaluation.scorecard import MAX_SCORECARD_BYTES, Scorecard, read_scorecard
-from swarm.evaluation.validation_record import (
+from swarm.checkpoint.scores.scorecard import MAX_SCORECARD_BYTES, Scorecard, read_scorecard
+from swarm.checkpoint.scores.validation_record import (
     MILESTONES,
     ValidationRecord,
     change_of,
@@ -28,6 +23,11 @@ from swarm.evaluation.validation_record import (
     read_stage_validations,
     read_validations,
 )
+from swarm.checkpoint.state_io import StateReader
+from swarm.config import RunConfig, run_from_json
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.templates.owner_templates import use_owner_templates
+from swarm.errors import ConfigError, JoinError, NetworkError, StateError, SwarmError
 from swarm.export.provenance import Provenance, stored_provenance
 from swarm.home.control_socket import NotRunning, ask_peer, status_in_run
 from swarm.home.home import Home

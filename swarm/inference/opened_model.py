@@ -9,6 +9,7 @@ from typing import Any
 
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
+from swarm.checkpoint.scores.scorecard import Scorecard, read_scorecard
 from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig
 from swarm.config.local_paths import is_hidden
 from swarm.data.files.local_files import FilesBelow, LocalFiles
@@ -16,7 +17,6 @@ from swarm.data.shared.manifest import file_sources
 from swarm.data.text.template_traits import add_generation_prompt
 from swarm.data.text.tokenizer import adapter_tokenizer, open_tokenizer, spell_out_tokens, trained_tokenizer
 from swarm.errors import ConfigError, one_line
-from swarm.evaluation.scorecard import Scorecard, read_scorecard
 from swarm.events import Event, Warning
 from swarm.export.exported_run import (
     run_id_of_export,

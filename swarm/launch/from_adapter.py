@@ -18,12 +18,12 @@ from swarm.store.adapter_base import PLAIN_BASES, kept_store
 lazy from swarm.data.text.tokenizer import adapter_tokenizer
 lazy from swarm.export.exported_run import RUN_ID_FILE, run_id_of_export
 lazy from swarm.export.hf_folder import MARKER, RUN_FILE, new_folder
+lazy from swarm.export.plain_base import write_plain_base
 lazy from swarm.export.provenance import CARD_FILE
 lazy from swarm.host.hardware.device import available_bytes
 lazy from swarm.model.adapters.peft_adapter import CONFIG_FILE
 lazy from swarm.model.adapters.peft_folder import find_adapter
 lazy from swarm.peer.join.run_folder import is_only_copy_of_base
-lazy from swarm.train.plain_base import write_plain_base
 
 MERGED_MODELS = "models"
 """Folder in the home folder."""

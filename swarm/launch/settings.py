@@ -28,6 +28,7 @@ from swarm.config import (
 )
 from swarm.config.averaging import FINE_TUNE
 from swarm.config.data import CHAT_FORMATS
+from swarm.config.texts import DEFAULT_EPOCHS
 from swarm.data.examples.long_texts import LONGEST_ROW
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
@@ -59,7 +60,6 @@ from swarm.model.source_config import source_values, with_merged_config
 from swarm.plan.friends import LEAST_GAIN, times_sooner
 from swarm.plan.hardware import similar_gpu
 from swarm.plan.needs import Costs, MachineMemory, costs_of, fewest_machines
-from swarm.private_data.plan import DEFAULT_EPOCHS
 from swarm.train.memory.memory_planner import planner_of
 from swarm.train.memory.microbatches import STAGE_IN_FLIGHT
 from swarm.train.memory.planner import machines_needed

@@ -10,13 +10,13 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.events import Check, Event, Warning
 from swarm.home.home import Home, HomeInUse
 from swarm.home.run_store import RunStore
-from swarm.mailbox.run_key import can_use_mailbox, invitation_secret, save_run_key
 from swarm.mailbox.run_mailbox import RunMailbox
 from swarm.network.access.tickets import GUEST_S, Ticket, encode
 from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair
 from swarm.peer.invitations.access_file import load_access
 from swarm.peer.invitations.own_forwarders import named_rendezvous
+from swarm.peer.invitations.run_key import can_use_mailbox, invitation_secret, save_run_key
 
 
 def deputy_of(owner: Keypair) -> Keypair:

@@ -31,10 +31,10 @@ from swarm.mailbox import base_files
 from swarm.mailbox.client import MailboxClient
 from swarm.mailbox.remote_store import RunCipher, SealedFile
 from swarm.mailbox.run_box import DepositedObjects, RunBox, too_large_for_mailbox
-from swarm.mailbox.run_key import can_use_mailbox, load_run_key
-from swarm.mailbox.snapshot import MAX_SNAPSHOT_FILES, SNAPSHOT_FILE_NAME, RunSnapshot, StateProgress
+from swarm.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunSnapshot
 from swarm.network.network import Network
 from swarm.peer.data.own_text import has_private_scores, shares_scores
+from swarm.peer.invitations.run_key import can_use_mailbox, load_run_key
 from swarm.store.inputs import text_folder
 from swarm.store.model_bundle import (
     BEST,
@@ -47,6 +47,7 @@ from swarm.store.model_bundle import (
     pack,
     wants_model,
 )
+from swarm.store.model_offer import SNAPSHOT_FILE_NAME, StateProgress
 from swarm.store.models import Wanted, newest_model, stored_progress
 from swarm.store.pull import pull_bundle
 from swarm.units import format_bytes, format_count, printable

@@ -22,14 +22,7 @@ from pydantic import Field
 
 from swarm.errors import BadMessage, HomeError, PeerRefused
 from swarm.mailbox.invitation_uses import InvitationUses
-from swarm.mailbox.store import (
-    MAX_INDEX_BYTES,
-    MAX_PIECES,
-    PIECE_BYTES,
-    PIECE_ID_BYTES,
-    MailboxStore,
-    split_piece_ids,
-)
+from swarm.mailbox.store import MAX_INDEX_BYTES, MAX_PIECES, PIECE_BYTES, PIECE_ID_BYTES, MailboxStore, split_piece_ids
 from swarm.network.access.membership import MAX_MET, MAX_NOTICE_BYTES, Membership
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, PEERS, Ticket, decode
 from swarm.network.transport.endpoint import Endpoint

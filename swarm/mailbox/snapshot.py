@@ -9,55 +9,20 @@ The index names each piece by its hash (mailbox/remote_store.py), so the signatu
 
 from typing import Annotated
 
-from pydantic import AfterValidator, Field
+from pydantic import Field
 
 from swarm.averaging.state.control import Amendment
 from swarm.config import MAX_RUN_CONFIG_BYTES, RunConfig, run_from_json
 from swarm.errors import BadMessage, ConfigError
-from swarm.host.remote_paths import is_file_name
 from swarm.mailbox.remote_store import RunCipher, SealedFile
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, PEERS, decode
 from swarm.network.wire.keys import Keypair, verify
-from swarm.network.wire.records import Strict, TokenCount
-from swarm.store.models import StoredModel
+from swarm.network.wire.records import Strict
+from swarm.store.model_offer import SnapshotFileName, StateProgress
 
 _SIGNATURE_BYTES = 64
 MAX_SNAPSHOT_FILES = 10_000
-SNAPSHOT_FILE_NAME = r"^[a-z]{1,20}/[a-z0-9][a-z0-9.-]{0,99}$"
-
-
-def _check_components(name: str) -> str:
-    if not all(map(is_file_name, name.split("/"))):
-        raise ValueError("a reserved file name")
-    return name
-
-
-SnapshotFileName = Annotated[str, Field(pattern=SNAPSHOT_FILE_NAME), AfterValidator(_check_components)]
-"""a group and a file name, which cannot lead out of a folder"""
-
-
-class StateProgress(Strict):
-    """How far a state is."""
-
-    rollback: Annotated[int, Field(ge=0, le=2**40)] = 0
-    """number of the newest rollback that it includes"""
-    tokens: TokenCount = 0
-    """mean of its fragments"""
-
-    @classmethod
-    def of(cls, model: StoredModel) -> StateProgress:
-        rollback, tokens = model.rank
-        return cls(rollback=rollback, tokens=tokens)
-
-    @property
-    def rank(self) -> tuple[int, int]:
-        return self.rollback, self.tokens
-
-    def is_ahead_of(self, other: StateProgress | None) -> bool:
-        """Whether this state is further than another. A history without the owner's last rollback has training that was
-        discarded, however long it is."""
-        return other is None or self.rank > other.rank
 
 
 class RunSnapshot(Strict):

@@ -15,8 +15,8 @@ from swarm.events import Activity, Bus, Check, Warning
 from swarm.home.home import Home
 from swarm.host.program import start_words
 from swarm.network.wire.records import Status
+from swarm.peer.invitations.expected_texts import missing_friends
 from swarm.peer.participant_views import ResultHolder
-from swarm.private_data.expected_texts import missing_friends
 from swarm.private_data.listing import TextPeer, text_of
 from swarm.private_data.text_lister import TextLister
 from swarm.ui.ending import home_option

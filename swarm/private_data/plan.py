@@ -10,10 +10,9 @@ from typing import NamedTuple
 
 from swarm.averaging.state.control import RunText
 from swarm.config import RunConfig
+from swarm.config.texts import tokens_per_epoch
 from swarm.network.wire.records import MAX_TOKENS
 
-DEFAULT_EPOCHS = 3.0
-"""As in TRL. More than four epochs bring little gain (https://arxiv.org/abs/2305.16264)"""
 DEFAULT_LIMIT_RATIO = 100
 """Unless the owner sets a limit, a text counts with at most this multiple of the first one"""
 REPLAY_RATIO = 2.0
@@ -39,19 +38,6 @@ than this share gets a proportional part of them, so that a corrected typo does 
 class TextPlan(NamedTuple):
     texts: list[RunText]
     total_tokens: int
-
-
-def balances_texts(run: RunConfig) -> bool:
-    """Whether the run lists its members' texts. An open run does not, since nobody can verify a stranger's size."""
-    reads_files = run.loop is None and all(
-        source.files and not source.commit for source in run.named_sources().values()
-    )
-    return run.is_private and run.averaging.pace.follows_peers and reads_files
-
-
-def tokens_per_epoch(run: RunConfig, run_tokens: float) -> int:
-    """The size of a text on which the run spends `run_tokens`."""
-    return math.ceil(run_tokens / (run.train.epochs or DEFAULT_EPOCHS))
 
 
 def default_limit(run: RunConfig, owner_tokens: int) -> int:

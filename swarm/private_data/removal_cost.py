@@ -6,13 +6,13 @@ import textwrap
 
 from swarm.averaging.decisions.finality import total_tokens
 from swarm.checkpoint.amendment_file import kept_versions, load_amendment
-from swarm.cli.support.run_survey import RunSurvey
 from swarm.config import RunConfig
 from swarm.errors import SwarmError, one_line
 from swarm.home.control_socket import ask_peer, status_in_run
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.host.program import print_wrapped
+from swarm.peer.run_survey import RunSurvey
 from swarm.private_data.text_limits import WIDTH
 from swarm.store.model_bundle import export_command, keep_checkpoint
 from swarm.units import printable

@@ -5,8 +5,9 @@ from collections.abc import Mapping, Sequence
 
 from swarm.averaging.state.control import RunText
 from swarm.config import RunConfig
+from swarm.config.texts import balances_texts
 from swarm.errors import ConfigError
-from swarm.private_data.plan import TextPlan, balances_texts, replan
+from swarm.private_data.plan import TextPlan, replan
 from swarm.private_data.states import TextState
 from swarm.units import printable
 

@@ -6,11 +6,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import NO_CHANGES, RunText, sign_amendment
 from swarm.checkpoint.amendment_file import amendment_lock, load_amendment, next_amendment, save_amendment
+from swarm.config.texts import tokens_per_epoch
 from swarm.errors import HomeError
 from swarm.home.run_store import RunStore
 from swarm.network.wire.records import Status
 from swarm.private_data.listing import list_texts
-from swarm.private_data.plan import TextPlan, default_limit, replan, tokens_per_epoch
+from swarm.private_data.plan import TextPlan, default_limit, replan
 from swarm.private_data.states import TextState, TextView
 
 

@@ -17,7 +17,13 @@ from typing import NamedTuple
 
 from pydantic import BaseModel, TypeAdapter
 
-from swarm.checkpoint.amendment_file import amendment_lock, load_amendment, next_amendment, save_amendment
+from swarm.checkpoint.amendment_file import (
+    amendment_lock,
+    is_text_withheld,
+    load_amendment,
+    next_amendment,
+    save_amendment,
+)
 from swarm.config import RunConfig, SourceConfig
 from swarm.config.data import for_added_text
 from swarm.data.base.sample import Sample
@@ -32,8 +38,8 @@ from swarm.errors import ConfigError, HomeError
 from swarm.home.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.peer.data.text_watch import added_stamps, noted_stamps
+from swarm.peer.join.run_folder import is_text_origin
 from swarm.shared_data.missing_text import PresentText
-from swarm.shared_data.text_origin import is_text_origin
 from swarm.store.inputs import text_folder
 
 SCAN_TIME_SHARE, LONGEST_PAUSE_S = 0.02, 60.0
@@ -166,12 +172,6 @@ class DeletedRows:
         with amendment_lock(self._store):
             before = load_amendment(self._store)
             save_amendment(self._store, next_amendment(self._keypair, self._run, before, withholds_text=is_withheld))
-
-
-def is_text_withheld(store: RunStore) -> bool:
-    """Whether the shared text is withheld, by the newest amendment that this peer has stored. Raises HomeError."""
-    amendment = load_amendment(store)
-    return amendment is not None and amendment.changes.withholds_text
 
 
 def _find(files: LocalFiles, pattern: str, source: SourceConfig) -> list[Path] | None:

@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
+from swarm.checkpoint.amendment_file import is_text_withheld
 from swarm.config import PeerConfig, RunConfig
 from swarm.config.consent import CHOICES, ROWS_DELETED
+from swarm.config.texts import tokens_per_epoch
 from swarm.data.base.sample import Sample
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
@@ -27,14 +29,13 @@ from swarm.host.files import atomic_write
 from swarm.network.network import Network
 from swarm.network.wire.records import MAX_TOKENS, DeclaredText
 from swarm.peer.data.own_text import OWN_TEXT_NOTE
+from swarm.peer.data.reading_status import reports_of_others
 from swarm.peer.data.text_found import own_shards
 from swarm.peer.data.training_text import open_shared_stream
-from swarm.private_data.plan import tokens_per_epoch
-from swarm.shared_data.deleted_rows import DeletedRows, is_text_withheld
-from swarm.shared_data.reading_status import reports_of_others
+from swarm.peer.join.run_folder import is_text_origin
+from swarm.shared_data.deleted_rows import DeletedRows
 from swarm.shared_data.shared_stream import ReadingReports, SharedStream
 from swarm.shared_data.text_exchange import FETCH_POLL_S, TEXT, TextFetcher, TextObjectSource
-from swarm.shared_data.text_origin import is_text_origin
 from swarm.store.garbage import text_budget_bytes
 from swarm.store.server import Server
 from swarm.units import format_bytes

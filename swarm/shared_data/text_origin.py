@@ -21,6 +21,7 @@ from swarm.events import Check, Event, Warning
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.peer.data.text_watch import note_stamps, text_stamps
+from swarm.peer.join.run_folder import is_text_origin
 from swarm.store.inputs import text_folder
 from swarm.units import format_bytes, printable
 
@@ -62,11 +63,6 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
     finally:
         shutil.rmtree(draft, ignore_errors=True)
     return run
-
-
-def is_text_origin(store: RunStore) -> bool:
-    """Whether the shared text of the run with this folder was made on this machine."""
-    return store.shared_files.exists()
 
 
 def shared_files_with(store: RunStore, names: Sequence[str]) -> bytes:

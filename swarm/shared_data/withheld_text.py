@@ -1,8 +1,7 @@
 """Tells a run's members and its mailbox that the shared text is withheld, while the owner's peer is not in the run."""
 
 from swarm.averaging.state.roster import is_owner
-from swarm.checkpoint.amendment_file import load_amendment
-from swarm.cli.support.run_survey import is_running, survey_run, tell_peers
+from swarm.checkpoint.amendment_file import is_text_withheld, load_amendment
 from swarm.config import RunConfig
 from swarm.errors import DiskFull, SwarmError
 from swarm.home.home import Home
@@ -10,7 +9,8 @@ from swarm.home.saved_run import saved_runs
 from swarm.host.program import print_stderr
 from swarm.network.wire.keys import Keypair
 from swarm.peer.join.run_folder import noted_files
-from swarm.shared_data.deleted_rows import DeletedRows, is_text_withheld
+from swarm.peer.run_survey import is_running, survey_run, tell_peers
+from swarm.shared_data.deleted_rows import DeletedRows
 
 TIMEOUT_S = 10.0
 ADVICE = "free some disk space, and repeat the command"

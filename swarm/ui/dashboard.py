@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from swarm.checkpoint.scores.validation_record import read_validations, shown_curve
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
-from swarm.evaluation.validation_record import read_validations, shown_curve
 from swarm.events import Activity, Complete, Event, Operations, Progress, Warning
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
@@ -39,7 +39,7 @@ from swarm.ui.status import (
 )
 from swarm.units import printable
 lazy from swarm.averaging.state.credit import Credit
-lazy from swarm.evaluation.scorecard import Scorecard
+lazy from swarm.checkpoint.scores.scorecard import Scorecard
 lazy from swarm.peer.invitations.inviting import named_invitation
 lazy from swarm.ui.contributors import contributor_rows
 lazy from swarm.ui.scorecard_text import scorecard_lines

@@ -5,9 +5,9 @@ import json
 import shlex
 from collections.abc import Sequence
 
+from swarm.checkpoint.scores.validation_record import ValidationRecord, change_of, is_baseline, read_validations
 from swarm.config import RunConfig
 from swarm.errors import HomeError
-from swarm.evaluation.validation_record import ValidationRecord, change_of, is_baseline, read_validations
 from swarm.events import Complete
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
@@ -17,8 +17,8 @@ from swarm.host.system import shell_word
 from swarm.ui.status import member_line, validation_line
 from swarm.units import format_time_left
 lazy from swarm.checkpoint.amendment_file import load_amendment
-lazy from swarm.evaluation.member_scores import read_member_scores
-lazy from swarm.evaluation.scorecard import Scorecard
+lazy from swarm.checkpoint.scores.member_scores import read_member_scores
+lazy from swarm.checkpoint.scores.scorecard import Scorecard
 lazy from swarm.peer.result.result_file import load_result
 lazy from swarm.ui.scorecard_text import scorecard_lines
 

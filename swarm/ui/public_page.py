@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 import jinja2
 from pydantic import TypeAdapter
 
+from swarm.checkpoint.scores.scorecard import ContributorShare
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
-from swarm.evaluation.scorecard import ContributorShare
 from swarm.host.files import atomic_write
 from swarm.host.system import shell_word
 from swarm.network.wire.keys import friendly_name

@@ -14,10 +14,10 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from swarm.averaging.catch_up.tips import ASK_S
+from swarm.checkpoint.scores.scorecard import ContributorShare
+from swarm.checkpoint.scores.validation_record import MAX_CURVE_POINTS
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, PeerRefused, SwarmError
-from swarm.evaluation.scorecard import ContributorShare
-from swarm.evaluation.validation_record import MAX_CURVE_POINTS
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.network.network import Network

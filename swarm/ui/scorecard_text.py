@@ -5,7 +5,7 @@ import textwrap
 import unicodedata
 from itertools import compress
 
-from swarm.evaluation.scorecard import ComparedAnswers, ComparedScore, Scorecard
+from swarm.checkpoint.scores.scorecard import ComparedAnswers, ComparedScore, Scorecard
 from swarm.host.program import runnable
 from swarm.units import format_share, printable
 

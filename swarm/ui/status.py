@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from swarm.evaluation.validation_record import change_of, extend_curve
+from swarm.checkpoint.scores.validation_record import change_of, extend_curve
 from swarm.events import (
     FORGETTING_TOPIC,
     Activity,
@@ -28,7 +28,7 @@ from swarm.events import (
 from swarm.host.operations import texts_of
 from swarm.host.program import runnable
 from swarm.units import format_bytes, format_count, format_time_left, printable
-lazy from swarm.evaluation.scorecard import Scorecard
+lazy from swarm.checkpoint.scores.scorecard import Scorecard
 lazy from swarm.ui.scorecard_text import verdict_line
 
 KEPT_ROUNDS = 8

@@ -7,12 +7,12 @@ import json
 import pytest
 import yaml
 
+from swarm.checkpoint.scores.validation_record import read_validations, write_validations
 from swarm.config import canonical_json, load_run, run_from_json
 from swarm.config.data import MARKS
 from swarm.config.migration import FORMAT, has_todays_rules
 from swarm.data.sources.shards import cache_settings
 from swarm.errors import ConfigError, NewerFormat
-from swarm.evaluation.validation_record import read_validations, write_validations
 from swarm.home.run_lookup import record_inputs, runs_of_file
 from swarm.home.run_store import RunStore
 from swarm.host.presets import run_file

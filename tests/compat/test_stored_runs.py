@@ -6,7 +6,7 @@ import pytest
 import yaml
 from safetensors import safe_open
 
-from swarm.evaluation.validation_record import read_validations
+from swarm.checkpoint.scores.validation_record import read_validations
 from swarm.home.saved_run import saved_runs
 from swarm.store.models import stored_progress
 from tests.compat.stored_homes import NAMES, record_of

@@ -13,10 +13,10 @@ from swarm.home.saved_run import saved_runs
 from swarm.home.transaction import numbered_folders
 from swarm.mailbox.remote_store import RemoteFiles, RunCipher
 from swarm.mailbox.run_box import DepositedObjects
-from swarm.mailbox.run_key import load_run_key
 from swarm.mailbox.snapshot import RunSnapshot
 from swarm.mailbox.store import MailboxStore
 from swarm.network.wire.keys import Keypair
+from swarm.peer.invitations.run_key import load_run_key
 from swarm.store import garbage
 from swarm.store.models import Wanted, model_at, stored_progress
 from swarm.store.pull import pull_bundle

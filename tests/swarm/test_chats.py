@@ -8,10 +8,10 @@ import pytest
 import torch
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
+from swarm.checkpoint.scores.validation_record import read_validations
 from swarm.cli import chat, evaluate, export
 from swarm.config import PeerConfig
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.evaluation.validation_record import read_validations
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.launch.from_model import write_run_file

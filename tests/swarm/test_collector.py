@@ -6,9 +6,9 @@ import shutil
 import pytest
 
 from swarm.checkpoint.amendment_file import kept_versions
+from swarm.checkpoint.scores.scorecard import read_scorecard
 from swarm.cli import export, invite
 from swarm.cli import run as run_command
-from swarm.evaluation.scorecard import read_scorecard
 from swarm.home.run_store import RunStore
 from swarm.peer.result.result_file import load_result
 from tests.swarm.support import Swarm, peers_in_process, wait_until

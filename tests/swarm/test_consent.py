@@ -10,11 +10,11 @@ import zlib
 
 import pytest
 
+from swarm.checkpoint.amendment_file import is_text_withheld
 from swarm.cli import invite
 from swarm.config.consent import NeedsConsent, TextWithheld
 from swarm.errors import JoinError
 from swarm.network.access.own_peers import own_peers_environment
-from swarm.shared_data.deleted_rows import is_text_withheld
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.swarm.test_mailbox_runs import friends as friends
 from tests.swarm.test_mailbox_runs import train, warnings

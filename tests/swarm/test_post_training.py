@@ -4,11 +4,11 @@ import json
 
 import pytest
 
+from swarm.checkpoint.scores.validation_record import read_validations
 from swarm.cli import chat, evaluate
 from swarm.config import PeerConfig
 from swarm.data.rewards.reward import RewardError
 from swarm.errors import ConfigError
-from swarm.evaluation.validation_record import read_validations
 from swarm.events import Progress
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore

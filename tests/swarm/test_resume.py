@@ -12,9 +12,9 @@ from unittest import mock
 
 import pytest
 
+from swarm.checkpoint.scores.validation_record import ValidationRecord, write_validations
 from swarm.cli.support.local_swarm import LocalPeer
 from swarm.errors import HomeError
-from swarm.evaluation.validation_record import ValidationRecord, write_validations
 from swarm.events import Validation
 from swarm.home.run_store import RunStore
 from swarm.home.saved_run import saved_runs

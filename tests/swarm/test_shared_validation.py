@@ -4,9 +4,9 @@ import contextlib
 
 import pytest
 
+from swarm.checkpoint.scores.validation_record import read_validations
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
-from swarm.evaluation.validation_record import read_validations
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Validation
 from swarm.home.run_store import RunStore

@@ -22,9 +22,9 @@ from benches import table as tables
 from benches.public_tasks import TASKS, Example, Score, examples_of, score_tokens, task_folder
 from swarm.averaging.methods.fine_tune import PEER_BETAS, choose_rate
 from swarm.config import LoraConfig
+from swarm.config.texts import DEFAULT_EPOCHS
 from swarm.launch.settings import FULL_WARMUP_STEPS, LONGEST_WARMUP_SHARE, USUAL_SEQUENCE, WARMUP_SHARE
 from swarm.model.fragments import block_of_each
-from swarm.private_data.plan import DEFAULT_EPOCHS
 
 NAME = "late-gradients"
 HELP = "the score of a fine-tune whose stages compute with old weights"

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from swarm.checkpoint.scores.scorecard import Scorecard
 from swarm.config import SourceConfig
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
@@ -20,7 +21,6 @@ from swarm.evaluation.offline import task_accuracy
 from swarm.evaluation.offline.card_note import CardNote
 from swarm.evaluation.offline.given_text import GivenText
 from swarm.evaluation.offline.row_columns import with_columns
-from swarm.evaluation.scorecard import Scorecard
 from swarm.evaluation.validation_set import answer_limit, held_out_examples, held_out_sequences
 from swarm.inference.opened_model import OpenedModel
 

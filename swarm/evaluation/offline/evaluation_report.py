@@ -9,9 +9,9 @@ from typing import Any
 
 lazy from scipy import stats
 
+from swarm.checkpoint.scores.scorecard import Scorecard
 from swarm.evaluation.free_text import COPIED_SHARE
 from swarm.evaluation.offline.card_note import CardNote
-from swarm.evaluation.scorecard import Scorecard
 from swarm.export import model_card
 from swarm.ui.scorecard_text import LABELS, scorecard_lines, scorecard_markdown
 from swarm.units import FEWEST_PERCENT_ROWS, format_share, printable

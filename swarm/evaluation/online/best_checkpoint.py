@@ -4,8 +4,7 @@ import math
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.checkpoint.checkpoint import keep_best
-from swarm.config import RunConfig
-from swarm.evaluation.validation_record import (
+from swarm.checkpoint.scores.validation_record import (
     ValidationRecord,
     change_of,
     extend_curve,
@@ -13,6 +12,7 @@ from swarm.evaluation.validation_record import (
     read_validations,
     write_validations,
 )
+from swarm.config import RunConfig
 from swarm.events import Validation, Warning
 from swarm.home.run_store import RunStore
 from swarm.peer.health.loss_watch import is_collapsed

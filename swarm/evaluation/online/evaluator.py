@@ -16,6 +16,7 @@ from pydantic import BaseModel
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
+from swarm.checkpoint.scores.scorecard import Scorecard
 from swarm.data.rewards.reward import Reward
 from swarm.errors import ConfigError, HomeError
 from swarm.evaluation.comparison import compare, count_defects
@@ -28,7 +29,6 @@ from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.measured_peer import MeasuredPeer
 from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModelScorer
 from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
-from swarm.evaluation.scorecard import Scorecard
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Check, Validation
 from swarm.host.hardware.container import usable_cores

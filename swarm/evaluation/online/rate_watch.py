@@ -8,13 +8,13 @@ that sees the harm lowers the rate of its own steps.
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import RATE_CUT
 from swarm.checkpoint.amendment_file import next_amendment
-from swarm.evaluation.validation_record import (
+from swarm.checkpoint.scores.validation_record import (
     change_of,
     is_baseline,
     is_clearly_better,
     read_validations,
 )
-from swarm.evaluation.verdict import TOO_FEW_ROWS
+from swarm.checkpoint.scores.verdict import TOO_FEW_ROWS
 from swarm.events import Validation, Warning
 from swarm.home.run_store import RunStore
 from swarm.peer.health.recovery import RollbackChoice

@@ -5,9 +5,9 @@ import math
 import time
 from typing import Any
 
+from swarm.checkpoint.scores.member_scores import MemberScores, read_member_scores, write_member_scores
+from swarm.checkpoint.scores.validation_record import extend_curve, read_validations
 from swarm.errors import NetworkError
-from swarm.evaluation.member_scores import MemberScores, read_member_scores, write_member_scores
-from swarm.evaluation.validation_record import extend_curve, read_validations
 from swarm.events import Activity, Bus, Check, Event, MemberScore, Validation
 from swarm.host import operations
 from swarm.network.network import Network

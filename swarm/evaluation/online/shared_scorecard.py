@@ -10,12 +10,8 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from swarm.errors import NetworkError, SwarmError, one_line
-from swarm.evaluation.few_shot import WORSE_AT_UNSEEN_TASKS
-from swarm.evaluation.online.evaluator import Evaluator
-from swarm.evaluation.online.measured_peer import ScoringPeer
-from swarm.evaluation.online.time_budget import QUIET_S
-from swarm.evaluation.scorecard import (
+from swarm.checkpoint.amendment_file import is_text_withheld
+from swarm.checkpoint.scores.scorecard import (
     MAX_CONTRIBUTORS,
     MAX_SCORECARD_BYTES,
     ContributorShare,
@@ -23,6 +19,11 @@ from swarm.evaluation.scorecard import (
     read_scorecard,
     write_scorecard,
 )
+from swarm.errors import NetworkError, SwarmError, one_line
+from swarm.evaluation.few_shot import WORSE_AT_UNSEEN_TASKS
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.measured_peer import ScoringPeer
+from swarm.evaluation.online.time_budget import QUIET_S
 from swarm.events import Activity, Check
 from swarm.host import operations
 from swarm.network.progress_exchange import RemoteStallTimer
@@ -32,7 +33,6 @@ from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Tip
 from swarm.peer.data.own_text import has_private_scores, own_validation_files
 from swarm.peer.result.stored_weights import StoredWeights
-from swarm.shared_data.deleted_rows import is_text_withheld
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import OTHER_ROWS
 from swarm.units import format_time_left

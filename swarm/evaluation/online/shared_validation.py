@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from swarm.checkpoint.amendment_file import is_text_withheld
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import NetworkError
 from swarm.events import Validation
@@ -24,7 +25,6 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict
 from swarm.peer.data.own_text import has_private_scores
-from swarm.shared_data.deleted_rows import is_text_withheld
 
 CALLS, CALL_S, MAX_RESULT_BYTES = CallRate(10.0, burst=20), 10.0, 256 * 1024
 POLL_S, MAX_ASKED = 0.25, 3

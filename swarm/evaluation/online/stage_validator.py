@@ -13,6 +13,15 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
+from swarm.checkpoint.scores.validation_record import (
+    MILESTONES,
+    ValidationRecord,
+    change_of,
+    extend_curve,
+    is_better,
+    note_stage_validation,
+    read_stage_validations,
+)
 from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, SwarmError, one_line
 from swarm.evaluation.forgetting import ForgettingWatch, forgetting_advice
@@ -23,15 +32,6 @@ from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.rate_watch import RateWatch
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.time_budget import SHORTEST_LOSS_S, TimeBudget, skipped_validation
-from swarm.evaluation.validation_record import (
-    MILESTONES,
-    ValidationRecord,
-    change_of,
-    extend_curve,
-    is_better,
-    note_stage_validation,
-    read_stage_validations,
-)
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Check, Validation
 from swarm.peer.data.own_text import own_validation_files

@@ -18,12 +18,12 @@ from transformers import PreTrainedTokenizerBase
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
+from swarm.checkpoint.scores.verdict import FEWEST_ROWS
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.evaluation.dataset import Example, Subset
 from swarm.evaluation.generation import Answer, word_for_word_answer
 from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.verdict import FEWEST_ROWS
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.malloc import trim_heaps
 from swarm.inference.layerwise_model import LayerwiseModel

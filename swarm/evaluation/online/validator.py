@@ -16,12 +16,19 @@ from typing import NamedTuple
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.state_store import StateStore
+from swarm.checkpoint.scores.member_scores import read_member_scores
+from swarm.checkpoint.scores.scorecard import MAX_SAMPLES
+from swarm.checkpoint.scores.validation_record import (
+    MILESTONES,
+    ValidationRecord,
+    change_of,
+    read_validations,
+)
 from swarm.checkpoint.state_io import StateReader
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.forgetting import ForgettingWatch, forgetting_advice
 from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.member_scores import read_member_scores
 from swarm.evaluation.metrics import is_loss_only
 from swarm.evaluation.online.best_checkpoint import (
     KEPT,
@@ -37,13 +44,6 @@ from swarm.evaluation.online.rate_watch import RateWatch
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.online.time_budget import skipped_validation
-from swarm.evaluation.scorecard import MAX_SAMPLES
-from swarm.evaluation.validation_record import (
-    MILESTONES,
-    ValidationRecord,
-    change_of,
-    read_validations,
-)
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host import operations
 from swarm.host.hardware.malloc import trim_heaps

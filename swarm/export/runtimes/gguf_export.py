@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import torch
 
+from swarm.checkpoint.scores.scorecard import prefers_greedy
 from swarm.config import RunConfig
 from swarm.data.replies.reply_parser import reply_parser
 from swarm.data.templates.thought_tags import THINK
@@ -18,7 +19,6 @@ from swarm.data.text.messages import REASONING
 from swarm.data.text.template_traits import TemplateTraits
 from swarm.data.text.tokenizer import BYTES
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
-from swarm.evaluation.scorecard import prefers_greedy
 from swarm.export.disk_space import check_disk_space
 from swarm.export.export_privacy import is_private_model
 from swarm.export.exported_tokenizer import exported_tokenizer, is_gguf_byte_model

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from transformers import RepetitionPenaltyLogitsProcessor
 
+from swarm.checkpoint.scores.scorecard import prefers_greedy
 from swarm.data.replies.reply_parser import ParsedReply
 from swarm.data.text.stop_tokens import read_model_settings
-from swarm.evaluation.scorecard import prefers_greedy
 from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler
 from swarm.inference.opened_model import OpenedModel
 from swarm.inference.serving.prompts import PromptEncoder

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config import PeerConfig
+from swarm.config.texts import balances_texts
 from swarm.data.base.sample import Sample
 from swarm.data.base.text_stream import TextStream
 from swarm.data.files.local_files import FilesBelow
@@ -22,16 +23,15 @@ from swarm.events import Check, Event, Warning
 from swarm.network.network import Network
 from swarm.network.wire.records import DeclaredText, TextStatus
 from swarm.peer.data.own_text import has_own_text
+from swarm.peer.data.reading_status import reports_of_others, text_status
 from swarm.peer.data.text_consent import allows_stages
 from swarm.peer.data.text_watch import PassCounter, TextWatch
 from swarm.peer.data.training_text import CountedText, open_text, vocabulary_of
 from swarm.peer.join.arrive import SwarmEntry
+from swarm.peer.join.run_folder import is_text_origin
 from swarm.private_data.own_rows import OwnRows, RowHashes
 from swarm.private_data.pacer import TextPacer
-from swarm.private_data.plan import balances_texts
-from swarm.shared_data.reading_status import reports_of_others, text_status
 from swarm.shared_data.shared_text import SharedText
-from swarm.shared_data.text_origin import is_text_origin
 from swarm.store.models import stored_progress
 
 TEXT_STATUS_S = 0.2

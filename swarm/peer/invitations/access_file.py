@@ -10,13 +10,13 @@ from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.home.saved_run import saved_run
 from swarm.host.files import write_together
-from swarm.mailbox.run_key import save_run_key
 from swarm.network.access.address_keys import AddressKeys
 from swarm.network.access.membership import AccessMemory, Membership, run_of_ticket
 from swarm.network.access.tickets import AHEAD_S, GUEST_S, Ticket, decode, encode
 from swarm.network.discovery.join import not_admitted
 from swarm.network.wire.keys import Keypair
 from swarm.peer.invitations.key_file import keys_json, load_keys
+from swarm.peer.invitations.run_key import save_run_key
 
 
 def load_access(store: RunStore) -> AccessMemory:

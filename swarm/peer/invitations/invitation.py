@@ -5,20 +5,20 @@ from dataclasses import dataclass
 
 from swarm.config import RunConfig
 from swarm.config.describe import data_names, model_name
+from swarm.config.texts import balances_texts
 from swarm.errors import BadMessage, ConfigError
 from swarm.home.home import Home
 from swarm.host.libraries.installation import as_invitation
-from swarm.mailbox.run_key import invitation_secret
 from swarm.network.access.tickets import GrantKind, encode
 from swarm.network.nat.relay_choice import chosen_relay, stored_relay
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import join_command
 from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.peer.invitations.access_file import own_ticket
+from swarm.peer.invitations.expected_texts import expect_text
 from swarm.peer.invitations.key_file import key_for_invitation
+from swarm.peer.invitations.run_key import invitation_secret
 from swarm.peer.reports.model_size import describe_model
-from swarm.private_data.expected_texts import expect_text
-from swarm.private_data.plan import balances_texts
 from swarm.units import format_count, printable
 
 

@@ -25,7 +25,6 @@ from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.home.saved_run import save_run, with_local_paths
 from swarm.mailbox.base_files import has_model_files
-from swarm.mailbox.run_key import can_use_mailbox
 from swarm.mailbox.run_mailbox import RunMailbox
 from swarm.network.discovery import join
 from swarm.network.nat import reachability
@@ -50,6 +49,7 @@ from swarm.peer.invitations.own_forwarders import (
     named_rendezvous,
     save_rendezvous,
 )
+from swarm.peer.invitations.run_key import can_use_mailbox
 from swarm.peer.join.run_folder import (
     RunChoice,
     choose_files,

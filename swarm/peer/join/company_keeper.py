@@ -13,12 +13,12 @@ from swarm.averaging.spares.last_holders import Holder
 from swarm.checkpoint.autosave import Autosave
 from swarm.errors import HomeError, NobodyAnswers
 from swarm.events import Warning
-from swarm.mailbox.snapshot import StateProgress
 from swarm.network.nat.first_contact import lacks_network
 from swarm.network.network import Network
 from swarm.peer.join.arrive import SwarmEntry
 from swarm.peer.join.company_file import load_company, save_company
 from swarm.peer.reports.contributor_book import read_names
+from swarm.store.model_offer import StateProgress
 from swarm.units import format_names
 
 COMPANY_POLL_S = 0.2

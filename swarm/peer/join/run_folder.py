@@ -27,7 +27,6 @@ from swarm.store.adapter_base import has_whole_base
 from swarm.store.inputs import text_folder
 from swarm.units import is_path
 lazy from swarm.model.architecture import architecture, is_folder
-lazy from swarm.shared_data.text_origin import is_text_origin
 
 if TYPE_CHECKING:  # these import transformers, which a user's own loop does not need
     from swarm.train.held_model import HeldModel
@@ -216,3 +215,8 @@ def noted_folder(store: RunStore) -> str | None:
     """The `--data` with which another peer of this user reads the same files as the one with this run's `store`."""
     noted = store.data.read_path()
     return "/" if noted == STARTED_HERE else noted
+
+
+def is_text_origin(store: RunStore) -> bool:
+    """Whether the shared text of the run with this folder was made on this machine."""
+    return store.shared_files.exists()

@@ -26,8 +26,6 @@ from swarm.home.run_store import RunStore
 from swarm.home.saved_run import saved_run, saved_runs
 from swarm.host import operations
 from swarm.host.blobs import Blob, open_blob, sha256_of
-from swarm.mailbox.snapshot import SnapshotFileName, StateProgress
-from swarm.mailbox.store import MAX_INDEX_BYTES
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, Ticket, decode, encode
 from swarm.network.network import Network
@@ -51,6 +49,7 @@ from swarm.store.model_bundle import (
     pack,
     wants_model,
 )
+from swarm.store.model_offer import SnapshotFileName, StateProgress
 from swarm.store.models import Wanted, newest_model, stored_progress
 from swarm.store.objects import DELIVERY
 from swarm.store.pull import CALL_S, Incoming, join_files, pull_bundle, pull_bytes, pull_file, split_files
@@ -63,6 +62,7 @@ PACKING_S = 86_400.0
 """The wait for a member's checkpoint ends much sooner if that stands still"""
 DELIVERY_POLL_S = 1.0
 ASK_AGAIN_S = 600.0
+MAX_OFFER_BYTES = 4 * 2**20
 
 log = logging.getLogger(__name__)
 
@@ -228,7 +228,7 @@ class _Delivery:
     async def _ask_for_offer(self) -> bytes:
         """The member first writes a checkpoint."""
         timer = RemoteStallTimer(self._endpoint, self._member, operations.CHECKPOINT)
-        call = self._endpoint.call(self._member, "refs", self._which, deadline_s=PACKING_S, max_answer=MAX_INDEX_BYTES)
+        call = self._endpoint.call(self._member, "refs", self._which, deadline_s=PACKING_S, max_answer=MAX_OFFER_BYTES)
         answer = asyncio.ensure_future(call)
         try:
             with operations.track("waiting for the friend's checkpoint"):

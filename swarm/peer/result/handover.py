@@ -10,9 +10,9 @@ from swarm.averaging.catch_up.download import StateShape, download
 from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import GlobalState
 from swarm.checkpoint.checkpoint import Checkpoint
+from swarm.checkpoint.scores.member_scores import read_member_scores
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
-from swarm.evaluation.member_scores import read_member_scores
 from swarm.events import Check, Warning
 from swarm.home.run_store import RunStore
 from swarm.network.network import Network

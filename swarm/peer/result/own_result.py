@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from swarm.averaging.state.global_state import GlobalState
+from swarm.checkpoint.scores.member_scores import is_best_for_all, read_member_scores
+from swarm.checkpoint.scores.validation_record import ValidationRecord, read_validations
 from swarm.config import RunConfig
-from swarm.evaluation.member_scores import is_best_for_all, read_member_scores
-from swarm.evaluation.validation_record import ValidationRecord, read_validations
 from swarm.home.run_store import RunStore
 from swarm.network.wire.records import Tip
 from swarm.peer.result.result_file import RunResult, load_result

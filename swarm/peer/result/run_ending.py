@@ -22,13 +22,13 @@ from swarm.peer.result.ending_effects import PeerEffects
 from swarm.peer.supervision.peer_signals import Interrupted, Stop
 from swarm.peer.supervision.restart import FOLLOWING_VARIABLE
 from swarm.ui.ending import ending_of, home_option
-lazy from swarm.cli.support.run_survey import absent_members
+lazy from swarm.checkpoint.scores.scorecard import Scorecard
 lazy from swarm.evaluation.online.shared_scorecard import SharedScorecard
-lazy from swarm.evaluation.scorecard import Scorecard
 lazy from swarm.export.runtimes.gguf_export import ollama_options
 lazy from swarm.peer.join.company_file import missed_end_note
 lazy from swarm.peer.result.agreement import ResultAgreement
 lazy from swarm.peer.result.whole_base import fetch_whole_base, missing_base_fragments
+lazy from swarm.peer.run_survey import absent_members
 lazy from swarm.private_data.late_texts import LateTexts
 
 QUIET_WAIT_S = 2.0

@@ -9,10 +9,10 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.checkpoint.checkpoint import Checkpoint, read_commits
+from swarm.checkpoint.scores.validation_record import read_validations
 from swarm.checkpoint.state_io import SavedFiles, StateReader
 from swarm.config import RunConfig
 from swarm.errors import HomeError
-from swarm.evaluation.validation_record import read_validations
 from swarm.home.entries import UNREADABLE
 from swarm.home.run_store import RunStore
 from swarm.host import operations

@@ -10,9 +10,8 @@ import psutil
 
 from swarm.errors import SwarmError
 from swarm.events import Operations
-from swarm.home.control_socket import NotRunning, Suspended, ask_peer
+from swarm.home.control_socket import NotRunning, Suspended, ask_peer, ask_to_finish
 from swarm.host import operations
-from swarm.host.processes import ask_to_finish
 
 POLL_S = 0.2
 PATIENCE_S = 1.5 * operations.STALL_S

@@ -17,9 +17,9 @@ from swarm.averaging.state import outer_step, policy
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.averaging.traffic import DAY_S, USUAL_PEERS
 from swarm.checkpoint.autosave import AUTOSAVE_S
+from swarm.checkpoint.scores.validation_record import MILESTONES
 from swarm.config import RunConfig
 from swarm.errors import DiskFull
-from swarm.evaluation.validation_record import MILESTONES
 from swarm.host.hardware import sensors
 from swarm.host.hardware.disk_use import existing_folder, folder_bytes
 from swarm.host.hardware.retention import ROUND_BUFFER_BYTES, Retention

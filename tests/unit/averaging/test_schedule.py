@@ -8,9 +8,9 @@ import pytest
 
 from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.methods import method_of
-from swarm.cli.support.run_survey import _trained_tokens
 from swarm.config import PhaseConfig
 from swarm.launch.run_warnings import schedule_warnings
+from swarm.peer.run_survey import _trained_tokens
 from tests.unit.averaging.live_swarm import play_live
 from tests.unit.averaging.test_amendments import amend
 

@@ -11,6 +11,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.checkpoint.amendment_file import load_amendment, next_amendment
 from swarm.checkpoint.checkpoint import Checkpoint
+from swarm.checkpoint.scores.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.cli.run import main
 from swarm.config import (
     AccessConfig,
@@ -24,7 +25,6 @@ from swarm.config import (
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.errors import BadMessage
-from swarm.evaluation.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.events import Validation
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore

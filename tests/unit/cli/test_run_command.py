@@ -256,8 +256,8 @@ def test_decay_begins_after_the_uncommitted_work(tmp_path, monkeypatch):
     _, folder = make_trained_home(tmp_path)
     status = {"progress": {"swarm_tokens": 1_000_000, "trained_tokens": 2_000_000}}
     monkeypatch.setattr("swarm.cli.run.is_running", lambda home, run: True)
-    monkeypatch.setattr("swarm.cli.support.run_survey.is_running", lambda home, run: True)
-    monkeypatch.setattr("swarm.cli.support.run_survey.status_in_run", lambda home, run_id: status)
+    monkeypatch.setattr("swarm.peer.run_survey.is_running", lambda home, run: True)
+    monkeypatch.setattr("swarm.peer.run_survey.status_in_run", lambda home, run_id: status)
     assert main(["stop", "--decay", "--home", str(tmp_path)]) == 0
     assert load_amendment(RunStore(folder)).changes.total_tokens == 2_200_000
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from swarm.checkpoint.amendment_file import next_amendment, save_amendment
+from swarm.checkpoint.scores.validation_record import ValidationRecord, write_validations
 from swarm.cli import runs, status
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.evaluation.validation_record import ValidationRecord, write_validations
 from swarm.events import Activity, Complete, Progress, Validation
 from swarm.home.control_socket import ControlSocket
 from swarm.home.home import Home

@@ -7,6 +7,7 @@ import shutil
 import pytest
 import torch
 
+from swarm.checkpoint.scores.scorecard import ComparedAnswers, ContributorShare, Scorecard, write_scorecard
 from swarm.cli import evaluate
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
@@ -15,7 +16,6 @@ from swarm.evaluation.dataset import Subset, make_dataset, translate_dataset
 from swarm.evaluation.generation import Answer, generate_answers
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.online.stored_model import StoredModelScorer
-from swarm.evaluation.scorecard import ComparedAnswers, ContributorShare, Scorecard, write_scorecard
 from swarm.export import run_export
 from swarm.home.run_store import RunStore
 from swarm.inference.generation import PromptFormat

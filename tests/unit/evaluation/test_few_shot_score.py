@@ -6,12 +6,12 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from swarm.checkpoint.scores.scorecard import Scorecard
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation import few_shot
 from swarm.evaluation.online import evaluator as evaluator_module
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.time_budget import OutOfTime
-from swarm.evaluation.scorecard import Scorecard
 from swarm.inference.generation import PromptFormat
 from swarm.inference.local_model import LocalModel
 from swarm.ui.scorecard_text import verdict_line

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from swarm.checkpoint.scores.validation_record import read_stage_validations, read_validations
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation.forgetting import GENERAL_TEXT, general_examples
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.online.stored_model import StoredModelScorer
 from swarm.evaluation.online.time_budget import TimeBudget
-from swarm.evaluation.validation_record import read_stage_validations, read_validations
 from swarm.events import FORGETTING_TOPIC, Warning
 from swarm.home.run_store import RunStore
 from swarm.ui.scorecard_text import scorecard_markdown

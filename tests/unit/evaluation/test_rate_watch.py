@@ -7,8 +7,8 @@ import torch
 
 from swarm.checkpoint.amendment_file import next_amendment
 from swarm.checkpoint.checkpoint import Checkpoint
+from swarm.checkpoint.scores.validation_record import ValidationRecord, write_validations
 from swarm.evaluation.online.rate_watch import MAX_CUTS, RateWatch, describe_harm
-from swarm.evaluation.validation_record import ValidationRecord, write_validations
 from swarm.events import Validation
 from swarm.home.run_store import RunStore
 from swarm.store.references import NOT_HELD

@@ -10,6 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from swarm.averaging.state.control import Changes
+from swarm.checkpoint.scores.scorecard import read_scorecard
+from swarm.checkpoint.scores.validation_record import read_validations
 from swarm.config import AccessConfig, PeerConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import PeerRefused
@@ -20,8 +22,6 @@ from swarm.evaluation.online.score_exchange import ScoreExchange
 from swarm.evaluation.online.shared_scorecard import SharedScorecard
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
-from swarm.evaluation.scorecard import read_scorecard
-from swarm.evaluation.validation_record import read_validations
 from swarm.events import Bus, Validation
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore

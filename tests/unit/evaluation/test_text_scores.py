@@ -6,13 +6,13 @@ import pytest
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
+from swarm.checkpoint.scores.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation.comparison import compare
 from swarm.evaluation.dataset import Dataset, Subset, text_example
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
-from swarm.evaluation.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.home.run_store import RunStore
 from swarm.inference.generation import PromptFormat
 from swarm.inference.local_model import LocalModel

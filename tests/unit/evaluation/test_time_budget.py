@@ -8,6 +8,8 @@ import pytest
 import torch
 
 from swarm.averaging.state.layout import fragment_layout
+from swarm.checkpoint.scores.scorecard import read_scorecard
+from swarm.checkpoint.scores.validation_record import read_validations
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation import measurement
@@ -18,8 +20,6 @@ from swarm.evaluation.online.shared_scorecard import SharedScorecard
 from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModelScorer
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
-from swarm.evaluation.scorecard import read_scorecard
-from swarm.evaluation.validation_record import read_validations
 from swarm.events import Activity, Check, Progress, Validation
 from swarm.home.run_store import RunStore
 from swarm.host import operations

@@ -13,6 +13,13 @@ import pytest
 import torch
 
 from swarm.averaging.state.control import NO_CHANGES, Changes
+from swarm.checkpoint.scores.validation_record import (
+    MAX_CURVE_POINTS,
+    extend_curve,
+    is_better,
+    is_clearly_better,
+    read_validations,
+)
 from swarm.cli import chat, evaluate, export
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.tokenizer import load_tokenizer
@@ -20,13 +27,6 @@ from swarm.evaluation.held_out_evaluation import held_out_report
 from swarm.evaluation.online.best_checkpoint import is_overfitting, keep_if_best, overfitting_warning
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
-from swarm.evaluation.validation_record import (
-    MAX_CURVE_POINTS,
-    extend_curve,
-    is_better,
-    is_clearly_better,
-    read_validations,
-)
 from swarm.events import Bus, Check, Round, Validation, Warning
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarm.checkpoint.scores.scorecard import ComparedAnswers, Scorecard
 from swarm.cli import evaluate
 from swarm.config import DataConfig
 from swarm.config.local_paths import published
 from swarm.errors import ConfigError
-from swarm.evaluation.scorecard import ComparedAnswers, Scorecard
 from swarm.export.export_privacy import is_private_model
 from swarm.export.run_export import export_adapter, export_run
 from swarm.home.run_store import RunStore

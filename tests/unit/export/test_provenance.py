@@ -5,8 +5,8 @@ import dataclasses
 import pytest
 from huggingface_hub import ModelCard
 
+from swarm.checkpoint.scores.scorecard import ComparedAnswers, ComparedScore, Scorecard
 from swarm.cli import export
-from swarm.evaluation.scorecard import ComparedAnswers, ComparedScore, Scorecard
 from swarm.export.provenance import Provenance, read_provenance, store_provenance
 from swarm.export.run_export import export_run
 from swarm.home.run_store import RunStore

@@ -9,11 +9,11 @@ import pytest
 from swarm.api.handle import PeerHandle
 from swarm.checkpoint.amendment_file import next_amendment, save_amendment
 from swarm.checkpoint.checkpoint import Checkpoint
+from swarm.checkpoint.scores.scorecard import ComparedScore, Scorecard, write_scorecard
+from swarm.checkpoint.scores.validation_record import ValidationRecord, note_stage_validation, write_validations
+from swarm.checkpoint.scores.verdict import describe_degeneration
 from swarm.cli import export
 from swarm.errors import DiskFull, StateError
-from swarm.evaluation.scorecard import ComparedScore, Scorecard, write_scorecard
-from swarm.evaluation.validation_record import ValidationRecord, note_stage_validation, write_validations
-from swarm.evaluation.verdict import describe_degeneration
 from swarm.events import Validation
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore

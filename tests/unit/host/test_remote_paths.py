@@ -13,8 +13,8 @@ from swarm.data.sources.hub import check_leads_to_hub
 from swarm.data.text.tokenizer import tokenizer_source
 from swarm.errors import ConfigError
 from swarm.host import remote_paths
-from swarm.mailbox.snapshot import SnapshotFileName
 from swarm.model.weights.weight_files import read_index
+from swarm.store.model_offer import SnapshotFileName
 from tests.systems import posix_only
 
 SHARES = [r"\\host\share\x", "//host/share/x", r"\\?\C:\x", r"\??\UNC\host\share"]

@@ -20,7 +20,7 @@ from swarm.errors import ConfigError, HomeError
 from swarm.events import Warning
 from swarm.export.hf_folder import new_folder
 from swarm.home import control_socket
-from swarm.home.control_socket import SOCKET_FILE, ControlSocket, NotRunning, ask_peer
+from swarm.home.control_socket import SOCKET_FILE, ControlSocket, NotRunning, ask_peer, ask_to_finish
 from swarm.home.home import LONGEST_INNER_PATH, WINDOWS_PATH_CHARS, Home, HomeInUse
 from swarm.home.run_store import RunStore
 from swarm.host import files, processes, program, system
@@ -237,12 +237,12 @@ def child():
 def test_a_child_is_asked_to_finish_through_its_socket(tmp_path, child):
     commands = []
     with contextlib.closing(ControlSocket(tmp_path, lambda one: commands.append(one["command"]) or {"pid": child.pid})):
-        processes.ask_to_finish(child, tmp_path)
+        ask_to_finish(child, tmp_path)
     assert commands == ["status", "finish"] and child.poll() is None
 
 
 def test_a_child_that_has_not_got_its_home_is_ended_and_the_other_peer_is_not(tmp_path, child, requests):
-    processes.ask_to_finish(child, tmp_path)
+    ask_to_finish(child, tmp_path)
     assert child.wait(60) == processes.TERMINATED and requests == [{"command": "status"}]
 
 

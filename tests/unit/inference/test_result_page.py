@@ -7,9 +7,9 @@ import httpx
 import pytest
 import torch
 
+from swarm.checkpoint.scores.scorecard import SCORECARD_FILE, ComparedAnswers, ComparedScore, Scorecard, exported_scores
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
-from swarm.evaluation.scorecard import SCORECARD_FILE, ComparedAnswers, ComparedScore, Scorecard, exported_scores
 from swarm.events import Complete
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore

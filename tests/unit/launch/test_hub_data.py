@@ -11,6 +11,7 @@ from benches.quality.distinct_rows import MODEL, write_corpus
 
 from swarm.cli.start import start_config
 from swarm.config import load_run
+from swarm.config.texts import balances_texts
 from swarm.data.sources import hub_files
 from swarm.data.sources.hub import PARQUET
 from swarm.data.sources.shards import find_shards
@@ -20,7 +21,6 @@ from swarm.home.home import Home
 from swarm.launch.chosen_text import choose_data
 from swarm.launch.from_model import run_from_model, write_run_file
 from swarm.launch.hub_revisions import with_hub_revisions
-from swarm.private_data.plan import balances_texts
 from tests.hub_support import small_hub
 from tests.unit.data.task_sets import write_jsonl
 

@@ -10,11 +10,12 @@ from swarm.config import AccessConfig, canonical_json
 from swarm.errors import BadMessage
 from swarm.home.run_store import RunStore
 from swarm.mailbox.remote_store import RunCipher, SealedFile, WrongRunKey
-from swarm.mailbox.run_key import invitation_secret, load_run_key, save_run_key
-from swarm.mailbox.snapshot import RunSnapshot, StateProgress
+from swarm.mailbox.snapshot import RunSnapshot
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import Ticket, encode
+from swarm.peer.invitations.run_key import invitation_secret, load_run_key, save_run_key
 from swarm.store.model_bundle import continued_position
+from swarm.store.model_offer import StateProgress
 from tests.swarm.network_support import RUN as OPEN_RUN
 from tests.swarm.network_support import key
 

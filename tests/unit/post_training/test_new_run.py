@@ -5,9 +5,9 @@ import dataclasses
 import pytest
 import torch
 
+from swarm.checkpoint.scores.validation_record import is_better, is_clearly_better
 from swarm.config import PeerConfig, load_run
 from swarm.errors import ConfigError, SwarmError
-from swarm.evaluation.validation_record import is_better, is_clearly_better
 from swarm.events import Progress, Validation
 from swarm.home.home import Home
 from swarm.launch import preview

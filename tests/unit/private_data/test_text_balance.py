@@ -9,18 +9,13 @@ import pytest
 
 from swarm.averaging.state.control import MAX_TEXTS, NO_CHANGES, RunText, sign_amendment
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config.texts import balances_texts
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import DeclaredText, Status, TextPace
 from swarm.private_data.listing import list_texts
 from swarm.private_data.pacer import TextPacer
-from swarm.private_data.plan import (
-    TextPlan,
-    balances_texts,
-    default_limit,
-    replan,
-    with_added_text,
-)
+from swarm.private_data.plan import TextPlan, default_limit, replan, with_added_text
 from swarm.private_data.text_limits import limit_text
 
 OWNER, STEP, ROUND = Keypair(bytes(32)), 100, 400

@@ -8,17 +8,18 @@ from unittest import mock
 
 import pytest
 
+from swarm.checkpoint.amendment_file import is_text_withheld
+from swarm.checkpoint.scores.scorecard import Scorecard, write_scorecard
 from swarm.config import PeerConfig, SourceConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import DiskFull
 from swarm.evaluation.online import shared_scorecard
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
-from swarm.evaluation.scorecard import Scorecard, write_scorecard
 from swarm.events import Validation
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.peer.join.run_folder import STARTED_HERE
-from swarm.shared_data.deleted_rows import DeletedRows, is_text_withheld
+from swarm.shared_data.deleted_rows import DeletedRows
 from swarm.shared_data.missing_text import PresentText
 from swarm.shared_data.withheld_text import withhold_in_stored_runs
 from tests.full_disk import FullDisk

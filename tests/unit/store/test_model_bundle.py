@@ -22,13 +22,14 @@ from swarm.home.run_store import RunStore
 from swarm.mailbox.remote_store import RunCipher
 from swarm.mailbox.run_box import RunBox
 from swarm.mailbox.run_mailbox import RunMailbox
-from swarm.mailbox.snapshot import RunSnapshot, StateProgress
+from swarm.mailbox.snapshot import RunSnapshot
 from swarm.mailbox.store import piece_id
 from swarm.peer.result import delivery
 from swarm.store import garbage
 from swarm.store.chunks import CHUNK_BYTES
 from swarm.store.garbage import open_objects
 from swarm.store.model_bundle import DamagedCheckpoint, adopt, listed_objects, object_blobs, pack
+from swarm.store.model_offer import StateProgress
 from swarm.store.models import stored_progress
 from tests.unit.store.support import file_of, flip_bit, newest_of, object_names, write_weights
 from tests.unit.store.test_faults import happens

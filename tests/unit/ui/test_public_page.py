@@ -8,10 +8,10 @@ from itertools import pairwise
 
 import pytest
 
+from swarm.checkpoint.scores.scorecard import ContributorShare
 from swarm.cli import monitor
 from swarm.config import load_run
 from swarm.errors import ConfigError
-from swarm.evaluation.scorecard import ContributorShare
 from swarm.host.presets import run_file
 from swarm.network.wire.records import Status, Tip
 from swarm.observer import Seen

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarm.checkpoint.scores.scorecard import ComparedScore, Scorecard
+from swarm.checkpoint.scores.validation_record import ValidationRecord, write_validations
 from swarm.cli import monitor
 from swarm.config import PeerConfig
-from swarm.evaluation.scorecard import ComparedScore, Scorecard
-from swarm.evaluation.validation_record import ValidationRecord, write_validations
 from swarm.events import FORGETTING_TOPIC, Activity, Complete, Left, MemberScore, Progress, Ready, Validation, Warning
 from swarm.home.home import Home
 from swarm.home.run_lookup import record_inputs

@@ -9,10 +9,10 @@ import pytest
 from swarm.averaging.company import THE_OWNER, UNKNOWN_FRIENDS, CompanyRecord
 from swarm.errors import DiskFull
 from swarm.home.run_store import RunStore
-from swarm.mailbox.snapshot import StateProgress
 from swarm.peer.join import company_keeper
 from swarm.peer.join.company_file import load_company, save_company
 from swarm.peer.join.company_keeper import DEAF_S, CompanyKeeper
+from swarm.store.model_offer import StateProgress
 from tests.full_disk import FullDisk
 from tests.unit.averaging.test_company import IDS, ROUND_TOKENS, Room
 

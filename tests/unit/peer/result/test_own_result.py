@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from swarm.averaging.state.control import Changes
-from swarm.evaluation.member_scores import MemberScores, write_member_scores
+from swarm.checkpoint.scores.member_scores import MemberScores, write_member_scores
 from swarm.evaluation.online.best_checkpoint import keep_if_best
 from swarm.events import Validation
 from swarm.home.run_store import RunStore

@@ -7,10 +7,10 @@ from statistics import fmean, pstdev
 import pytest
 from scipy import stats
 
-from swarm.evaluation.member_scores import MemberScores, is_best_for_all
+from swarm.checkpoint.scores.member_scores import MemberScores, is_best_for_all
+from swarm.checkpoint.scores.validation_record import ValidationRecord, extend_curve
+from swarm.checkpoint.scores.verdict import METRICS, judge_metric
 from swarm.evaluation.online.score_exchange import MAX_SCORES_BYTES
-from swarm.evaluation.validation_record import ValidationRecord, extend_curve
-from swarm.evaluation.verdict import METRICS, judge_metric
 from swarm.events import Validation
 
 

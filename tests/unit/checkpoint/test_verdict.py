@@ -9,6 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarm.checkpoint.scores.scorecard import ComparedAnswers, ContributorShare, Scorecard
+from swarm.checkpoint.scores.validation_record import ValidationRecord, read_validations, write_validations
+from swarm.checkpoint.scores.verdict import TOO_FEW_ROWS, UNCLEAR, judge_metric
 from swarm.cli import evaluate
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.answers import number_reward
@@ -22,10 +25,7 @@ from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.offline.given_text import read_given_text
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
-from swarm.evaluation.scorecard import ComparedAnswers, ContributorShare, Scorecard
-from swarm.evaluation.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.evaluation.validation_set import ValidationSet, held_out_examples
-from swarm.evaluation.verdict import TOO_FEW_ROWS, UNCLEAR, judge_metric
 from swarm.events import Validation
 from swarm.home.run_store import RunStore
 from swarm.ui.scorecard_text import scorecard_lines, scorecard_markdown, verdict_line

@@ -8,8 +8,8 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from swarm.checkpoint.scores.verdict import DEGENERATED, ScoreVerdict
 from swarm.config import MAX_FRAGMENTS
-from swarm.evaluation.verdict import DEGENERATED, ScoreVerdict
 from swarm.home.run_store import RunStore
 
 SCORECARD_FILE = RunStore.scorecard.path.name

@@ -8,8 +8,8 @@ from typing import Annotated
 
 from pydantic import Field, TypeAdapter
 
-from swarm.evaluation.validation_record import MAX_CURVE_POINTS, PairedResults, ValidationRecord
-from swarm.evaluation.verdict import METRICS, PairedTotals, paired_totals
+from swarm.checkpoint.scores.validation_record import MAX_CURVE_POINTS, PairedResults, ValidationRecord
+from swarm.checkpoint.scores.verdict import METRICS, PairedTotals, paired_totals
 from swarm.events import Validation
 from swarm.home.run_store import RunStore
 from swarm.network.wire.records import Strict, TokenCount

@@ -7,8 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from swarm.config.migration import upgraded_validations
-from swarm.evaluation.verdict import (
+from swarm.checkpoint.scores.verdict import (
     CLEAR_LOSS_SHARE,
     LEVEL,
     TOO_FEW_ROWS,
@@ -20,6 +19,7 @@ from swarm.evaluation.verdict import (
     verdict_of,
     verdict_of_texts,
 )
+from swarm.config.migration import upgraded_validations
 from swarm.events import Validation
 from swarm.home.run_store import RunStore
 
