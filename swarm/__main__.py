@@ -1,13 +1,11 @@
 """The command `swarm`, also `python -m swarm`: starts the module that the first word names."""
 
-import os
 import sys
 from typing import NoReturn
 
 from swarm.cli import COMMAND_GROUPS, COMMANDS, MAIN_COMMANDS, command_module
 from swarm.version import VERSION
 lazy from swarm.errors import did_you_mean
-lazy from swarm.home.first_command import COMMAND_VARIABLE
 lazy from swarm.host.own_process import take_arguments
 lazy from swarm.host.program import runnable, start
 
@@ -32,7 +30,6 @@ def main() -> NoReturn:
     _, *arguments = take_arguments(f"swarm {command}")
     module = command_module(command)
     if command in ("peer", "start", "join", "follow"):  # a peer handles signals and the output of libraries itself
-        os.environ[COMMAND_VARIABLE] = command
         sys.exit(module.main(arguments))
     start(module.main, arguments)
 

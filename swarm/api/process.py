@@ -23,7 +23,6 @@ from tqdm.auto import tqdm
 from swarm import errors, events
 from swarm.config import PeerConfig
 from swarm.events import Event, Failed, Ready
-from swarm.home.first_command import COMMAND_VARIABLE
 from swarm.host.processes import OWN_GROUP, TERMINATED
 from swarm.peer.options.peer_options import peer_process
 from swarm.peer.supervision.peer_waits import finish_child
@@ -52,7 +51,7 @@ class PeerProcess:
         self._stderr: collections.deque[str] = collections.deque(maxlen=KEPT_STDERR_LINES)
         # a session of its own keeps Ctrl+C and Jupyter's interrupt from reaching the peer
         self._process = subprocess.Popen(
-            **peer_process(config, os.environ | {PARENT_VARIABLE: str(os.getpid()), COMMAND_VARIABLE: "python"}),
+            **peer_process(config, os.environ | {PARENT_VARIABLE: str(os.getpid())}),
             start_new_session=True,
             creationflags=OWN_GROUP,
             stdin=subprocess.DEVNULL,

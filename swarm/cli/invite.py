@@ -30,7 +30,6 @@ from swarm.config.consent import CHOICES, ROWS_DELETED
 from swarm.config.relay import RELAY
 from swarm.errors import ConfigError
 from swarm.home.control_socket import status_in_run
-from swarm.home.first_command import began_with_peer
 from swarm.home.home import Home
 from swarm.host.program import (
     CommandParser,
@@ -90,10 +89,8 @@ def run(options: argparse.Namespace) -> int:
     if options.wormhole is not None:
         _send_code(shortened(with_name(line.command, options.name)), options, home, config)
     else:
-        join, is_short = line.command, options.short or sys.stdout.isatty()
-        if not is_short and began_with_peer(home.run_folder(config.run_id)):
-            join = join.replace("swarm join", "python -m swarm.peer", 1)
-        print_line(join, config, options.name, is_short=is_short, folder=home.path)
+        is_short = options.short or sys.stdout.isatty()
+        print_line(line.command, config, options.name, is_short=is_short, folder=home.path)
     _print_notes([arrival_note(home, config)])
     if line.ticket_id is None:
         print_stderr(f"For {config.run_id}.\n{OPEN_TERMS}")

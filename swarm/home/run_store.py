@@ -227,7 +227,7 @@ class RunStore:
     text_through_stages = File("text-through-stages", "The `--data` for which that option was given", IGNORE)
     hub_login = File("hub-login", "Empty. Marks `--use-hub-login`, or that the run was started here", NOT_READ)
     role = File("role.txt", "The value of `--role`, unless it is `trainer`", IGNORE)
-    first_command = File("first-command.txt", "The command that began the run here", IGNORE)
+    first_command = File("first-command.txt", "Up to 0.10, the command that began the run here", NOT_READ)
 
     @property
     def run_id(self) -> str:

@@ -190,7 +190,7 @@ def run_from_model(
 
 
 def _for_peers(run: RunConfig, config: PeerConfig) -> RunConfig:
-    # A command that names fragments was written for their usual number.
+    # Options that count fragments would otherwise select fewer layers than the user expects.
     if not ("fragments" in given_settings(config) or config.fragment_span or config.max_fragments):
         run = with_small_fragments(run)
     if "train.learning_rate" not in given_settings(config):

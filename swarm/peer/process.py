@@ -21,7 +21,6 @@ from swarm.config.consent import NeedsConsent, TextWithheld
 from swarm.data.files.listing import end_listing, listing_once
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
-from swarm.home.first_command import record_first_command
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.home.saved_run import saved_run
@@ -441,8 +440,6 @@ class Peer:
         store = RunStore(folder)
         self._dashboard.enter(store)
         store_role(store, self._config.role)
-        if not store.events.exists():
-            record_first_command(folder)
         journal = Journal(store, warn=lambda text: self._bus.emit(Warning(text)))
         self._stack.callback(journal.close)
         self._bus.listen(journal)

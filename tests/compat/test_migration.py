@@ -152,7 +152,7 @@ def test_the_notice_comes_once_and_earlier_results_are_kept(tmp_path):
     [notice] = notices(run, store)
     assert "swarm 0.3" in notice and str(store.before_upgrade) in notice and "wrongly" not in notice
     store.validation.write("another curve")
-    assert not notices(run, store) and store.first_command.read_text() == "peer"
+    assert not notices(run, store)
     assert RunStore(store.before_upgrade).validation.read_text() == "curve"
     assert (store.before_upgrade / "best/000001/state").read_text() == "weights"
 

@@ -240,14 +240,10 @@ def test_a_newcomer_gets_the_added_text_from_the_mailbox_and_waits_for_the_text_
     assert credit_of(folder, "cy").items() >= said["checkpoint"]["0"]["credit"].items()
 
 
-@pytest.mark.parametrize(
-    ("name", "program"),
-    [("0.3-half", "python -m swarm.peer"), ("0.4-half", "swarm join")],
-)
-def test_a_piped_invitation_follows_the_command_that_began_the_run(stored, name, program):
-    folder = stored(name)
+def test_a_piped_invitation_to_a_run_of_swarm_peer_is_a_join_command(stored):
+    folder = stored("0.3-half")
     folder.repeat("ada", "--join-timeout-s", "1").first("ready")
-    assert folder.swarm("invite", "--home", "ada").startswith(f"{program} --initial-peers")
+    assert folder.swarm("invite", "--home", "ada").startswith("swarm join --initial-peers")
 
 
 def test_events_keep_their_keys(stored):

@@ -97,6 +97,14 @@ def test_a_few_rows_are_multiplied_without_decoding_if_that_kernel_is_correct(me
     assert (used.launches["gemm_4bit"], used.launches["dequantize_4bit"]) == (is_correct, not is_correct)
 
 
+def test_a_device_without_that_kernel_decodes_the_matrix(monkeypatch):
+    def missing_kernel(*arguments, **options):
+        raise RuntimeError("no kernel image is available for execution on the device")
+
+    monkeypatch.setattr(frozen_matrix, "fused_product", missing_kernel)
+    assert not frozen_matrix.has_fused_product.__wrapped__(torch.device(GPU), torch.bfloat16)
+
+
 def test_chunks_for_newcomers_wait_for_training_only_once(monkeypatch):
     waits, values = [], torch.arange(8.0)
     monkeypatch.setattr(torch.cuda.Stream, "wait_stream", lambda self, other: waits.append(other))

@@ -61,7 +61,7 @@ def test_peers_meet_after_both_have_changed_address_and_port(homes, folder, caps
         owner = start("home", 4001, "--new-swarm", "--run", str(file), "--name", "grace")
         homes.until(lambda: "ready" in owner.newest, "the owner")
         assert invite.main(["--home", str(owner.home)]) == 0
-        line = capsys.readouterr().out.replace("192.168.1.20/tcp/4001", "192.168.1.99/tcp/4000").split()[3:]
+        line = capsys.readouterr().out.replace("192.168.1.20/tcp/4001", "192.168.1.99/tcp/4000").split()[2:]
         friend = start("friend", 4002, *line)
         meet("with an outdated invitation", owner, friend)
     heard = (folder / "heard").read_bytes()

@@ -203,7 +203,7 @@ def has_fused_product(device: torch.device, dtype: torch.dtype) -> bool:
             error = (_fused_product(inputs.to(device), on_device).cpu() - exact).norm() / exact.norm()
             if not error <= max(1e-4, 2 * torch.finfo(dtype).eps):
                 return False
-    except Exception:  # older versions expect another layout
+    except Exception:  # a device may lack the kernel for this type or size, and decoding still works there
         return False
     return True
 

@@ -35,8 +35,6 @@ def upgrade_folder(run: RunConfig, store: RunStore, emit: Callable[[Event], None
         return
     if store.config.exists():
         changes = list(_changes(run, number))
-        if number < 4 and not store.first_command.exists():  # there was no other command yet
-            store.first_command.write("peer")
         if number < 9:
             changes += _set_aside(run, store)
         text = f"{run.run_id} was begun with swarm 0.{number}, and keeps its id, its weights and its members"

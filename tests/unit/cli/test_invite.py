@@ -36,7 +36,7 @@ def make_home(folder, *, join="invite", seed=b"\1" * 32, owner=None):
     with Home.open(folder) as home:
         home.replace_key(seed)
         run = dataclasses.replace(RUN, access=AccessConfig(owner=owner or Keypair(seed).peer_id, join=join))
-        (save_run(run, home) / "first-command.txt").write_text("start")
+        save_run(run, home)
         home.remember_join_maddrs([ADDRESS])
         home.remember([OTHER])
     return folder, run
