@@ -25,7 +25,6 @@ from swarm.host.output_filter import unfiltered
 from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded
 from swarm.host.system import clear_screen_code
 from swarm.peer.reports.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
-from swarm.ui.count_history import CountHistory
 from swarm.units import format_count, format_time_left, printable
 lazy from swarm.averaging.catch_up.tips import rank_tips
 lazy from swarm.config import RunConfig
@@ -33,7 +32,6 @@ lazy from swarm.home.home import Home
 lazy from swarm.home.saved_run import saved_run
 lazy from swarm.network.wire.records import Status
 lazy from swarm.observer import Observer, Seen, SwarmSize
-lazy from swarm.ui.bottleneck import describe_bottleneck
 lazy from swarm.ui.contributors import contributor_rows
 lazy from swarm.ui.peer_summary import format_peer_count, mean_reported_loss, summarize_peer
 lazy from swarm.ui.public_page import PublicPage, prepare_page_path
@@ -45,6 +43,13 @@ WIDTH_WITH_IDS = 128
 MAX_PEER_ROWS = 64
 STAGES_WIDTH = 79
 FLAG = "?"
+CHART_COLUMNS = 40
+_BLOCKS = "".join(map(chr, range(0x2581, 0x2589)))
+_ASCII_BLOCKS = "_.-~=*#@"
+BUSY_PERCENT = 80
+"""A stage that computes this much is the limit, whatever the others wait for"""
+NOTABLE_PERCENT = 20
+OVERHEADS = {"line": "waits for the line to the next stage", "rounds": "waits for rounds", "validation": "validates"}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -356,3 +361,57 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--interval", type=float, default=3.0, metavar="S", help="seconds between updates (3)")
     add_join_timeout(parser)
     return parser
+
+
+class CountHistory:
+    """The number of peers over time, as a chart of one line.
+
+    It covers all time since the first count in constant memory: when the chart is full, neighboring columns merge.
+    A column shows its lowest count, so a short outage stays visible."""
+
+    def __init__(self) -> None:
+        self._columns: list[int] = []
+        self._counts_per_column = 1
+        self._num_counts = 0
+        self._first_s = self._last_s = 0.0
+        self._highest = 0
+
+    def add(self, time_s: float, peers: int) -> None:
+        if self._num_counts == CHART_COLUMNS * self._counts_per_column:
+            self._columns = list(map(min, self._columns[::2], self._columns[1::2], strict=False))
+            self._counts_per_column *= 2
+        if self._num_counts % self._counts_per_column == 0:
+            self._columns.append(peers)
+        self._columns[-1] = min(self._columns[-1], peers)
+        if not self._num_counts:
+            self._first_s = time_s
+        self._last_s = time_s
+        self._highest = max(self._highest, peers)
+        self._num_counts += 1
+
+    def lines(self, *, encoding: str) -> list[str]:
+        """Draw the chart in the `encoding` of the output stream, with bars that start at zero. There is no chart before
+        the second count."""
+        if self._num_counts < 2:
+            return []
+        blocks = _BLOCKS if _BLOCKS.encode(encoding, "ignore").decode(encoding) == _BLOCKS else _ASCII_BLOCKS
+        chart = "".join(blocks[(len(blocks) - 1) * peers // max(self._highest, 1)] for peers in self._columns)
+        lowest = min(self._columns)
+        span = f"{lowest:,}" if lowest == self._highest else f"{lowest:,} to {self._highest:,}"
+        return [f"{chart}  {span} peers in {format_time_left(self._last_s - self._first_s)}"]
+
+
+def describe_bottleneck(statuses: Iterable[Status]) -> str:
+    """Say in one line what limits the pipeline. Returns an empty string if no peer reports as a stage."""
+    stages = [(printable(status.name, max_chars=16), status.time_shares) for status in statuses if status.time_shares]
+    if not stages:
+        return ""
+    computing, busiest = max((shares.computing, name) for name, shares in stages)
+    lost, loser, action = max(
+        (getattr(shares, key), name, action) for name, shares in stages for key, action in OVERHEADS.items()
+    )
+    if computing >= BUSY_PERCENT:
+        return f"bottleneck: {busiest} computes {computing} % of the time"
+    if lost >= NOTABLE_PERCENT:
+        return f"bottleneck: {loser} {action} {lost} % of the time"
+    return f"bottleneck: stages wait for other peers; the busiest, {busiest}, computes {computing} %"

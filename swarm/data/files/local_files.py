@@ -7,10 +7,11 @@ Credentials and similar files are excluded (file_filter.py)."""
 import contextlib
 import glob
 import os
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from swarm.config import RunConfig, SourceConfig
 from swarm.config.local_paths import PLACEHOLDER
@@ -379,3 +380,33 @@ def split_pattern(pattern: str) -> tuple[Path, str]:
     parts = Path(pattern).parts
     fixed = list(takewhile(lambda name: not glob.has_magic(name), parts))
     return Path(*fixed), os.path.join("", *parts[len(fixed) :])
+
+
+class MemberFiles(FilesBelow):
+    """The files that a member brings to a run. Their names and columns may differ from those of the run's owner.
+
+    `columns` has the `text_field`, `prompt_field`, `columns` and `encoding` that this member has chosen."""
+
+    may_lack_eval_files = True
+
+    def __init__(self, run: RunConfig, folder: Path, columns: Mapping[str, Any]) -> None:
+        super().__init__(run, folder)
+        self._columns = columns
+
+    def readings(self, source: SourceConfig) -> list[SourceConfig]:
+        source = replace(source, encoding=self._columns.get("encoding", ""))  # the owner's says nothing about ours
+        usual = replace(source, text_field=SourceConfig.text_field, prompt_field=None, columns={})
+        if self._columns.keys() - {"encoding"}:
+            return [replace(usual, **self._columns)]
+        return [source] if source == usual else [source, usual]
+
+    def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
+        """If the run's only pattern matches nothing, the whole folder is read, unless it has all of a user's files."""
+        top, matches = super()._match(pattern, may_enter)
+        assert self._folder is not None
+        found = list(matches)
+        is_too_wide = Path.home().is_relative_to(self._folder)
+        is_in_subfolder = self._leads_inside(pattern) and self._folder not in (top, top.parent)
+        if found or self._patterns != [pattern] or is_too_wide or is_in_subfolder:
+            return top, found
+        return self._folder, match_paths(self._folder, EVERYTHING_BELOW, may_enter)

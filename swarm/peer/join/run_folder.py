@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.config import PeerConfig, RunConfig
-from swarm.data.files.local_files import FROM_NETWORK, FilesBelow, LocalFiles
-from swarm.data.files.member_files import MemberFiles
+from swarm.data.files.local_files import FROM_NETWORK, FilesBelow, LocalFiles, MemberFiles
 from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.templates.owner_templates import use_owner_templates

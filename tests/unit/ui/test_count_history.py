@@ -1,6 +1,6 @@
 """The monitor's chart of the number of peers."""
 
-from swarm.ui.count_history import CHART_COLUMNS, CountHistory
+from swarm.cli.monitor import CHART_COLUMNS, CountHistory
 
 
 def history_of(counts):

@@ -6,13 +6,13 @@ import json
 import re
 import threading
 import zipfile
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from swarm.data.files.file_content import ending, open_utf8, read_whole
 from swarm.data.files.office.containers import library_errors, read_zip
-from swarm.data.files.office.scans import scanned_pages
 from swarm.data.files.office.shown_runs import ShownRuns
 from swarm.data.files.office.word_parts import note_texts, parts_left_out, with_plain_runs
 from swarm.data.files.text_cache import stamp_of
@@ -43,6 +43,12 @@ _OCR = "ocrmypdf --redo-ocr"
 """Without the option, it refuses a page that has a stamp."""
 _PDFIUM_LOCK = threading.Lock()
 """PDFium is not thread-safe, even for different documents."""
+MAX_SCAN_CHARS = 500
+"""A scanned page can have this much typed text, such as a stamp, a header or a page number."""
+MAX_OWN_SCAN_CHARS = 100
+"""Of that text, this much can be in lines that no other page has."""
+COVERED_SHARE = 0.5
+"""Pictures cover at least this share of a scanned page. Many scans have margins."""
 
 
 class Extracted(NamedTuple):
@@ -161,3 +167,34 @@ def why_implausible(text: str) -> str:
         if len(text) >= SHORTEST_JUDGED_CHARS and sum(map(len, re.findall(pattern, text))) > share * len(text):
             return symptom
     return ""
+
+
+def scanned_pages(document: Any, texts: Sequence[str]) -> Iterator[int]:
+    """Yield the indices of the pages of a pypdfium2 `document` that pictures cover, and that have almost no text."""
+    lines = [{re.sub(r"\d+", "0", line).strip() for line in text.splitlines()} for text in texts]
+    counts = Counter(line for page in lines for line in page)
+    for number, text in enumerate(texts):
+        own_chars = sum(len(line) for line in lines[number] if counts[line] == 1)
+        if 0 < len(text) <= MAX_SCAN_CHARS and own_chars <= MAX_OWN_SCAN_CHARS:
+            with contextlib.closing(document[number]) as page:
+                if _is_picture(page):
+                    yield number
+
+
+def _is_picture(page: Any) -> bool:
+    """Invisible text is what OCR has read in the picture, however little it is."""
+    from pypdfium2 import raw
+
+    modes = {raw.FPDFTextObj_GetTextRenderMode(text) for text in page.get_objects([raw.FPDF_PAGEOBJ_TEXT])}
+    covered = sum(map(_area, page.get_objects([raw.FPDF_PAGEOBJ_IMAGE])))
+    width, height = page.get_size()
+    return raw.FPDF_TEXTRENDERMODE_INVISIBLE not in modes and covered >= COVERED_SHARE * width * height
+
+
+def _area(picture: Any) -> float:
+    """A picture is a unit square, which its own matrix and those of the forms around it scale."""
+    a, b, c, d, _, _ = picture.get_matrix().get()
+    area = float(abs(a * d - b * c))
+    if picture.container:
+        area *= _area(picture.container)
+    return area

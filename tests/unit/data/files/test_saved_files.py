@@ -8,8 +8,7 @@ import openpyxl
 import pytest
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, SourceConfig, TrainConfig
-from swarm.data.files.local_files import LocalFiles
-from swarm.data.files.member_files import MemberFiles
+from swarm.data.files.local_files import LocalFiles, MemberFiles
 from swarm.data.files.office.documents import why_implausible
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.chunk_writer import write_shared_text
