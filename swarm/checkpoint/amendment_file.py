@@ -30,7 +30,7 @@ class KeptVersion:
     path: Path
     tips: list[Tip]
     written_at: float
-    """seconds since the epoch"""
+    """The time of writing, in seconds since the epoch"""
 
     @property
     def version(self) -> int:

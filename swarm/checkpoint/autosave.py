@@ -29,7 +29,7 @@ from swarm.store.garbage import RunObjects
 from swarm.units import format_bytes
 
 AUTOSAVE_S = 60.0
-"""the shortest interval; large checkpoints are written less often, so that the disk does not wear out"""
+"""The shortest interval; large checkpoints are written less often, so that the disk does not wear out"""
 MAX_UNSAVED_S = 600.0
 """For how long a peer trains on while its checkpoints fail, if no other peer has its fragments"""
 FAILURE_TOPIC = "failing checkpoints"
@@ -54,18 +54,18 @@ class Autosave:
         self._emit, self._clock = emit, clock
         self._lock = threading.Lock()
         self._written: list[str] = []
-        """digests of the states in the newest checkpoint"""
+        """The digests of the states in the newest checkpoint"""
         self._tokens = 0
-        """progress at the last attempt"""
+        """The progress at the last attempt"""
         self._states = store or StateStore()
         self._budget = self._states.checkpoint_budget(clock())
         self._next_at = self._budget.started_at + AUTOSAVE_S
         self._latest_at = self._next_at
-        """until then, a peer waits for versions that other holders save too"""
+        """Until this time, a peer waits for versions that other holders save too"""
         self.versions: dict[int, int] = {}
-        """of each fragment in the newest checkpoint"""
+        """The version of each fragment in the newest checkpoint"""
         self._initial: Path | None = None
-        """the newest checkpoint, if it has only untrained fragments"""
+        """The newest checkpoint, if it has only untrained fragments"""
         self._failing_since: float | None = None
         self._room_check_at = self._next_at
         self._saved_tokens = tokens
@@ -203,7 +203,8 @@ def _new_bytes(store: RunStore, states: Sequence[GlobalState]) -> int:
 
 
 def _require_room(store: RunStore, states: Sequence[GlobalState]) -> None:
-    """Raises DiskFull before anything is written, because rounds would fail while the disk is full."""
+    """Check that the states fit the disk. Raises DiskFull before anything is written, because rounds would fail while
+    the disk is full."""
     needed = _new_bytes(store, states)
     if not garbage.has_room(store, needed):
         raise DiskFull(f"the disk of {store.folder} has no room for {format_bytes(needed)}", do="free some disk space")

@@ -39,11 +39,11 @@ class Checkpoint:
     states: list[GlobalState]
     """States of the held fragments, in their order in the run"""
     stream: dict[str, Any] = field(default_factory=dict)
-    """this peer's position in its text"""
+    """This peer's position in its text"""
     commits: Mapping[int, list[Commit]] = field(default_factory=dict)
-    """fragment -> the newest commits that led to its state, oldest first"""
+    """The newest commits that led to each fragment's state, oldest first"""
     notes: Mapping[str, Any] = field(default_factory=dict)
-    """written to the manifest"""
+    """Further values that are written to the manifest"""
 
 
 def write_checkpoint(store: RunStore, checkpoint: Checkpoint, *, num_fragments: int, into: Path | None = None) -> Path:

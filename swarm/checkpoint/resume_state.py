@@ -57,9 +57,9 @@ class _Fragment(_PendingWork):
     later: dict[str, _PendingWork] = {}
     """What is pending at newer states, by their digests"""
     drift_sha256: str = ""
-    """Empty up to format 9, which has the drift in the optimizer's file"""
+    """The digest of the drift's file. It is empty up to format 9, which has the drift in the optimizer's file"""
     sha256: str = ""
-    """Of the optimizer's file"""
+    """The digest of the optimizer's file"""
     steps: NonNegativeInt = 0
     """Steps that the inner optimizer has taken; 0 until it is saved"""
 

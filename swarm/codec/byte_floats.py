@@ -11,7 +11,7 @@ LARGEST = 57_344 / SCALE
 SMALLEST = 2.0**-14 / SCALE
 DROPPED_BITS = 21
 HASH_FACTOR = np.uint32(2_654_435_761)
-"""Of Fibonacci hashing"""
+"""The multiplier of Fibonacci hashing"""
 
 _VALUES = (np.arange(256, dtype=np.uint16) << 8).view(np.float16).astype(np.float32)
 _VALUES[np.isfinite(_VALUES)] /= SCALE

@@ -52,8 +52,8 @@ def use_kernels(cache: Path | None = None) -> str:
 
 
 def _cached_kernels(cache: Path) -> ModuleType:
-    """numba neither syncs nor checks its files, and damaged machine code crashes the process. So it only gets a folder
-    that has the digest which it had when its kernels last gave the right results."""
+    """Load the kernels with their cache. numba neither syncs nor checks its files, and damaged machine code crashes the
+    process. So it only gets a folder that has the digest which it had when its kernels last gave the right results."""
     stored = cache / DIGEST_FILE
     try:
         if not stored.exists() or stored.read_bytes() != _digest_of_code(cache):

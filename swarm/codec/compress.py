@@ -17,11 +17,11 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.errors import BadMessage
 
 ZSTD_FRAME_BYTES, ZSTD_BLOCK_BYTES = 64, 32 * 1024
-"""compression adds at most 64 bytes, and 3 bytes for each 32 KiB"""
+"""Compression adds at most 64 bytes, and 3 bytes for each 32 KiB"""
 USUAL_BITS = {1: 1.12, 2: 1.75, 3: 2.42, 4: 3.52, 8: 7.5}
-"""bits in the run config -> bits on the wire of a value in a coarse block, measured on the demo"""
+"""The bits on the wire of a value in a coarse block, by the bits in the run config. They were measured on the demo"""
 USUAL_FINE_BITS = {1: 3.0, 2: 3.0, 3: 3.0, 4: 5.5, 8: 5.5}
-"""the same for a value in a fine block"""
+"""The same for a value in a fine block"""
 
 
 def compress_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:

@@ -30,7 +30,7 @@ class Width:
 
 EIGHT, FOUR, TWO = Width(8, -127, 127), Width(4, -7, 8), Width(2, -1, 2)
 _FOURS = (((np.arange(256)[:, None] >> np.arange(0, 8, 2)) & 3) + TWO.lowest).astype(np.float32)
-"""the four 2-bit integers of each byte"""
+"""The four 2-bit integers of each byte"""
 
 
 def pack_ints(whole: torch.Tensor, width: Width, out: torch.Tensor) -> None:

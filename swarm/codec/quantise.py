@@ -41,7 +41,7 @@ assert sys.byteorder == "little", "the wire format is little-endian; a big-endia
 
 CPU_DEVICE = torch.device("cpu")
 BLOCK_VALUES = 256
-"""values that share a scale"""
+"""The number of values that share a scale"""
 
 
 @dataclass(frozen=True)
@@ -50,15 +50,15 @@ class Rounding:
 
     width: Width
     reach: float
-    """the scale is at least the largest absolute value of the block divided by this"""
+    """The scale is at least the largest absolute value of the block divided by this"""
     spread: float = 0.0
-    """the scale is also at least the mean absolute value times this, but no more than the largest one"""
+    """The scale is also at least the mean absolute value times this, but no more than the largest one"""
     dead_zone: float = 0.0
-    """subtracted from the absolute value before rounding, in quanta: more zeros compress better"""
+    """This many quanta are subtracted from the absolute value before rounding, since more zeros compress better"""
 
 
 FINE = {bits: Rounding(EIGHT, 16.0 if bits < 4 else 127.0) for bits in (1, 2, 3, 4, 8)}
-"""bits of the run config -> rounding of fine blocks"""
+"""The rounding of fine blocks, by the bits in the run config"""
 COARSE = {
     1: Rounding(TWO, 2.5, spread=2.5, dead_zone=0.1),
     2: Rounding(TWO, 2.5),
@@ -77,11 +77,11 @@ for 5 % of values that are not zero, and for pseudo-gradients of the demo (one f
     -1..1, reach 1                      1.26  1.90  0.64  0.82
 """
 STRIDE_BLOCKS, GPU_STRIDE_BLOCKS = 2048, 2**16
-"""blocks that are processed together; see `_stride_blocks`"""
+"""The number of blocks that are processed together (see `_stride_blocks`)"""
 MAX_MAGNITUDE = 1e30
-"""limit on a unit and on an fp32 value, so that sums of received values stay finite"""
+"""The limit on a unit and on an fp32 value, so that sums of received values stay finite"""
 SHORT_SCALES = (1, 2, 3)
-"""with these bits, scales are rounded to 2 binary places. Then one of their two bytes is zero, and an error of up to an
+"""With these bits, scales are rounded to 2 binary places. Then one of their two bytes is zero, and an error of up to an
 eighth hardly matters with this few quantization levels"""
 UNIT_BYTES = 4
 SCALE_BYTES = 2
@@ -210,7 +210,7 @@ class QuantizedVector:
     of the largest value in its block."""
 
     numel: int
-    """a multiple of 256"""
+    """A multiple of 256"""
     data: Blob = field(repr=False)
 
     @classmethod

@@ -19,7 +19,7 @@ from swarm.host.hardware.device import has_own_memory
 from swarm.host.hardware.device_faults import COPY_STREAMS, fault_of
 
 PINNED_BYTES = 2**23
-"""size of one pinned buffer"""
+"""The size of one pinned buffer"""
 
 _worker = ThreadPoolExecutor(1, thread_name_prefix="transfer")
 

@@ -7,7 +7,7 @@ from swarm.config.reader import short_repr
 from swarm.errors import ConfigError
 
 MAX_TICKET_BYTES = 1_000
-"""the DHT's record of a run config has a ticket, too"""
+"""The DHT's record of a run config has a ticket, too"""
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from swarm.errors import PluginError
 
 WireBits = tuple[Literal[4, 8, 32], Literal[8, 32]]
 MAX_SEATS = 48
-"""with their reserve and some guests, they fill the 64 places of a round"""
+"""With their reserve and some guests, this many seats fill the 64 places of a round"""
 
 
 @dataclass(frozen=True)
@@ -19,21 +19,22 @@ class AveragingMethod:
 
     name: str
     implementation: str
-    """its subclass of `Method`, as `module:Class`"""
+    """Its subclass of `Method`, as `module:Class`"""
     has_inner_steps: bool = True
-    """peers train with their own optimizers and average their drift; otherwise they average gradients"""
+    """Whether peers train with their own optimizers and average their drift. Otherwise they average gradients"""
     is_exact: bool = False
-    """everything is computed and sent in fp32, and the average is the mean by tokens (I6)"""
+    """Whether everything is computed and sent in fp32, and the average is the mean by tokens (I6)"""
     is_lockstep: bool = False
-    """each step waits for a round of every fragment, so peers also keep the fragments that they start with"""
+    """Whether each step waits for a round of every fragment, so peers also keep the fragments that they start with"""
     is_long: bool = False
-    """it reads far more text than the model can memorize, with a weight decay that suits the run's length"""
+    """Whether it reads far more text than the model can memorize, with a weight decay that suits the run's length"""
     staggers_rounds: bool = False
-    """fragments are small, so their rounds are staggered on a limiting uplink, even in a run with few rounds"""
+    """Whether fragments are so small that their rounds are staggered on a limiting uplink, even in a run with few
+    rounds"""
     wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
-    """allowed values of `pipeline.activation_bits` -> the preferred bits of (activations, gradients)"""
+    """The preferred bits of activations and of gradients, for each allowed value of `pipeline.activation_bits`"""
     unsupported_keys: tuple[str, ...] = ()
-    """keys of the run config that must have their defaults"""
+    """The keys of the run config that must have their defaults"""
 
 
 @dataclass(frozen=True)
@@ -41,11 +42,11 @@ class PaceTraits:
     """What the other layers need to know of a pace (averaging/methods/pace.py)."""
 
     follows_peers: bool = False
-    """the run's length and `tokens_per_round` describe one peer, instead of all peers together"""
+    """Whether the run's length and `tokens_per_round` describe one peer, instead of all peers together"""
     sums_drifts: bool = False
-    """the average is the sum of the drifts divided by their parallelism, instead of their mean by tokens"""
+    """Whether the average is the sum of the drifts divided by their parallelism, instead of their mean by tokens"""
     needs_fresh_gradients: bool = False
-    """a pipeline has only a few steps in flight, and cuts its microbatches to keep the stages busy"""
+    """Whether a pipeline has only a few steps in flight, and cuts its microbatches to keep the stages busy"""
 
 
 FIXED_PACE = PaceTraits()

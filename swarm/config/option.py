@@ -26,7 +26,7 @@ class Value(NamedTuple):
     read: Callable[[str], Any] = str
     must_be: str = ""
     is_valid: Callable[[Any], object] = lambda value: True
-    """May also raise ValueError with a reason"""
+    """Tells whether a value is allowed. It may also raise ValueError with a reason"""
     why: str = ""
     do: str = ""
 

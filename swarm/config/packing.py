@@ -15,7 +15,7 @@ def pack_config(text: bytes) -> str:
 
 
 def unpack_config(packed: str) -> bytes:
-    """At most one byte more than a config may have. Raises ConfigError."""
+    """Decompress a config, up to one byte more than a config may have. Raises ConfigError."""
     try:
         return zlib.decompressobj().decompress(base64.b85decode(packed), MAX_RUN_CONFIG_BYTES + 1)
     except ValueError, zlib.error:

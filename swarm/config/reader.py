@@ -22,7 +22,7 @@ from swarm.units import parse_count
 MAX_YAML_BYTES = 2**18
 MAX_YAML_DEPTH = 50
 MAX_YAML_VALUES = 50_000
-"""with every alias written out. A few lines of nested aliases can stand for billions"""
+"""The most values in a document, with every alias written out. A few lines of nested aliases can stand for billions"""
 
 
 class BoundedYaml(yaml.SafeLoader):

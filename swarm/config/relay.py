@@ -6,7 +6,7 @@ from swarm.config.option import Value
 
 _URL = re.compile(r"https?://(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?(?::(\d+))?/?", re.ASCII)
 _MAX_CHARACTERS = 100
-"""so that an address through the relay fits into a message"""
+"""The URL must be short enough that an address through the relay fits into a message"""
 
 
 def is_relay_choice(text: str) -> bool:

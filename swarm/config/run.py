@@ -348,7 +348,8 @@ def non_defaults(run: RunConfig) -> dict[str, Any]:
 
 
 def _document(value: Any, *, is_brief: bool = False) -> Any:
-    """To fit a DHT record, it has no empty defaults, and no defaults of sources and phases, which can be many."""
+    """Convert a value to its document. To fit a DHT record, it has no empty defaults, and no defaults of sources and
+    phases, which can be many."""
     if isinstance(value, dict):
         return {key: _document(item, is_brief=is_brief) for key, item in value.items()}
     if isinstance(value, list):

@@ -5,7 +5,7 @@ import math
 from swarm.config.run import RunConfig
 
 DEFAULT_EPOCHS = 3.0
-"""As in TRL. More than four epochs bring little gain (https://arxiv.org/abs/2305.16264)"""
+"""The default is that of TRL. More than four epochs bring little gain (https://arxiv.org/abs/2305.16264)"""
 
 
 def balances_texts(run: RunConfig) -> bool:

@@ -99,7 +99,7 @@ class StoreEntry:
 
     name: str
     content: str
-    """For the table of stored files"""
+    """The description in the table of stored files"""
     if_damaged: IfDamaged | Refuse
 
     def _path_in(self, store: HasFolder) -> Path:

@@ -31,7 +31,7 @@ KEY_BYTES = 32
 MAX_ADDRESSES = 200
 WINDOWS_PATH_CHARS = 259
 LONGEST_INNER_PATH = 180
-"""characters that the path of a file adds to that of its home folder"""
+"""The most characters that the path of a file adds to that of its home folder"""
 _RUN_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}")
 
 

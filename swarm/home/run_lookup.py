@@ -64,7 +64,7 @@ def _digest(inputs: list[Any]) -> str:
 
 
 def _has_settings(stored: RunConfig, written: RunConfig, file: Path) -> bool:
-    """For a folder without a record: whether `stored` differs from its file only in what a start fills in."""
+    """Whether `stored` differs from its file only in what a start fills in. This serves a folder without a record."""
     if stored.name == written.name == "gpt-jt" and is_preset(file):  # the recipe in this preset has been corrected
         return (stored.model.source, stored.train.total_tokens) == (written.model.source, written.train.total_tokens)
     given = keys_beside_defaults(written, file) if stored.averaging.method.is_long else None

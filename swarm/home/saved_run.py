@@ -13,7 +13,8 @@ from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 
 DISPOSABLE_MARKER = ".swarm-disposable"
-"""In a model folder that is deleted with its last run. An exported adapter needs its base, so that removes the mark"""
+"""This file marks a model folder that is deleted with its last run. An exported adapter needs its base, so that removes
+the mark"""
 
 
 def save_run(run: RunConfig, home: Home) -> Path:

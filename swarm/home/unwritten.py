@@ -19,7 +19,8 @@ TOPIC = "unwritten records"
 class _Unwritten:
     content: bytes
     stamp: tuple[int, int] | None
-    """Of the file that it is to replace. If another writer has replaced that since, the content is outdated"""
+    """The stamp of the file that it is to replace. If another writer has replaced that since, the content is
+    outdated"""
     problem: str
 
 

@@ -19,13 +19,13 @@ class LazyBytes:
     read: Callable[[int, int], bytes]
     """Takes a size and an offset. Any thread may call it"""
     sha256: str = ""
-    """Empty if it is not known"""
+    """The digest of the bytes, or an empty string if it is not known"""
 
     def __len__(self) -> int:
         return self.size
 
     def __getitem__(self, span: slice) -> bytes:
-        """Raises OSError."""
+        """Read a range of the bytes. Raises OSError."""
         start, end, _ = span.indices(self.size)
         data = self.read(end - start, start)
         if len(data) != end - start:

@@ -22,7 +22,7 @@ from swarm.errors import DiskFull, HomeError
 from swarm.host import system
 
 IN_USE_S = 10.0
-"""how long Windows may refuse an operation before that is an error"""
+"""How long Windows may refuse an operation before that is an error"""
 IN_USE_POLL_S = 0.05
 BINARY: int = getattr(os, "O_BINARY", 0)
 """Without this flag, `os.read` and `os.write` on Windows change line ends"""

@@ -35,17 +35,17 @@ PRIVATE = {
     "HF_UPDATE_DOWNLOAD_COUNTS": "0",  # the name of each data set that is opened
     "DISABLE_SAFETENSORS_CONVERSION": "1",  # transformers asks the hub to convert models that have only a .bin
 }
-"""variables that keep libraries from sending the hub more than their requests for files"""
+"""The variables that keep libraries from sending the hub more than their requests for files"""
 FINAL_EXIT_CODES = (2, 77, 130)
-"""exit codes after which a restart would not help: a wrong setting, a peer that is not admitted, and Ctrl+C"""
+"""The exit codes after which a restart would not help: a wrong setting, a peer that is not admitted, and Ctrl+C"""
 LAUNCHD_VARIABLE = "STARTED_BY_SWARM_LAUNCH_AGENT"
-"""launchd restarts a program after any non-zero exit code, so with this variable `FINAL_EXIT_CODES` become 0"""
+"""Since launchd restarts a program after any non-zero exit code, this variable turns `FINAL_EXIT_CODES` into 0"""
 _SUGGESTED_COMMAND = re.compile(
     r"(?<![^\s`(])(?<!-m )(?<!\b(?:of|by) )(?<!\bfrom )(?<!\b[Tt]he )(?<!\ba )swarm (--help|chat|completion|demo|doctor"
     r"|evaluate|export|finish|follow|group|identity|invite|join|limits|monitor|pause|peer|plan|remove|resume|runs?"
     r"|serve|service|start|status|stop)(?![./-]?\w)"
 )
-"""a command in a message, unless it is only mentioned, as in: an option of swarm peer"""
+"""A command in a message, unless it is only mentioned, as in: an option of swarm peer"""
 HUGE_PAGES_VARIABLE = "THP_MEM_ALLOC_ENABLE"
 
 

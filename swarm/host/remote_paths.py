@@ -14,7 +14,7 @@ from swarm.units import printable
 
 _DEVICE = re.compile(r"(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9\xb9\xb2\xb3]) *(\.|$)", re.IGNORECASE)
 _SHARE = re.compile(r"[/\\]([/\\]|\?\?)")
-"""also matches the prefixes of device paths"""
+"""The pattern also matches the prefixes of device paths"""
 _WINDOWS_ROOT = re.compile(r"[A-Za-z]:[/\\]|[~.\\]\\")
 
 

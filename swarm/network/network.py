@@ -55,7 +55,7 @@ DAEMON_HUNG_S = 120.0
 """A daemon that has not answered for these times is reported, and then counts as ended"""
 DAEMON_TOPIC = "daemon"
 STEP_S = 5.0
-"""timeout for each component to start or stop"""
+"""The timeout for each component to start or stop"""
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class Network:
     ) -> None:
         raise_open_file_limit()
         self.membership = Membership(clock=clock)
-        """decides which peers this one admits; set what is known about the run here before `start`"""
+        """Decides which peers this one admits. Set what is known about the run here before `start`"""
         self.mismatches = Mismatches(emit)
         self.keypair, self.peer_id, self.clock, self._max_upload = keypair, keypair.peer_id, clock, max_upload
         self._budget = BodyBudget(limit=body_limit(memory_bytes), is_known=self._takes_part)
@@ -91,21 +91,21 @@ class Network:
         self.hole_puncher: HolePuncher
         self.rendezvous: RendezvousLinks
         self.rendezvous_puncher: HolePuncher
-        """for introductions by rendezvous peers outside the run"""
+        """The hole puncher for introductions by rendezvous peers outside the run"""
         self.forwarder: Forwarder
         self.forwarded_links: ForwardedLinks
         self.relayed_links: RelayedLinks
         self.notices: RemovalNotices
         self.mailbox: MailboxServer
         self.has_notices = self.has_directory = False
-        """links are accepted before the run is known, and so before these two exist"""
+        """Links are accepted before the run is known, and so before these two components exist"""
         self.maddrs: list[str] = []
         self.daemon_silent_s = 0.0
         """How long the daemon has not answered, without the time in which this process was asleep"""
         self._emit = emit
         self._listen: list[str] = []
         self._parts: list[_Stoppable] = []
-        """what has been created so far; they stop in the reverse order"""
+        """What has been created so far; they stop in the reverse order"""
         self._mapping: PortMapping | None = None
         self._daemon: Daemon | None = None
         self._watcher: asyncio.Task[None] | None = None

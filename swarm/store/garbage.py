@@ -31,15 +31,15 @@ from swarm.store.state_file import DIGEST, is_intact
 from swarm.units import format_bytes
 
 CACHED_BASES = Path("cache", "bases")
-"""In the home folder; see train/base_cache.py"""
+"""The folder of cached bases in the home folder (train/base_cache.py)"""
 DOWNLOADS = Path("cache", "from-swarm")
-"""In the home folder. A command holds NAME.lock while it uses the folder NAME"""
+"""The folder of downloads in the home folder. A command holds NAME.lock while it uses the folder NAME"""
 OTHER_BASES_BYTES = 10_000_000_000
-"""For the cached bases that are not in use"""
+"""The disk space for the cached bases that are not in use"""
 ABANDONED_S = 7 * 86_400
 """A download that has not advanced, or a lease that has not been renewed, is kept for this long"""
 DISK_SHARE = 0.1
-"""Of the disk: for older checkpoints, by default for text and results, and what spare copies leave free"""
+"""The share of the disk for older checkpoints, and by default for text and results. Spare copies leave as much free"""
 PERIODS = ((3600, 12), (86_400, 14), (600, 6))
 """(seconds, number of periods kept). With little room, one of each is kept in this order, then a second, and so on"""
 NEWEST_KEPT = 2
@@ -48,7 +48,7 @@ KEPT_CHECKPOINTS = 3
 KEPT_HISTORIES = 3
 """The newest, and the two older ones with the most tokens that the other history lacked"""
 FEWEST_TEXT_BYTES = 20_000_000
-"""May be kept whatever the disk limit is, since a peer cannot train without text"""
+"""This much text may be kept whatever the disk limit is, since a peer cannot train without text"""
 MOST_SPARE_BYTES = 20 * 10**9
 MOST_COPIES_BYTES = 64 * 10**9
 """The default for spare copies. A model of 6B parameters takes 24 GB, and twice that with its outer momentum"""
@@ -314,8 +314,8 @@ def _is_abandoned(path: Path) -> bool:
 
 
 def _digests_in(path: Path) -> set[str]:
-    """Of a reference or a lease. A damaged manifest still keeps the objects that it names. Raises OSError if it may be
-    intact, but cannot be read."""
+    """Read the digests in a reference or a lease. A damaged manifest still keeps the objects that it names. Raises
+    OSError if it may be intact, but cannot be read."""
     try:
         return set(DIGEST.findall(path.name if path.is_file() else read_file(path / MANIFEST).decode("latin-1")))
     except FileNotFoundError:

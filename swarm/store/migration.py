@@ -105,7 +105,7 @@ def _header(file: Path) -> StoredState | None:
 
 
 def _claimed_digest(file: Path) -> str:
-    """Of the state whose file has begun to arrive. Empty for any other file."""
+    """Return the digest of the state whose file has begun to arrive, or an empty string for any other file."""
     with contextlib.suppress(*UNREADABLE):
         if DIGEST.fullmatch(digest := read_header(file, MAX_HEADER_BYTES).metadata["digest"]):
             return digest
@@ -121,7 +121,7 @@ def _move_leased(objects: Path, file: Path, lease: Lease) -> None:
 
 
 def _move_in(objects: Path, state: StoredState) -> None:
-    """Of two files with the same state, an intact one stays."""
+    """Move a state's file into the objects. Of two files with the same state, an intact one stays."""
     target = objects / state_name(state.digest)
     if target.exists() and (target.samefile(state.path) or is_intact(target, state.digest)):
         remove_file(state.path)

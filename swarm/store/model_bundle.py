@@ -175,7 +175,7 @@ def _reference_in(store: RunStore, bundle: Files, group: str) -> Reference | Non
 
 
 def _verified(store: RunStore, bundle: Files, group: str, run: RunConfig, own: StoredModel) -> StoredModel:
-    """Raises DamagedCheckpoint."""
+    """Return the model in one group of the bundle, once it is verified. Raises DamagedCheckpoint."""
     sizes = {state.fragment: state.sizes for state in own.states}
     try:
         if (reference := _reference_in(store, bundle, group)) is None:

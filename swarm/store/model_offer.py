@@ -18,16 +18,16 @@ def _check_components(name: str) -> str:
 
 
 SnapshotFileName = Annotated[str, Field(pattern=SNAPSHOT_FILE_NAME), AfterValidator(_check_components)]
-"""a group and a file name, which cannot lead out of a folder"""
+"""A group and a file name, which cannot lead out of a folder"""
 
 
 class StateProgress(Strict):
     """How far a state is."""
 
     rollback: Annotated[int, Field(ge=0, le=2**40)] = 0
-    """number of the newest rollback that it includes"""
+    """The number of the newest rollback that it includes"""
     tokens: TokenCount = 0
-    """mean of its fragments"""
+    """The mean of its fragments' tokens"""
 
     @classmethod
     def of(cls, model: StoredModel) -> StateProgress:

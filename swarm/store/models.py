@@ -28,7 +28,8 @@ Verify = Callable[[StoredState], object]
 class StoredModel:
     checkpoint: Reference | None
     states: list[StoredState]
-    """In the order of their fragments. Those that the checkpoint does not list are copies of other peers' fragments"""
+    """The states in the order of their fragments. Those that the checkpoint does not list are copies of other peers'
+    fragments"""
 
     @property
     def has_copies(self) -> bool:
@@ -50,14 +51,14 @@ class Wanted:
     """What a caller needs of a stored model."""
 
     num_fragments: int
-    """Of the run"""
+    """The number of fragments in the run"""
     fragments: Collection[int] | None = None
-    """Only these are read, and a checkpoint without any of them is passed over. None stands for all"""
+    """Only these fragments are read, and a checkpoint without any of them is passed over. None stands for all"""
     is_whole: bool = False
     """Whether a checkpoint that lacks a fragment of the run is passed over"""
     verify: Verify = StoredState.verify
     is_quick: bool = False
-    """For listings; see `QUICK_HASH_BYTES`"""
+    """Whether to check only as much as a listing needs (see `QUICK_HASH_BYTES`)"""
     warn: Callable[[str], None] = lambda text: None
     """Gets a sentence for each damaged checkpoint"""
 

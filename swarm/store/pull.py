@@ -54,7 +54,7 @@ class Caller(Protocol):
 
 class ModelBundleSource(Protocol):
     holder: str
-    """Of the lease on what has arrived from it"""
+    """The holder of the lease on what has arrived from this source"""
     activity: str
     sizes: Mapping[str, int]
     """The bytes of each object, by its name in `listed_objects`"""
@@ -122,7 +122,7 @@ class Incoming:
     """An object that arrives as a whole file."""
 
     name: str
-    """In a mailbox"""
+    """The file's name in a mailbox"""
     digest: str
     size: int
     path: Path

@@ -102,7 +102,7 @@ class Reference:
 
     @property
     def written_at(self) -> float:
-        """In seconds since the epoch. Earlier releases did not record it."""
+        """The time of writing, in seconds since the epoch. Earlier releases did not record it."""
         at = self.manifest.get("written_at")
         return at if isinstance(at, float) and 0 <= at < LATEST_TIME else modified_at(self.path)
 

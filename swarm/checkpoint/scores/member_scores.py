@@ -41,7 +41,7 @@ class Totals(Strict):
     reward: float | None
     reward_error: float
     paired: Annotated[dict[str, _PairedTotals], Field(max_length=len(METRICS))] = {}
-    """By metric, this result compared with the member's newest one"""
+    """This result compared with the member's newest one, by metric"""
 
     @classmethod
     def of(cls, result: Validation, newest: Validation) -> Totals:
@@ -57,7 +57,7 @@ class MemberScores(Strict):
     name: Annotated[str, Field(max_length=100)]
     held_out: Annotated[str, Field(max_length=100)]
     curve: Annotated[list[Totals], Field(max_length=MAX_CURVE_POINTS)]
-    """Empty if the member has not measured the model"""
+    """The member's results. The list is empty if the member has not measured the model"""
 
     @classmethod
     def of(cls, name: str, results: Sequence[Validation]) -> MemberScores:

@@ -13,10 +13,10 @@ from swarm.config import MAX_FRAGMENTS
 from swarm.home.run_store import RunStore
 
 SCORECARD_FILE = RunStore.scorecard.path.name
-"""In an export"""
+"""The name of the scorecard in an export"""
 MAX_TEXT_CHARS, MAX_SAMPLES, MAX_CONTRIBUTORS = 500, 3, 21
 MAX_SCORECARD_BYTES = 128 * 1024
-"""In a message"""
+"""The largest size of a scorecard in a message"""
 Text = Annotated[str, Field(max_length=MAX_TEXT_CHARS)]
 Count = Annotated[int, Field(ge=0, le=2**63)]
 
@@ -30,7 +30,7 @@ class _ScorecardRecord(BaseModel):
 class ComparedScore(_ScorecardRecord):
     name: Text
     before: float | None = None
-    """None if the original model was not measured"""
+    """The score of the original model, or None if it was not measured"""
     after: float
     rows: Count
     is_share: bool = False
@@ -49,7 +49,7 @@ class ComparedAnswers(_ScorecardRecord):
 
 class ContributorShare(_ScorecardRecord):
     peer_id: Text | None
-    """None stands for all others"""
+    """The contributor, or None for all others together"""
     name: Text
     tokens: Count
     share: Annotated[float, Field(ge=0, le=1)]
@@ -59,7 +59,7 @@ class Scorecard(_ScorecardRecord):
     tokens: Count = 0
     """Tokens that the measured weights were trained on"""
     digests: Annotated[list[Text], Field(max_length=MAX_FRAGMENTS)] = []
-    """Of the measured weights, by fragment"""
+    """The digests of the measured weights, by fragment"""
     measured_by: Text = ""
     own_rows: Text = ""
     """Digest of the rows, if they are from that peer's own text"""
@@ -68,9 +68,9 @@ class Scorecard(_ScorecardRecord):
     bits_per_byte: ComparedScore | None = None
     """The loss in another unit, for plain text"""
     general_loss: ComparedScore | None = None
-    """On a fixed passage (evaluation/forgetting.py). It has no part in the verdict"""
+    """The loss on a fixed passage (evaluation/forgetting.py). It has no part in the verdict"""
     verdict: Text = ""
-    """From all scores (verdict.py). Empty without the original's scores"""
+    """The verdict from all scores (verdict.py). It is empty without the original's scores"""
     samples: Annotated[list[ComparedAnswers], Field(max_length=MAX_SAMPLES)] = []
     warnings: Annotated[list[Text], Field(max_length=16)] = []
     contributors: Annotated[list[ContributorShare], Field(max_length=MAX_CONTRIBUTORS)] = []

@@ -27,11 +27,11 @@ MILESTONES = 10
 """Equal parts of a run, after each of which the model is measured"""
 MAX_CURVE_POINTS = 200
 RESULTS_WITH_SAMPLES = 12
-"""the newest results that keep their samples; the first one always does"""
+"""The newest results that keep their samples; the first one always does"""
 RESULTS_WITH_ROWS = 50
 """Any result may have to be compared with the final one (member_scores.py). The limit keeps the file small"""
 MOST_CANDIDATES = 10
-"""further results are so close to these that they add little chance of a lucky one"""
+"""Further results are so close to these that they add little chance of a lucky one"""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class PairedResults:
     earlier: Validation
     later: Validation
     totals: Mapping[str, PairedTotals]
-    """By metric. Empty for results without scores of single rows"""
+    """The totals by metric. There are none for results without scores of single rows"""
 
     @classmethod
     def of(cls, earlier: Validation, later: Validation) -> PairedResults:
@@ -51,15 +51,16 @@ class PairedResults:
 @dataclass(frozen=True)
 class ValidationRecord:
     held_out: str
-    """digest of the text"""
+    """The digest of the text"""
     first: Validation
     best: Validation
     """Validation of the checkpoint in `best/`, or of the initial model until a trained one was measured"""
     newest: Validation
     curve: tuple[Validation, ...] = ()
-    """results from `first` to `newest`"""
+    """The results from `first` to `newest`"""
     misses_added_text: bool = False
-    """the owner has added text, of which none is held out. The best result may then be from before it was learned"""
+    """Whether the owner has added text, of which none is held out. The best result may then be from before it was
+    learned"""
 
     def to_json(self) -> str:
         return json.dumps(dataclasses.asdict(self))

@@ -21,7 +21,7 @@ FEWEST_ROWS = 10
 UNCLEAR, TOO_FEW_ROWS = "no clear change", "too few rows to tell"
 DEGENERATED = "the answers have degenerated"
 DEGENERATE_SHARE, FEWEST_DEGENERATE = 0.1, 2
-"""By how much the answers with a defect must increase to count as degenerated"""
+"""The answers with a defect must increase by this share and this number to count as degenerated"""
 
 
 @dataclass(frozen=True)

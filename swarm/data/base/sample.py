@@ -17,7 +17,7 @@ class Sample(NamedTuple):
     """Decides whether the sample is held out, so it is the same on every machine. Examples: "p3/imdb.jsonl#17",
     "task843_x#3"."""
     text: str
-    """the document, the answer of the task, or a chat as JSON (chat_rows.py)"""
+    """The document, the answer of the task, or a chat as JSON (chat_rows.py)"""
     prompt: str = ""
     """The task's input; empty for plain text, `CHAT` for a chat"""
     task: str = ""

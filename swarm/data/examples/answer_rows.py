@@ -16,7 +16,7 @@ class Continuation(NamedTuple):
     prompt: tuple[int, ...]
     """at least one token"""
     answer: tuple[int, ...]
-    """the targets; at least one"""
+    """The targets; at least one"""
 
 
 class _Row:

@@ -101,11 +101,11 @@ def reward_source(phase: PhaseConfig, option: str | None) -> RewardSource:
 
 class Completion(NamedTuple):
     record: dict[str, Any]
-    """the row of the data, as `to_prompt` in data/text/post_training_rows.py writes it"""
+    """The row of the data, as `to_prompt` in data/text/post_training_rows.py writes it"""
     text: str
     ids: Sequence[int]
     reply: str | None = None
-    """what follows the model's thought, if `text` does not show where that ends"""
+    """What follows the model's thought, if `text` does not show where that ends"""
 
 
 class Reward:

@@ -55,7 +55,7 @@ class TextAdditions(ManifestRecord):
 class AdditionPlan:
     additions: TextAdditions
     total_tokens: int
-    """the new length of the run"""
+    """The new length of the run"""
     share: float
     """Share of the source's future rows that come from the new part"""
 

@@ -12,7 +12,7 @@ from swarm.config import RunConfig, SourceConfig
 from swarm.errors import ConfigError
 
 MAX_CHUNK_BYTES = 2**24
-"""a chunk is that long only if one sample is"""
+"""A chunk is that long only if one sample is"""
 MAX_CHUNKS, MAX_MANIFEST_BYTES = 2**17, 2**24
 MAX_FILE_DIGESTS = 10_000
 
@@ -35,7 +35,7 @@ class SharedSource(ManifestRecord):
     samples: Annotated[int, Field(ge=1, le=2**40)]
     """in `train`"""
     files: Annotated[list[Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]], Field(max_length=MAX_FILE_DIGESTS)] = []
-    """a digest of each file's samples, by which a peer recognizes its own copy of that file"""
+    """A digest of each file's samples, by which a peer recognizes its own copy of that file"""
 
     @property
     def train_bytes(self) -> int:

@@ -46,7 +46,7 @@ class Feed(abc.ABC):
         self._changed = changed
         self._pause = pause
         self._since = clock()
-        """when the thread began to read its current chunk"""
+        """When the thread began to read its current chunk"""
         self._had_rows = False
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._feed, name=f"text-{name}", daemon=True)

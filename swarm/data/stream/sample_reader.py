@@ -58,7 +58,7 @@ class ReadSettings:
     """How a source is cut into blocks and groups. A group is a text, or a question after solved examples."""
 
     chunk_chars: int
-    """the usual length of a block"""
+    """The usual length of a block"""
     room_chars: int
     """longest group, in characters: about the length of a row"""
     shots: int

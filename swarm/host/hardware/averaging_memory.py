@@ -8,23 +8,25 @@ from swarm.host.hardware.workload import FP32_BYTES, StageSize, Workload
 SMALL_VALUES = 2**23
 """A fragment of up to this size is copied for its round (averaging/state/vectors.py)"""
 SMALL_ROUND_BYTES = 26
-"""Per value of such a fragment, without outer momentum: its drift, the whitened drift, the contributions of the others,
-their average, the next weights, and what is kept for checks (averaging/round/worksheet.py)"""
+"""The bytes for each value of such a fragment, without outer momentum: its drift, the whitened drift, the contributions
+of the others, their average, the next weights, and what is kept for checks (averaging/round/worksheet.py)"""
 PART_BYTES = 10
-"""Per value of the part that is being reduced: the average, the error feedback, and their encodings"""
+"""The bytes for each value of the part that is being reduced: the average, the error feedback, and their encodings"""
 USUAL_PART_VALUES = 2**24
 FEWEST_LARGER_PARTS = 33
 """Parts exceed the usual size only if a round has at least this many (averaging/state/policy.py)"""
 WINDOWS_BYTES = 70_000_000
 """The windows that threads are reading, and the parts that are being sent and received"""
 ENCODED_COPIES = 4
-"""Of a fragment in a round: this peer's contribution, those that it reduces, and the result in two forms"""
+"""The encoded copies of a fragment in a round: this peer's contribution, those that it reduces, and the result in two
+forms"""
 FEWEST_KERNEL_VALUES = 10_000_000
 """A peer that averages this many values loads the compiled kernels (codec/compiled.py)"""
 KERNEL_BYTES = 175_000_000
-"""Of numba, after it has compiled them"""
+"""The memory of numba after it has compiled the kernels"""
 SPARE_BYTES = 9
-"""Per value of a spare copy that is being updated, without its states: the encoded and the decoded result"""
+"""The bytes for each value of a spare copy that is being updated, without its states: the encoded and the decoded
+result"""
 
 
 def averaging_rows(size: StageSize, work: Workload) -> list[tuple[str, int]]:

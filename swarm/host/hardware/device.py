@@ -26,14 +26,14 @@ OUT_OF_MEMORY_WORDS = (
     "Invalid buffer size",
 )
 GPU_RESERVE = 0.05
-"""share of a GPU's free memory that no plan uses, for the fragmentation of torch's allocator"""
+"""The share of a GPU's free memory that no plan uses, for the fragmentation of torch's allocator"""
 DRIVER_BYTES = 100_000_000
-"""memory that CUDA may still take outside of torch's allocator, for kernels that it loads on first use"""
+"""The memory that CUDA may still take outside of torch's allocator, for kernels that it loads on first use"""
 BUILD_NAMES = {"cuda": "CUDA", "xpu": "XPU"}
-"""torch's ROCm builds also call their devices `cuda`"""
+"""The ROCm builds of torch also call their devices `cuda`"""
 METAL_LOW_WATERMARK = "0.8"
-"""share of Metal's recommended memory from which torch frees cached buffers. Its default of 1.4 is above the limit that
-`limit_device_memory` sets"""
+"""The share of Metal's recommended memory from which torch frees cached buffers. Its default of 1.4 is above the limit
+that `limit_device_memory` sets"""
 REHEARSAL_TIMEOUT_S = 600.0
 
 

@@ -7,7 +7,7 @@ STAGE_CODEC = "the stage codec"
 VARLEN_ATTENTION = "flash attention for packed rows"
 
 _problems: dict[tuple[str, str], str] = {}
-"""By device type and feature"""
+"""The problem of each feature that has failed, by device type and feature"""
 
 
 def optimizer_feature(*, splits_weights: bool, bits: int) -> str:

@@ -5,7 +5,7 @@ import time
 import torch
 
 TIMED_TOKENS, TIMED_WIDTH, TIMED_FEATURES = 1024, 2048, 8192
-"""an MLP of a small model, whose arithmetic takes longer than launching the kernels and reading the operands"""
+"""An MLP of a small model, whose arithmetic takes longer than launching the kernels and reading the operands"""
 REPETITIONS = 4
 
 

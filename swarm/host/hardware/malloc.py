@@ -11,9 +11,10 @@ import sys
 
 LARGE_BYTES = 1024 * 1024
 HEAP_BYTES = 64 * 1024 * 1024
-"""size of one heap of a thread; a block takes at most half of it"""
+"""The size of one heap of a thread. A block takes at most half of it"""
 SPARE_BYTES = 8 * LARGE_BYTES
-"""free memory that a heap may keep in any case, so that a loop over small tensors does not need new pages each time"""
+"""The free memory that a heap may keep in any case, so that a loop over small tensors does not need new pages each
+time"""
 _TRIM_THRESHOLD = -1
 _TOP_PAD = -2
 _MMAP_THRESHOLD = -3

@@ -20,33 +20,33 @@ PROGRAM_BYTES = 750_000_000
 """Python, torch, transformers, datasets, hivemind: 540 MB after the imports, 750 MB with the text open. The mapped
 files of the libraries are not counted, since the system can evict them"""
 EIGHT_BIT_BYTES = 70_000_000
-"""memory of bitsandbytes, if it is used"""
+"""The memory of bitsandbytes, if it is used"""
 CUDA_BYTES = 850_000_000
-"""main memory of CUDA's libraries and driver: a peer that takes 0.5 to 0.7 GB on the CPU takes 1.4 to 1.6 GB with a GPU
-(torch 2.11, CUDA 13). They also take 0.8 GB of an H200's own memory, before free memory is measured"""
+"""The main memory of CUDA's libraries and driver: a peer that takes 0.5 to 0.7 GB on the CPU takes 1.4 to 1.6 GB with a
+GPU (torch 2.11, CUDA 13). They also take 0.8 GB of an H200's own memory, before free memory is measured"""
 VALUES_PER_LOGIT = 3
-"""fp32 values: logits, their log-probabilities, and their gradient"""
+"""The fp32 values for each logit: the logit, its log-probability, and its gradient"""
 INPUTS_PER_BLOCK = 1
-"""values for each token and hidden unit that a block keeps if it is recomputed: only its inputs"""
+"""The values for each token and hidden unit that a block keeps if it is recomputed: only its inputs"""
 MESSAGES_IN_FLIGHT = 3
-"""messages that a stage holds for a microbatch: the activations that it has received and sent, and a gradient"""
+"""The messages that a stage holds for a microbatch: the activations that it has received and sent, and a gradient"""
 VALUES_AT_LM_HEAD = 5
-"""fp32 values for each token and hidden unit that the final norm and the loss keep"""
+"""The fp32 values for each token and hidden unit that the final norm and the loss keep"""
 HEAP_SHARE, HEAP_BYTES_KEPT = 0.45, 60_000_000
-"""freed memory that glibc keeps in a CPU peer (malloc.py): a share of the activations, and a fixed amount"""
+"""The freed memory that glibc keeps in a CPU peer (malloc.py): a share of the activations, and a fixed amount"""
 DECODING_BYTES = 50_000_000
-"""upper bound on the temporary memory for decoding a frozen matrix"""
+"""An upper bound on the temporary memory for decoding a frozen matrix"""
 MUON_BYTES = 24
-"""bytes per value of the matrix that Muon updates: gradient, momentum, two iterates and their squares"""
+"""The bytes per value of the matrix that Muon updates: gradient, momentum, two iterates and their squares"""
 GPU_STRIDE_VALUES, STRIDE_BYTES = 2**22, 32
-"""values that AdamW converts at a time on a GPU, and its temporary bytes for each; on a CPU strides are short"""
+"""The values that AdamW converts at a time on a GPU, and its temporary bytes for each. On a CPU, strides are short"""
 LARGE_TABLE_VALUES = 2**26
 """With offloading, the bfloat16 gradient of a larger tensor is added to its sum without being converted
 (pipeline/span.py)"""
 CHECKED_TOKENS = 128
-"""the longest row of the precision check"""
+"""The longest row of the precision check"""
 CHECKED_STATES = 6
-"""hidden states that the precision check keeps for each layer: the inputs and two gradients, in both precisions"""
+"""The hidden states that the precision check keeps for each layer: the inputs and two gradients, in both precisions"""
 OPTIMIZER_LABELS = {32: "AdamW", 8: "AdamW, 8-bit", 0: "Adafactor"}
 
 

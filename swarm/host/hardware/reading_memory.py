@@ -3,7 +3,7 @@
 from swarm.host.hardware.workload import StageSize, Workload
 
 LOADER_BYTES = 100_000_000
-"""For the slices of weights that are being read and converted"""
+"""The memory for the slices of weights that are being read and converted"""
 PASS_TOKENS = 16_384
 PASS_BYTES = 2**27
 """With `PASS_TOKENS`, this limits the hidden states that pass a layer before the next one is read"""

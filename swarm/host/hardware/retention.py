@@ -28,15 +28,15 @@ ROUND_BUFFER_BYTES = 200_000_000
 @dataclass(frozen=True)
 class Retention:
     keeps_previous: bool = True
-    """whether to keep the previous version of each fragment"""
+    """Whether to keep the previous version of each fragment"""
     own_contribution_values: int = 32 * 1024 * 1024
-    """limit on the total number of values in a fragment's stored own contributions"""
+    """The limit on the total number of values in a fragment's stored own contributions"""
     min_own_contributions: int = 4
-    """minimum number of own contributions that are kept, even beyond that limit"""
+    """The minimum number of own contributions that are kept, even beyond that limit"""
     results_bytes: int = 512 * 1024 * 1024
-    """limit on the stored results of recent rounds, over all fragments"""
+    """The limit on the stored results of recent rounds, over all fragments"""
     max_rounds: int = 8
-    """limit on concurrent rounds, of different fragments"""
+    """The limit on concurrent rounds, of different fragments"""
     in_files: bool = False
     """Whether the global state is in files. That does not apply to `sync` runs, where it changes with every step"""
     kept_bytes_per_value: float = 0.0
@@ -89,12 +89,13 @@ BUFFERED_FILE_RETENTION = replace(
     FILE_RETENTION, keeps_previous=True, kept_bytes_per_value=0.75, has_shift_buffers=True
 )
 LEAST_RETENTIONS = (MINIMAL_RETENTION, BUFFERED_FILE_RETENTION, FILE_RETENTION)
-"""From the best to the smallest. Each is worth smaller forward passes, since the next one slows rounds or training"""
+"""These retentions are ordered from the best to the smallest. Each is worth smaller forward passes, since the next one
+slows rounds or training"""
 
 
 class Addition(NamedTuple):
     changes: dict[str, Any]
-    """Of a `Retention`"""
+    """The fields of a `Retention` that change"""
     is_minor: bool = False
 
 

@@ -8,9 +8,9 @@ import subprocess
 import psutil
 
 BUSY_PERCENT = 20
-"""utilization from which a program counts as busy; a desktop stays below it"""
+"""The utilization from which a program counts as busy. A desktop stays below it"""
 WSL_FOLDER = "/usr/lib/wsl/lib"
-"""where WSL2 has nvidia-smi; it is on the PATH of a shell, but not of a service"""
+"""Where WSL2 has nvidia-smi; it is on the PATH of a shell, but not of a service"""
 PROCESSOR_SENSORS = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "acpitz", "amdgpu")
 
 

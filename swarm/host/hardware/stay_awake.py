@@ -14,7 +14,7 @@ from swarm.host.hardware.sensors import is_on_battery, is_wsl
 
 POWER_POLL_S = 30.0
 POWERSHELL = "/mnt/c/Windows/System32/WindowsPowerShell/v1.0/powershell.exe"
-"""for a service, whose PATH lacks Windows' folders"""
+"""A service needs the full path, since its PATH lacks Windows' folders"""
 WINDOWS_SCRIPT = (
     "Add-Type -Namespace Swarm -Name Power -MemberDefinition ('[DllImport({0}kernel32.dll{0})] "
     "public static extern int SetThreadExecutionState(int flags);' -f [char]34); "

@@ -7,12 +7,12 @@ from swarm.host.hardware.retention import FULL_RETENTION, Retention
 
 FP32_BYTES, BF16_BYTES, EXTRA_BITS_BYTES = 4, 2, 1
 VALUES_PER_HIDDEN = 50
-"""upper bound of the values that a block keeps for its backward, for each token and hidden unit. Without dropout:
+"""An upper bound of the values that a block keeps for its backward, for each token and hidden unit. Without dropout:
 gpt_neox 18, opt 22, gptj 26, gpt2 28, llama 33, qwen3 49"""
 VALUES_PER_SCORE = 3
-"""upper bound of the fp32 values for each head and pair of tokens, if attention is not fused"""
+"""An upper bound of the fp32 values for each head and pair of tokens, if attention is not fused"""
 ACTIVATION_MARGIN = 1.05
-"""factor for the memory that real kernels and allocators use beyond a measurement on the meta device"""
+"""The factor for the memory that real kernels and allocators use beyond a measurement on the meta device"""
 
 
 @dataclass(frozen=True)
@@ -20,9 +20,9 @@ class BlockBytes:
     """Bytes that one block needs for one sequence, without weights and their gradients."""
 
     kept: int
-    """saved from the forward pass until the backward pass"""
+    """The bytes that are saved from the forward pass until the backward pass"""
     peak: int
-    """maximum at any time during both passes"""
+    """The most bytes at any time during both passes"""
 
 
 @dataclass(frozen=True)
@@ -30,11 +30,11 @@ class StreamedBytes:
     """The matrices of a frozen base that are streamed from main memory to the GPU."""
 
     moved: int = 0
-    """their size, which the GPU saves"""
+    """Their size, which the GPU saves"""
     pinned: int = 0
-    """the staging buffers in main memory that they pass through"""
+    """The staging buffers in main memory that they pass through"""
     slots: int = 0
-    """the GPU memory that they are copied to"""
+    """The GPU memory that they are copied to"""
 
 
 @dataclass(frozen=True)
@@ -44,28 +44,29 @@ class StageSize:
     num_parameters: int
     num_blocks: int
     logits: int = 0
-    """logits per token: the vocabulary size if the stage has the LM head, otherwise 0"""
+    """The logits per token: the vocabulary size if the stage has the LM head, otherwise 0"""
     num_fragments: int = 1
     largest: int = 0
-    """parameters of the largest fragment; 0: there is only one fragment"""
+    """The parameters of the largest fragment, or 0 if there is only one fragment"""
     base_bytes: int = 0
-    """bytes of the compact tensors of a frozen base model; `num_parameters` then counts only the adapters"""
+    """The bytes of the compact tensors of a frozen base model. With such a base, `num_parameters` counts only the
+    adapters"""
     base_values: int = 0
-    """values in the rest of a frozen base model: embedding, norms, biases, head"""
+    """The values in the rest of a frozen base model: embedding, norms, biases, head"""
     largest_matrix: int = 0
-    """weights of the frozen base model's largest matrix, which is decoded for each product"""
+    """The weights of the frozen base model's largest matrix, which is decoded for each product"""
     largest_tensor: int = 0
-    """values of the largest tensor that is trained"""
+    """The values of the largest tensor that is trained"""
     loading_bytes: int = 0
-    """peak main memory for loading one block of a frozen base"""
+    """The peak main memory for loading one block of a frozen base"""
     tied_bytes: int = 0
-    """the part of `base_bytes` for an LM head that shares the embedding's memory if the peer holds the whole model"""
+    """The part of `base_bytes` for an LM head that shares the embedding's memory if the peer holds the whole model"""
     block_values: int = 0
-    """parameters of the largest block, without the embedding and the LM head"""
+    """The parameters of the largest block, without the embedding and the LM head"""
     largest_layer: int = 0
-    """trained values of the largest block, with the embedding or the LM head if it is at that end"""
+    """The trained values of the largest block, with the embedding or the LM head if it is at that end"""
     optimizer_bytes: int = 0
-    """of the tensors that the inner optimizer allocates in the planned mode"""
+    """The bytes of the tensors that the inner optimizer allocates in the planned mode"""
     summands: tuple[StageSize, ...] = field(default=(), repr=False, compare=False)
 
     @property
@@ -98,76 +99,77 @@ class Workload:
     sequence_length: int
     microbatch_sequences: int = 1
     microbatches_in_flight: int = 1
-    """microbatches, of others and its own, that wait for their backward or their verdict; 0: a peer with the whole
-    model that computes nothing for others"""
+    """The microbatches, of others and its own, that wait for their backward pass or their verdict. It is 0 for a peer
+    with the whole model that computes nothing for others"""
     overflow: int = 0
-    """further microbatches in flight, of which only the inputs are kept (pipeline/graph_store.py)"""
+    """The further microbatches in flight, of which only the inputs are kept (pipeline/graph_store.py)"""
     message_bytes: int = 0
-    """encoded size of a microbatch's activations or of their gradient, whichever is larger"""
+    """The encoded size of a microbatch's activations or of their gradient, whichever is larger"""
     microbatches_per_step: int = 4
-    """microbatches in an inner step"""
+    """The number of microbatches in an inner step"""
     batch_sequences: int = 0
-    """sequences in an inner step of a peer with the whole model; 0: it holds a part"""
+    """The sequences in an inner step of a peer with the whole model, or 0 if it holds a part"""
     averaging_bits: int = 4
-    """bits per value in averaging; below 32, error feedback is used"""
+    """The bits per value in averaging. Below 32, error feedback is used"""
     buffers: int = 1
-    """number of state vectors of the outer optimizer"""
+    """The number of state vectors of the outer optimizer"""
     is_sync: bool = False
-    """whether gradients are averaged instead of weights, so that there is no inner optimizer"""
+    """Whether gradients are averaged instead of weights, so that there is no inner optimizer"""
     optimizer_bits: int = 32
-    """bits of the inner optimizer's moments: 32, 8 with bitsandbytes, or 0"""
+    """The bits of the inner optimizer's moments: 32, 8 with bitsandbytes, or 0"""
     muon_values: int = 0
-    """size of the largest matrix, or stack of small ones, that Muon works on; 0: there is none"""
+    """The size of the largest matrix, or stack of small ones, that Muon works on, or 0 if there is none"""
     torch_optimizer: str = ""
-    """name of the inner optimizer, if it is of torch's kind"""
+    """The name of the inner optimizer, if it is of torch's kind"""
     uses_bf16: bool = False
-    """whether gradients and activations are bfloat16, and weights are bfloat16 with 8 extra bits"""
+    """Whether gradients and activations are bfloat16, and weights are bfloat16 with 8 extra bits"""
     retention: Retention = FULL_RETENTION
     on_gpu: bool = False
     recompute: bool = False
-    """whether each block's forward pass is recomputed in the backward pass"""
+    """Whether each block's forward pass is recomputed in the backward pass"""
     forward_sequences: int = 0
-    """sequences in one forward; 0: all of a microbatch, or of the batch of a whole model"""
+    """The sequences in one forward pass. With 0, that is all of a microbatch, or of the batch of a whole model"""
     masked: bool = False
-    """whether rows hold several texts, so that each row has its own attention mask"""
+    """Whether rows hold several texts, so that each row has its own attention mask"""
     mask_keys: int = 0
-    """the most values for each token in the masks of a long row; 0: they are square"""
+    """The most values for each token in the masks of a long row, or 0 if the masks are square"""
     spare_values: int = 0
-    """parameters of the largest fragment that this peer may keep a spare copy of; 0: it keeps none"""
+    """The parameters of the largest fragment that this peer may keep a spare copy of, or 0 if it keeps none"""
     autocast: bool = False
-    """whether autocast is on, so that each graph keeps a 16-bit copy of the weights"""
+    """Whether autocast is on, so that each graph keeps a 16-bit copy of the weights"""
     keeps_parts: bool = False
-    """whether the graphs of all slices of a microbatch are kept"""
+    """Whether the graphs of all slices of a microbatch are kept"""
     loss_tokens: int = 0
-    """tokens that have logits at the same time; 0: all of a forward"""
+    """The tokens that have logits at the same time. With 0, all tokens of a forward pass do"""
     chunk_targets: int = 0
-    """with `loss_tokens`: a larger number of such tokens, for the cross-entropy only"""
+    """With `loss_tokens`, a larger number of such tokens, for the cross-entropy only"""
     uses_fp16: bool = False
     keeps_heap: bool = False
-    """whether the allocator keeps freed memory instead of returning it to the system"""
+    """Whether the allocator keeps freed memory instead of returning it to the system"""
     lm_head_slice: int = 0
-    """with `loss_tokens`: rows of a frozen head that have logits at the same time in training; 0: all"""
+    """With `loss_tokens`, the rows of a frozen head that have logits at the same time in training. With 0, all rows
+    do"""
     block: BlockBytes | None = None
-    """measured memory of one block; None: an upper bound is used"""
+    """The measured memory of one block. With None, an upper bound is used"""
     adapters: bool = False
-    """whether only adapters are trained. They and their gradients are fp32, even with `uses_bf16`"""
+    """Whether only adapters are trained. They and their gradients are fp32, even with `uses_bf16`"""
     validates: bool = False
-    """whether the global weights are validated: between two microbatches on a GPU, otherwise concurrently"""
+    """Whether the global weights are validated: between two microbatches on a GPU, otherwise concurrently"""
     validates_concurrently: bool = False
-    """whether a validation may also run during a step on a GPU, or during a step with offloading"""
+    """Whether a validation may also run during a step on a GPU, or during a step with offloading"""
     cache_values: int = 0
-    """values in the key-value cache of the answers to one prompt; 0: nothing is sampled"""
+    """The values in the key-value cache of the answers to one prompt, or 0 if nothing is sampled"""
     panel_bytes: int = 0
-    """of a second copy of the frozen base, with which a CPU computes faster"""
+    """The bytes of a second copy of the frozen base, with which a CPU computes faster"""
     streamed: StreamedBytes = StreamedBytes()
     offloads_layers: bool = False
-    """as in `MemoryMode`, like the next two"""
+    """Whether the trained layers are offloaded. `MemoryMode` describes this field and the next two"""
     widens_weights: bool = False
     offloads_inputs: bool = False
     step_sequences: int = 0
     """The number of sequences in a step with offloading"""
     has_stages: bool = True
-    """whether the run's layers can be computed one by one"""
+    """Whether the run's layers can be computed one by one"""
     copies_fragments: bool = False
     """Whether an offloaded fragment is copied before it computes, which a CPU need not do"""
 

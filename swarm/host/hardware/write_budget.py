@@ -32,7 +32,7 @@ class WriteBudget:
     started_at: float
     bytes_per_day: float
     early_bytes: float
-    """extra budget after a start, spent at intervals that double, so that a short run is saved too"""
+    """The extra budget after a start, spent at intervals that double, so that a short run is saved too"""
 
     @classmethod
     def for_checkpoints(cls, now: float, *, in_files: bool = False) -> WriteBudget:
@@ -83,4 +83,4 @@ class DailyAllowance:
 
 
 ALL_WRITES = DailyAllowance(DAILY_BYTES, burst_days=0.5)
-"""Of this process. The functions that write tensors and results record their bytes here"""
+"""The allowance of this process. The functions that write tensors and results record their bytes here"""

@@ -20,16 +20,16 @@ REFUSALS = {
     "RepoNotFound": ("it does not exist on the hub, or it is private", f"check the name; if it is private, {LOG_IN}"),
     "RevisionNotFound": ("the revision does not exist on the hub", "check the revision"),
 }
-"""the hub's error code -> (reason, what to do)"""
+"""The reason and the advice for each error code of the hub"""
 
 
 class HubAnswer(NamedTuple):
     why: str
     do: str
     may_pass: bool
-    """whether a retry may succeed"""
+    """Whether a retry may succeed"""
     wait_s: float | None = 0.0
-    """how long to wait at least before a retry; None if it would not be sent"""
+    """How long to wait at least before a retry, or None if it would not be sent"""
 
     def error(self, what: str) -> SwarmError:
         return (NetworkError if self.may_pass else ConfigError)(what, why=self.why, do=self.do)

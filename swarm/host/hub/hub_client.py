@@ -28,7 +28,7 @@ from swarm.host.program import print_stderr
 
 HUB_TIMEOUT_S = 60.0
 CACHED_TIMEOUT_S = 4.0
-"""for a question about a model that is in the cache"""
+"""The timeout for a question about a model that is in the cache"""
 MAX_TIMEOUT_S = 86_400.0
 """A variable such as HF_HUB_ETAG_TIMEOUT may ask for more, but httpx2 fails with an OverflowError beyond 24 days"""
 ASK_AGAIN_S = 600.0
@@ -50,9 +50,10 @@ class HubState:
     silent_until: float = 0.0
     uses_login_for_data: bool = True
     refreshes_only: str | None = None
-    """within `prefer_cache`, the one model about which the hub is still asked"""
+    """Within `prefer_cache`, the one model about which the hub is still asked"""
     cached_commits: dict[str, set[str]] = field(default_factory=dict)
-    """by model, before the first request for it: a model that is being downloaded is not complete"""
+    """The commits that were cached before the first request for each model. A model that is being downloaded is not
+    complete"""
 
 
 def hub_state() -> HubState:

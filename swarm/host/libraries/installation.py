@@ -34,7 +34,7 @@ _PROJECT_FILES = (
     "README.md",
     "LICENSE",
 )
-"""what an installable copy needs beside the package; a wheel has them as data_files (setup.cfg)"""
+"""What an installable copy needs beside the package; a wheel has them as data_files (setup.cfg)"""
 _PRESETS = (
     *(f"runs/{name}" for name in ("bench", "demo", "gpt-jt", "gpt-jt-small")),
     *(f"topologies/{name}" for name in ("gpt-jt", "home-100", "home-asym", "nat", "thin-10", "yardstick")),
@@ -42,7 +42,7 @@ _PRESETS = (
 """They are listed, because users keep their own run files beside them"""
 _WITHOUT_WHEELS = ("miniupnpc",)
 _PACKAGE_ENDINGS = (".py", ".json", ".html", ".cpp", ".typed", ".txt")
-"""Not those of caches, which contain local paths"""
+"""The endings of the package's files. Caches are left out, since they contain local paths"""
 
 
 def require(package: str, purpose: str, *, distribution: str = "") -> None:

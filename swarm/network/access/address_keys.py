@@ -32,18 +32,18 @@ class AddressKeys:
 
     run_id: str = ""
     known: list[str] = field(default_factory=list)
-    """the first one is printed"""
+    """The first one is printed"""
     is_required: bool = False
     is_keyless: bool = False
-    """the run was opened with `--no-key`"""
+    """Whether the run was opened with `--no-key`"""
     contributors: frozenset[str] = frozenset()
-    """ids of the peers that need no key"""
+    """The ids of the peers that need no key"""
     acquaintances: frozenset[str] = frozenset()
-    """ids of the peers that this home had met before the run had a key, in this run or in another"""
+    """The ids of the peers that this home had met before the run had a key, in this run or in another"""
     config_key: str = ""
-    """what these peers prove instead of a key; empty if there are none"""
+    """What these peers prove instead of a key. It is empty if there are no such peers"""
     has_news: bool = False
-    """whether there are unsaved changes; the caller that saves them resets this"""
+    """Whether there are unsaved changes; the caller that saves them resets this"""
 
     @property
     def printed(self) -> str:

@@ -23,7 +23,7 @@ from swarm.network.access.tickets import GRANT_KINDS, Grant, Ticket, decode, enc
 from swarm.network.wire.keys import Keypair, key_of_peer_id, peer_id_of_key
 
 WORD_VERSION, KEYED_VERSION = "1", "2"
-"""the second one has the record `ADDRESS_KEY`"""
+"""The second one has the record `ADDRESS_KEY`"""
 MIN_WORD_LENGTH, MAX_WORD_LENGTH = 20, 4000
 _CHECKSUM_BYTES, _KEY_BYTES, _HASH_BYTES = 3, 32, 6
 _GRANT = struct.Struct("!BIH64s")
@@ -40,18 +40,18 @@ class _Tag(enum.IntEnum):
     TICKET = 6
     NEW_KEY = 7
     KNOWN_KEY = 8
-    """plus the key's position among the earlier ones"""
+    """The key's position among the earlier ones is added to this tag"""
 
 
 @dataclass(frozen=True)
 class Invitation:
     maddrs: list[str]
     ticket: str = ""
-    """an unused invitation as in tickets.py; empty for an open run"""
+    """An unused invitation as in tickets.py, or an empty string for an open run"""
     name: str = ""
-    """for the friend's peer"""
+    """The name for the friend's peer"""
     sender: str = ""
-    """the name of the inviting peer"""
+    """The name of the inviting peer"""
 
     def arguments(self) -> list[str]:
         """The equivalent options of `swarm peer`."""

@@ -33,15 +33,15 @@ from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
 
 MAX_PEOPLE = 2000
-"""limit on the entries in each list of a notice"""
+"""The limit on the entries in each list of a notice"""
 MAX_MET = 10_000
 CROWD_USES = 1000
-"""an invitation for more people than this is for a crowd"""
+"""An invitation for more people than this is for a crowd"""
 UNSAVED_SHARE = 0.01
 """The met peers are saved once this share of them is new, so that the bytes written per peer stay constant"""
 MAX_NOTICE_BYTES = 256 * 1024
 NOT_ADMITTED = "not admitted"
-"""prefix of the error that a peer gets if its hello is refused"""
+"""The prefix of the error that a peer gets if its hello is refused"""
 REMOVED = "removed from this run by its owner"
 NOT_INVITED = "this run is only for people who were invited"
 NO_KEY = "the address has no key, or that of another run"
@@ -55,22 +55,22 @@ class Notice(Strict):
     run_id: RunId
     number: Annotated[int, Field(ge=1, lt=2**53)]
     removed: People
-    """peers and invitations"""
+    """Peers and invitations"""
     staying: People
-    """peers who came with a removed invitation, or through a removed peer, and stay"""
+    """Peers who came with a removed invitation, or through a removed peer, and stay"""
 
 
 class AccessMemory(Strict):
     """A peer's stored access data for one run."""
 
     ticket: str = ""
-    """this peer's own ticket"""
+    """This peer's own ticket"""
     notice: str = ""
-    """the newest notice, as signed by the run's owner"""
+    """The newest notice, as signed by the run's owner"""
     met: Annotated[dict[PeerIdText, list[PeerIdText]], Field(max_length=MAX_MET)] = {}
-    """peer that was admitted with a ticket -> keys that the ticket depends on, as in `Ticket.entries`"""
+    """For each peer that was admitted with a ticket, the keys that the ticket depends on, as in `Ticket.entries`"""
     crowd_invitations: Annotated[list[PeerIdText], Field(max_length=MAX_MET)] = []
-    """those of these keys that are invitations for more than `CROWD_USES` people"""
+    """Those of these keys that are invitations for more than `CROWD_USES` people"""
 
 
 class Membership:
@@ -82,23 +82,23 @@ class Membership:
         self.ticket, self._clock = ticket, clock
         self._run_id = ""
         self.is_open = True
-        """whether peers are admitted without a ticket"""
+        """Whether peers are admitted without a ticket"""
         self.keys = AddressKeys()
         self.owner: str | None = None
-        """None if the run has none, or is not known yet"""
+        """The run's owner, or None if the run has none, or is not known yet"""
         self.notice: Notice | None = None
         self.signed_notice = b""
         """`notice` as signed by the owner, to be passed on; empty if there is none"""
         self._removed, self._staying = frozenset[str](), frozenset[str]()
         self._met: dict[str, list[str]] = {}
-        """see `AccessMemory.met`; oldest first"""
+        """The content of `AccessMemory.met`, oldest first"""
         self._uses, self._crowd_invitations, self._num_unsaved = Counter[str](), set[str](), 0
         self.has_news = False
-        """whether `memory` has unsaved changes; the caller that saves it resets this"""
+        """Whether `memory` has unsaved changes; the caller that saves it resets this"""
         self.removed_by: set[str] = set()
-        """peers that have refused this one because it was removed"""
+        """Peers that have refused this one because it was removed"""
         self.has_key_refused = False
-        """whether a contributor has refused this peer for want of a key"""
+        """Whether a contributor has refused this peer for want of a key"""
 
     def enter(self, run: RunConfig, memory: AccessMemory | None = None) -> None:
         """Apply this run's rules from now on. `memory` is what an earlier start has saved."""

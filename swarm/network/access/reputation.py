@@ -16,15 +16,17 @@ from swarm.network.access.peer_names import UNKNOWN_NAMES, PeerNames
 from swarm.network.wire.records import MAX_CAUGHT
 
 FAILURES = 2
-"""failed checks after which a peer is excluded. A single one may be an accident, unless others accuse that peer too"""
+"""The number of failed checks after which a peer is excluded. A single one may be an accident, unless others accuse
+that peer too"""
 EVASIONS = 5
-"""consecutive refusals to provide inputs after which a live peer is excluded. It may only have restarted"""
+"""The number of consecutive refusals to provide inputs after which a live peer is excluded. It may only have
+restarted"""
 CLEARED = 8
-"""consecutive checks that a suspect must pass to be cleared"""
+"""The number of consecutive checks that a suspect must pass to be cleared"""
 ACCUSED_RATE = 0.5
-"""minimum share of work that is checked for a peer that others have caught"""
+"""The minimum share of work that is checked for a peer that others have caught"""
 CAUGHT_S = 24 * 3600.0
-"""after this time a peer gets another chance: its memory may have been faulty, and replaced"""
+"""After this time a peer gets another chance: its memory may have been faulty, and replaced"""
 KEPT_RECORDS = 1024
 
 
@@ -34,9 +36,9 @@ class _CheckResults:
 
     failures: int = 0
     passed: int = 0
-    """consecutive passed checks while it is a suspect"""
+    """The number of consecutive passed checks while it is a suspect"""
     evasions: int = 0
-    """consecutive checks for which it provided no inputs"""
+    """The number of consecutive checks for which it provided no inputs"""
     caught_at: float | None = None
 
 
@@ -54,8 +56,8 @@ class Reputation:
         self._names = names
         self._records: OrderedDict[str, _CheckResults] = OrderedDict()
         self._accusations: OrderedDict[str, frozenset[str] | None] = OrderedDict()
-        """accuser -> the peers that its last status named, or None if it is ignored because a peer that it accused was
-        cleared. Kept apart from the records, so that many accusers cannot evict caught peers"""
+        """For each accuser, the peers that its last status named, or None if it is ignored because a peer that it
+        accused was cleared. They are kept apart from the records, so that many accusers cannot evict caught peers"""
 
     def check_rate(self, peer_id: str, usual: float) -> float:
         """The share of a peer's work to check, from 0 to 1."""

@@ -31,18 +31,18 @@ from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
 
 MAX_WORD_CHARACTERS = 1000
 MAX_USES = 50_000
-"""limit on the uses of one invitation"""
+"""The limit on the uses of one invitation"""
 GUEST_S = 24 * 3600
-"""how long a guest's key is valid"""
+"""How long a guest's key is valid"""
 AHEAD_S = 60
-"""how far a date may be in the future, because clocks differ"""
+"""How far a date may be in the future, because clocks differ"""
 
 GrantKind = Literal["member", "delegate", "peer", "guest"]
 GRANT_KINDS: tuple[GrantKind, ...] = ("member", "delegate", "peer", "guest")
 INVITATIONS = ("member",), ("delegate",), ("delegate", "peer", "member")
 """Chains that end with an invitation: delegates invite members only, so no ticket has more than two invitations"""
 PEERS = (), *((*chain, "peer") for chain in INVITATIONS)
-"""chains that end with a peer; the empty one is the owner's"""
+"""The chains that end with a peer. The empty one is the owner's"""
 GUESTS = tuple((*chain, "guest") for chain in PEERS)
 
 _VERSION = 1
@@ -59,7 +59,7 @@ class Grant(Strict):
     date: Annotated[int, Field(ge=0, lt=2**32)]
     """Unix time in seconds. For a peer: when it used the invitation; otherwise when the grant expires"""
     uses: Annotated[int, Field(ge=0, le=MAX_USES)] = 0
-    """for an invitation: the number of peers that it admits"""
+    """The number of peers that an invitation admits"""
     signature: Annotated[bytes, Field(min_length=_SIGNATURE_BYTES, max_length=_SIGNATURE_BYTES)]
 
 
@@ -164,7 +164,8 @@ def decode(word: str) -> tuple[Ticket, bytes]:
 
 
 def _checked(ticket: Ticket) -> Ticket:
-    """Raises BadMessage if a grant is not signed by the key before it, or allows what that key may not allow."""
+    """Return the ticket if it is valid. Raises BadMessage if a grant is not signed by the key before it, or allows what
+    that key may not allow."""
     if ticket.chain not in (*INVITATIONS, *PEERS, *GUESTS):
         raise BadMessage("the ticket grants what its signer may not grant", why=" -> ".join(("owner", *ticket.chain)))
     signer = ticket.owner

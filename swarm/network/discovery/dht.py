@@ -51,7 +51,7 @@ moment. An answer over 4 MB would fail as a whole"""
 MAX_NESTING = 4
 START_S = 30.0
 CALL_S = 20.0
-"""limit for one look-up or one store, with all its hops"""
+"""The time limit for one look-up or one store, with all its hops"""
 
 log = logging.getLogger(__name__)
 
@@ -181,7 +181,7 @@ class Dht:
         self._node, self._keypair, self._clock, self.initial_peers = node, keypair, clock, initial_peers
         self._membership = membership
         self.depth_hint: Callable[[], int] = lambda: 0
-        """the depth of the run's peer records, as reported by other peers"""
+        """The depth of the run's peer records, as reported by other peers"""
         self._record_trees: dict[str, RecordTree] = {}
 
     @classmethod

@@ -20,9 +20,9 @@ from swarm.network.wire.records import Contact, Status, Strict, parse
 
 MAX_STATUS_BYTES = 64 * 1024
 MAX_GOSSIP = 8
-"""addresses of third peers in one heartbeat"""
+"""The most addresses of third peers in one heartbeat"""
 KEPT = 3
-"""statuses that are remembered of each side, because heartbeats in both directions may cross"""
+"""The number of statuses that are remembered of each side, because heartbeats in both directions may cross"""
 REPEAT_CONTACTS_S = 30.0
 
 StatusHash = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
@@ -30,13 +30,13 @@ StatusHash = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
 
 class Heartbeat(Strict):
     status: dict[str, Any] | None = None
-    """the whole status; None if it is the one with the hash `base`, with the changes below"""
+    """The whole status, or None if it is the one with the hash `base`, with the changes below"""
     base: StatusHash = ""
     changed: dict[str, Any] = {}
     gone: Annotated[list[str], Field(max_length=len(Status.model_fields))] = []
-    """fields that have their default value again"""
+    """The fields that have their default value again"""
     have: StatusHash = ""
-    """hash of the newest status of the receiver that the sender has; empty if it has none"""
+    """The hash of the newest status of the receiver that the sender has, or an empty string if it has none"""
     contacts: Annotated[list[Contact], Field(max_length=MAX_GOSSIP)] = []
 
     @model_validator(mode="after")
@@ -61,15 +61,15 @@ class Heartbeats:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._mine: HashedStatus | None = None
-        """the status that was sent last, kept because many peers are sent the same"""
+        """The status that was sent last, kept because many peers are sent the same"""
         self._sent: dict[str, dict[str, HashedStatus]] = {}
-        """peer id -> hash -> status that it was sent, the newest last"""
+        """The statuses that each peer was sent, by their hashes, the newest last"""
         self._received: dict[str, dict[str, HashedStatus]] = {}
-        """peer id -> hash -> status that it has sent, the newest last"""
+        """The statuses that each peer has sent, by their hashes, the newest last"""
         self._have: dict[str, str] = {}
-        """peer id -> hash of the status of this peer that it has acknowledged"""
+        """The hash of this peer's status that each other peer has acknowledged"""
         self._passed_on: dict[str, dict[str, tuple[list[str], float]]] = {}
-        """peer id -> third peer whose address it was sent -> (addresses, when)"""
+        """For each peer, the third peers whose addresses it was sent, with those addresses and the time"""
 
     def encode(self, to: str, status: Status, contacts: list[Contact]) -> dict[str, Any]:
         """The heartbeat for the peer `to`, as plain data."""

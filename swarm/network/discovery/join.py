@@ -32,17 +32,17 @@ lazy from swarm.network.discovery.dht import Dht
 MAX_SKEW_S = 3.0
 RETRY_S = 1.0
 FIRST_TRY_S, LONGEST_TRY_S = 5.0, 120.0
-"""limits on the timeout for an address, whatever the deadline is"""
+"""The limits on the timeout for an address, whatever the deadline is"""
 SOONEST_S, OTHERS_S = 1.0, 2.0
 """After the first answer, the other addresses get as much time again as that took, but at least and at most this much.
 Some peers of an address book are always gone, and a peer that restarts would wait for them. Less time would not do: the
 peers that have answered vote on whether this machine's clock is right, and a single one may be the one that is off"""
 RUN_S = 5.0
-"""timeout for an initial peer to name its run"""
+"""The timeout for an initial peer to name its run"""
 RUN_REQUESTS = CallRate(1.0, burst=20)
 MAX_RUNS = 8
 MAX_TRUSTED = 16
-"""peers that one newcomer trusts"""
+"""Peers that one newcomer trusts"""
 RUN_ID = re.compile("[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}")
 RUNS_KEY = "swarm/runs"
 CONFIG_TTL_S = 360.0

@@ -91,7 +91,7 @@ class Mdns:
         self._on_found, self._listen = on_found, listen
         self.sought = dict(sought)
         self.announced: tuple[str, int, tuple[bytes, ...]] | None = None
-        """this peer's id, its port, and up to two secrets; None: it only listens"""
+        """This peer's id, its port, and up to two secrets, or None if it only listens"""
 
     async def run_forever(self) -> None:
         while True:

@@ -25,7 +25,7 @@ MAX_COUNT_LOOK_UPS = 2 * NUM_PATHS - 1 + NUM_PATHS * (MAX_DEPTH - COVERED_DEPTH)
 PARALLEL_LOOK_UPS = 24
 COUNT_S = 30.0
 MIN_PATHS = 8
-"""minimum number of complete paths for an estimate of their variance"""
+"""The minimum number of complete paths for an estimate of their variance"""
 
 ReadPeers = Callable[[str], Awaitable[Collection[str] | None]]
 """Returns the ids of the peers with a record under a key, or None if the look-up failed."""
@@ -35,10 +35,10 @@ ReadPeers = Callable[[str], Awaitable[Collection[str] | None]]
 class PeerCount:
     peers: int
     error: int
-    """half the width of the 95 % confidence interval; 0 if the count is exact"""
+    """Half the width of the 95 % confidence interval, or 0 if the count is exact"""
     look_ups: int
     peer_ids: frozenset[str]
-    """of the records that were read: all peers if the count is exact"""
+    """The peers of the records that were read. They are all peers if the count is exact"""
 
 
 async def count_records(
@@ -72,10 +72,10 @@ class _TreeWalk:
     def __init__(self, key: str, read: ReadPeers) -> None:
         self._key, self._read = key, read
         self._found: dict[str, asyncio.Task[set[str] | None]] = {}
-        """by prefix, because paths share their upper keys"""
+        """The look-ups by prefix, because paths share their upper keys"""
         self._slots = asyncio.Semaphore(PARALLEL_LOOK_UPS)
         self.estimates: list[int] = []
-        """one for each complete path"""
+        """One for each complete path"""
         self.peer_ids: set[str] = set()
         self.deepest = self.look_ups = 0
 

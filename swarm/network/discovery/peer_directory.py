@@ -37,28 +37,28 @@ from swarm.network.wire.records import Contact, Status
 
 HEARTBEAT_S = 1.5
 STATUSES = CallRate(200.0, burst=200)
-"""in `sync` runs peers also report each step to the next opener, and small models take steps of milliseconds"""
+"""In `sync` runs, peers also report each step to the next opener, and small models take steps of milliseconds"""
 SILENT_RETRY_S = 30.0
 """Peers that do not answer are tried at growing intervals, up to this one"""
 DHT_TTL_S = 60.0
 PUBLISHED_A_TTL = 2.2
-"""times in `DHT_TTL_S` this peer stores its status, so that one attempt may fail. Not more often: each store first
-looks for the peers that keep the record, and each of these answers with the whole record, which is nearly all the
-traffic of an idle swarm"""
+"""How often this peer stores its status within `DHT_TTL_S`, so that one attempt may fail. More would be costly: each
+store first looks for the peers that keep the record, and each of these answers with the whole record, which is nearly
+all the traffic of an idle swarm"""
 RECORD_FIELDS = {"run_id", "name", "role", "maddrs", "reach", "leaving"}
-"""the part of a status that is stored in the DHT, which serves only to find and to count peers"""
+"""The part of a status that is stored in the DHT, which serves only to find and to count peers"""
 READ_EVERY = 2
 """The others' statuses are read from the DHT after this many stores of the own one. More often, after each, while this
 peer hears from none directly, or in a large swarm"""
 MAX_DHT_PINGS = 3
-"""living peers that are added to the DHT's routing table before each store"""
+"""The number of living peers that are added to the DHT's routing table before each store"""
 MAX_HEARTBEATS = 32
-"""peers that are sent a heartbeat at once, drawn at random each time"""
+"""Peers that are sent a heartbeat at once, drawn at random each time"""
 MAX_CHOSEN, MAX_CHOSEN_HOLDERS = 16, 12
 """Peers that get heartbeats besides those of `keep_linked`, and how many of them are preferred for their fragments"""
 UNUSED_LINK_S = 60.0
 GOSSIP_DRAWS = 4
-"""peers that are examined for each address in a heartbeat"""
+"""Peers that are examined for each address in a heartbeat"""
 
 log = logging.getLogger(__name__)
 TTL_S = 500.0
@@ -147,12 +147,12 @@ class PeerDirectory(PeerTable):
         self._endpoint, self._dht, self._run_id, self._my_status, self._rng = endpoint, dht, run_id, my_status, rng
         self._is_guest = is_guest
         self.reach = ""
-        """whether others can dial this peer; see reachability.py"""
+        """Whether others can dial this peer; see reachability.py"""
         self._holders = FragmentHolders(dht, run_id, me=endpoint.peer_id)
         self._beats = Heartbeats(self._loop.time)
         self._chosen = frozenset[str]()
         self._listed_holders: set[str] = set()
-        """found in the DHT at the last refresh"""
+        """The holders that were found in the DHT at the last refresh"""
         self._tasks: list[asyncio.Task[None]] = []
         self._background = BackgroundTasks()
         self._on_new_status: list[Callable[[str, Status], None]] = []
@@ -305,7 +305,8 @@ class PeerDirectory(PeerTable):
         return self._my_heartbeat(link.peer_id), b""
 
     def _hear(self, peer_id: str, beat: Heartbeat) -> None:
-        """Raises BadMessage if the heartbeat and what that peer has sent before make no valid status."""
+        """Take in a peer's heartbeat. Raises BadMessage if the heartbeat and what that peer has sent before make no
+        valid status."""
         status = self._beats.decode(peer_id, beat)
         if status is None:  # a sign of life only: it changes a status that this peer does not have
             status = self._known[peer_id].status if peer_id in self._known else None
@@ -436,8 +437,9 @@ class PeerDirectory(PeerTable):
             await asyncio.sleep(max(next_at - self._loop.time(), pause_s / 4))
 
     async def _repair_routing_table(self) -> None:
-        """hivemind drops a node at its first timeout and never asks it again. After an overload or an outage this peer
-        would otherwise stay alone in a DHT of its own, although its links still work."""
+        """Add living peers to the DHT's routing table. hivemind drops a node at its first timeout and never asks it
+        again. After an overload or an outage this peer would otherwise stay alone in a DHT of its own, although its
+        links still work."""
         lost = [peer_id for peer_id in self.alive() if self._known[peer_id].is_direct and not self._dht.knows(peer_id)]
         drawn = self._rng.sample(lost, min(len(lost), MAX_DHT_PINGS))
         await asyncio.gather(*(self._dht.add_to_routing_table(peer_id) for peer_id in drawn))

@@ -20,7 +20,7 @@ FEW = 16
 process is still noticed at once, because its link closes"""
 MAX_SLOWNESS = 4.0
 UNSURE_S = 2.0
-"""how long a peer whose link has closed may take to confirm that it is alive"""
+"""How long a peer whose link has closed may take to confirm that it is alive"""
 ALIVE_S = 4.5
 """A peer that is silent for longer than this, three heartbeats, is not alive, and nothing waits for it. If the
 opener of a round loses its power, the round stands still for this long"""
@@ -32,10 +32,10 @@ MAX_PEERS = 1000
 MAX_HEARSAY = 200
 """Peers that others have named and that have not sent a status themselves. Anybody can invent any number of them"""
 HEARSAY_S = 60.0
-"""how long a mention by another peer stays valid"""
+"""How long a mention by another peer stays valid"""
 THIS_MACHINE = "127.0.0.1"
 NAMES = CallRate(0.5, burst=64)
-"""rate limit on the dials that one peer's mentions can cause"""
+"""The rate limit on the dials that one peer's mentions can cause"""
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class Hearsay:
 
     maddrs: list[str]
     seen: str | None
-    """source host of the connection over which they were reported; None if unknown"""
+    """The source host of the connection over which they were reported, or None if it is unknown"""
 
 
 @dataclass
@@ -52,32 +52,33 @@ class KnownPeer:
     """What is known of one other peer. Times are on this peer's clock."""
 
     maddrs: list[str]
-    """as reported by the peer or, before its first status, given by the user"""
+    """The addresses as reported by the peer or, before its first status, given by the user"""
     last_news_at: float
-    """when it last sent a status or, before the first one, when another peer named it first"""
+    """When it last sent a status or, before the first one, when another peer named it first"""
     reach: str = ""
-    """as reported by the peer or, before its first status, by other peers"""
+    """Whether others can dial it, as reported by the peer or, before its first status, by other peers"""
     status: Status | None = None
-    """the newest that it has sent; None if it has sent none"""
+    """The newest status that it has sent, or None if it has sent none"""
     heard_at: float = float("-inf")
-    """when that status came; -inf if its link has closed since"""
+    """When that status came; -inf if its link has closed since"""
     seen: str | None = None
-    """source host of the connection over which it reported them; `THIS_MACHINE`: the user gave them"""
+    """The source host of the connection over which it reported its addresses, or `THIS_MACHINE` if the user gave
+    them"""
     hearsay_at: float = float("-inf")
-    """when another peer last named it"""
+    """When another peer last named it"""
     hearsay: Hearsay | None = None
-    """None if no peer has reported it, or it was dialed since"""
+    """What other peers have reported of it. It is None if none has, or if it was dialed since"""
     hearsay_dialed_at: float = float("-inf")
     tried_at: float = float("-inf")
-    """when it was last sent a heartbeat"""
+    """When it was last sent a heartbeat"""
     lost_at: float = float("-inf")
-    """when its link closed; -inf once the peer has answered or failed to"""
+    """When its link closed; -inf once the peer has answered or failed to"""
     forwarded: list[str] = field(default_factory=list)
-    """its addresses through forwarders, as reported by the peer or, while it is not alive, by other peers"""
+    """Its addresses through forwarders, as reported by the peer or, while it is not alive, by other peers"""
     has_failed: bool = False
-    """the last request for its status has failed"""
+    """Whether the last request for its status has failed"""
     is_direct: bool = False
-    """its last status came over a direct link"""
+    """Whether its last status came over a direct link"""
 
 
 class PeerTable:
@@ -89,10 +90,10 @@ class PeerTable:
         self._me, self._clock, self._last_heard = me, clock, last_heard
         self._known: dict[str, KnownPeer] = {}
         self._spoken: set[str] = set()
-        """peers that have sent a status"""
+        """Peers that have sent a status"""
         self._naming = TokenBuckets()
         self._kept: frozenset[str] | None = None
-        """see `PeerDirectory.keep_linked`"""
+        """The peers of `PeerDirectory.keep_linked`"""
 
     def alive(self) -> dict[str, Status]:
         """The other peers of this run that were heard in the last `ALIVE_S` (longer in a large swarm), without

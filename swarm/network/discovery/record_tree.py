@@ -27,12 +27,12 @@ from functools import lru_cache
 from typing import Protocol
 
 MAX_NEIGHBORS = 64
-"""peers of one neighborhood"""
+"""Peers of one neighborhood"""
 MIN_NEIGHBORS = 16
 """A neighborhood with fewer joins the one beside it again. 65 peers divide into two groups of 32, give or take 4, so
 they do not divide and join over and over"""
 MAX_DEPTH = 16
-"""bits; enough for 4 million peers"""
+"""The most bits in a key, which are enough for 4 million peers"""
 OTHER_DEPTH_EVERY = 4
 """In a swarm that fills less than half of the root, one look in this many reads one more depth; in others all do"""
 
@@ -94,9 +94,9 @@ class RecordTree:
     ) -> None:
         self._key, self._me, self._entries, self._publish, self._depth_hint = key, me, entries, publish, depth_hint
         self.depth = depth_hint()
-        """bits in this peer's key; 0 if the swarm is small, as far as it knows"""
+        """The bits in this peer's key, or 0 if the swarm is small, as far as it knows"""
         self.estimated_peers = 1
-        """on the whole tree, extrapolated from the neighbors at the last look"""
+        """The number of peers on the whole tree, extrapolated from the neighbors at the last look"""
         self._num_looks = self._num_other_depths = 0
         self._is_small, self._has_published = True, False
 

@@ -20,7 +20,7 @@ from swarm.network.wire.keys import Keypair
 
 TELL_S = 10.0
 TELL_REMOVED_S = 2.0
-"""timeout for notifying a removed peer before its link is closed"""
+"""The timeout for notifying a removed peer before its link is closed"""
 REMOVALS = CallRate(1.0, burst=50)
 
 

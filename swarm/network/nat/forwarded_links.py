@@ -41,7 +41,7 @@ GO_DIRECT_S = (2.0, 10.0, 30.0, 120.0, 600.0)
 """Pauses between attempts to replace a forwarded link; the last one repeats. The peer with the higher id waits 50 %
 longer, so that the two dials do not cross"""
 FORWARDING_FAILED = "forwarding through"
-"""prefix of the lines in an error that are about forwarders"""
+"""The prefix of the lines in an error that are about forwarders"""
 
 
 class ForwardedLinks:
@@ -61,7 +61,7 @@ class ForwardedLinks:
         self._endpoint, self._rendezvous, self._identity = endpoint, rendezvous, identity
         self._find_forwarders = find_forwarders
         self._accepted = Counter[str]()
-        """forwarder -> incoming links through it"""
+        """The number of incoming links through each forwarder"""
         self._background = BackgroundTasks()
         for one in (endpoint, rendezvous.endpoint):
             one.register_handler("offer", self._on_offer, rate=FORWARD_REQUESTS)
@@ -90,7 +90,8 @@ class ForwardedLinks:
             raise PeerGone(error.what, why="\n".join([error.why, *problems[: len(named)]]).strip()) from None
 
     async def _dial_through(self, forwarder: str, peer_id: str) -> Link:
-        """Raises PeerGone, or PeerRefused if the peer at the other end refuses this one."""
+        """Open a link through a forwarder. Raises PeerGone, or PeerRefused if the peer at the other end refuses this
+        one."""
         try:
             is_rendezvous = forwarder in self._rendezvous
             via = await (self._rendezvous if is_rendezvous else self._endpoint).link_to(forwarder)

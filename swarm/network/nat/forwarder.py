@@ -31,12 +31,12 @@ from swarm.network.wire.records import PeerIdText, Strict, parse
 FORWARD_PROTOCOL = "/swarm/forward/1"
 FORWARD_REQUESTS = CallRate(10.0, burst=100)
 RUN_PEER_CAPACITY, RENDEZVOUS_CAPACITY = 64, 384
-"""links that are forwarded at once by a peer of a run, and by a rendezvous peer without a run"""
+"""The most links that are forwarded at once by a peer of a run, and by a rendezvous peer without a run"""
 MAX_ASKED_BY_PEER, NETWORK_SHARE = 32, 0.5
 """Limits on the links of one peer, and on the share of the capacity for one IP network, since anyone can create new
 peer ids"""
 OFFER_S, ATTACH_S = 4.0, 10.0
-"""deadlines for the other peer's consent, and for both streams to arrive"""
+"""The deadlines for the other peer's consent, and for both streams to arrive"""
 FORWARD_IDLE_S = 120.0
 """A link is closed after this long without a forwarded byte. Links in use carry heartbeats"""
 FORWARD_CHUNK_BYTES = 16 * 1024
@@ -78,7 +78,7 @@ class Forwarder:
     def __init__(self, endpoint: Endpoint, *, capacity: int) -> None:
         self._endpoint, self._capacity = endpoint, capacity
         self._circuits: dict[str, _Circuit] = {}
-        """token -> forwarded link"""
+        """The forwarded links, by their tokens"""
         self._background = BackgroundTasks()
 
     def __len__(self) -> int:

@@ -32,11 +32,11 @@ from swarm.network.wire.maddr import host_and_port, host_of
 
 INTRODUCE_S = 5.0
 KNOCK_S = 8.0
-"""how long the asker's connection may take to arrive"""
+"""How long the asker's connection may take to arrive"""
 MAX_INTRODUCERS = 3
 MAX_FORWARDED = 32
 INTRODUCTIONS = CallRate(10.0, burst=100)
-"""high, since a rendezvous peer introduces every peer to a newcomer"""
+"""The rate is high, since a rendezvous peer introduces every peer to a newcomer"""
 CHUNK_BYTES = 64 * 1024
 
 

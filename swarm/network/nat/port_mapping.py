@@ -22,7 +22,7 @@ class PortMapping:
 
     def __init__(self, port: int, say: Callable[[str], None]) -> None:
         self.maddrs: list[str] = []
-        """the outside address, without a peer id, while the router forwards it"""
+        """The outside address, without a peer id, while the router forwards it"""
         self._port, self._say = port, say
         self._router: Any = None
         self._asked, self._closed = threading.Event(), threading.Event()

@@ -27,8 +27,8 @@ from swarm.network.wire.maddr import host_and_port, host_scope
 
 PROBE_S = 5.0
 CONNECT_S = 2.0
-"""time for TCP's first attempt and its repetition after a second. Routers drop both silently, so every peer behind one
-waits this long at its start"""
+"""The time for TCP's first attempt and its repetition after a second. Routers drop both silently, so every peer behind
+one waits this long at its start"""
 GREETING = b"/multistream/1.0.0"
 PROBES = CallRate(0.5, burst=20)
 MAX_ASKED = 3
@@ -41,17 +41,17 @@ class Sighting:
     """The answer of a peer that was asked to dial this one."""
 
     reached: bool
-    """whether it could connect"""
+    """Whether it could connect"""
     host: str
     port: int
-    """the source address of this peer's connection, as it sees it; port 0 if not reported"""
+    """The source address of this peer's connection, as it sees it; port 0 if not reported"""
 
 
 @dataclass(frozen=True)
 class Reachability:
     reach: str
     text: str
-    """the explanation that is shown to the user"""
+    """The explanation that is shown to the user"""
 
 
 def judge(sightings: Sequence[Sighting], *, port: int | None) -> Reachability:

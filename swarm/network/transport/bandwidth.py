@@ -22,9 +22,9 @@ LEAST_BURST_S, GAP_S = 0.12, 0.1
 bursts finds twice the line's rate again. With 0.3 s, which is more than a microbatch takes on 100 Mbit/s, the rate
 would be unknown for the first minute"""
 WINDOWS = 30
-"""number of measurements that are kept"""
+"""The number of measurements that are kept"""
 RARE = 0.05
-"""share of the fastest measurements that are discarded as outliers"""
+"""The share of the fastest measurements that are discarded as outliers"""
 MEMORY_S, STREAM_BYTES = 2.0, 256 * 1024
 """A stream is active while its bytes, decayed with the time constant `MEMORY_S`, are at least `STREAM_BYTES`.
 Microbatches follow each other sooner than that, and a stream that only trickles takes no share from others"""
@@ -35,14 +35,14 @@ class BandwidthEstimator:
 
     def __init__(self) -> None:
         self.bytes_per_s = 0.0
-        """the highest throughput measured on the saturated connection; 0 if unknown"""
+        """The highest throughput measured on the saturated connection, or 0 if it is unknown"""
         self._rates: deque[float] = deque(maxlen=WINDOWS)
         self._last = float("-inf")
         self._bytes, self._busy_s = 0, 0.0
-        """bytes and busy time of the current measurement"""
+        """The bytes and busy time of the current measurement"""
         self._burst_bytes, self._burst_s = 0, 0.0
         self._brought: dict[Hashable, tuple[float, float]] = {}
-        """stream -> (bytes weighted by age, at this time)"""
+        """For each stream, its bytes weighted by their age, and the time to which that refers"""
 
     def on_bytes(self, stream: Hashable, size: int, *, now: float) -> None:
         """Count `size` bytes that have arrived. For bytes that this machine sent, the receivers report when they

@@ -12,7 +12,7 @@ from typing import Protocol
 from swarm.errors import BadMessage
 
 MAX_BYTES = 1024**3
-"""limit for all bodies together, if there is enough memory"""
+"""The limit for all bodies together, if there is enough memory"""
 MEMORY_SHARE = 1 / 8
 PEER_SHARE = 0.25
 """One peer's unfinished bodies may take this share of it, or be a single longer one. This program sends one body after
@@ -41,7 +41,7 @@ class BodyBudget:
         self.used, self._limit, self._is_known = 0, limit, is_known
         self._held: Counter[BodySender] = Counter()
         self._unfinished: Counter[str] = Counter()
-        """peer id -> bytes of its unfinished bodies, on all its links"""
+        """The bytes of each peer's unfinished bodies, on all its links"""
 
     def add(self, link: BodySender, size: int, *, body_bytes: int) -> None:
         """Count `size` more bytes of a body that will have `body_bytes`. Raises BadMessage if the sender exceeds its

@@ -14,7 +14,7 @@ class CallBackoff:
     def __init__(self) -> None:
         self._factors: dict[str, int] = {}
         self._timed_out: dict[int, tuple[str, int]] = {}
-        """call id -> its method, and the factor that was too small"""
+        """The method of each call that has timed out and the factor that was too small, by the call's id"""
 
     def factor(self, method: str) -> int:
         return self._factors.get(method, 1)

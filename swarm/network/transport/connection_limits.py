@@ -17,17 +17,17 @@ from swarm.network.wire.maddr import host_and_port
 
 MAX_LINKS, MAX_LINKS_OF_ONE_PEER = 512, 4
 MAX_CONNECTIONS = 2 * MAX_LINKS
-"""of libp2p, in both directions. They carry the links and the requests of the DHT"""
+"""The most connections of libp2p, in both directions. They carry the links and the requests of the DHT"""
 MAX_CONNECTIONS_OF_ONE_PEER = 8
 OPEN_FILES = 8 * MAX_LINKS
-"""links in both directions, and everything else. macOS allows 256 by default. It is also the most that p2pd gets: one
-for each connection, link and end of a forwarded link"""
+"""The files for links in both directions, and for everything else. macOS allows 256 by default. It is also the most
+that p2pd gets: one for each connection, link and end of a forwarded link"""
 MAX_STRANGERS = MAX_LINKS // 2
 ROOMY = MAX_STRANGERS // 2
-"""the limit per network applies once unknown peers have this many links"""
+"""The limit per network applies once unknown peers have this many links"""
 MAX_OF_ONE_NETWORK = 8
 PREFIX_BITS = {4: 24, 6: 48}
-"""prefix length that identifies one home or company network, by IP version"""
+"""The prefix length that identifies one home or company network, by IP version"""
 
 IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 

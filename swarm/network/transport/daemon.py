@@ -18,9 +18,9 @@ P2PD, PY_LIBP2P = "p2pd", "py-libp2p"
 class Daemon(Protocol):
     p2p: Any
     folder: Path
-    """private, and removed when the daemon ends"""
+    """A private folder, which is removed when the daemon ends"""
     can_punch_holes: bool
-    """whether it dials from the port that it listens on"""
+    """Whether it dials from the port that it listens on"""
 
     def is_alive(self) -> bool: ...
 

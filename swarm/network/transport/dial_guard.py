@@ -19,9 +19,9 @@ from swarm.network.wire.interfaces import IpAddress, interface_addresses
 from swarm.network.wire.maddr import host_and_port, host_of, host_scope, is_forwarded, is_public
 
 MIN_PORT = 1024
-"""system services use lower ports"""
+"""System services use lower ports"""
 SHARED_BITS = {4: 16, 6: 48}
-"""length of the prefix that two addresses of one local network share, by IP version"""
+"""The length of the prefix that two addresses of one local network share, by IP version"""
 MAX_HEARSAY_MADDRS = 2
 LOOK_UP_S = 5.0
 

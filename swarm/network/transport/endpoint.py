@@ -41,14 +41,14 @@ listen on, so they get one TCP connection, on which both begin the handshake"""
 BACKOFF = "dial backoff"
 """Words in libp2p's error soon after any dial that failed: the two DHTs' dials have crossed, or that peer is dead"""
 DIAL_AGAIN_S = (5.2, 6.2)
-"""delay before redialing after crossed dials, for the lower and the higher peer id; libp2p backs off for 5 s"""
+"""The delay before redialing after crossed dials, for the lower and the higher peer id. libp2p backs off for 5 s"""
 MAX_DIALS_AGAIN = 3
-"""dials can cross again, since the two peers may not have noticed it at the same time"""
+"""Dials can cross again, since the two peers may not have noticed it at the same time"""
 HELLO_S = 10.0
 HELLOS = CallRate(2.0, burst=50)
 SAME_IDENTITY = "this identity is in use"
 TWIN_ALIVE_S = 5.0
-"""a peer heard from within this time is alive (heartbeats come every 1.5 s)"""
+"""A peer heard from within this time is alive (heartbeats come every 1.5 s)"""
 
 Dial = Callable[[str, list[str]], Coroutine[Any, Any, Link]]
 """Opens a link, given a peer id and addresses"""
@@ -78,7 +78,7 @@ class Endpoint:
         self.peer_id = peer_id
         self.session = secrets.token_hex(8)
         self.skews_s: dict[str, float] = {}
-        """peer id -> its clock minus the local one, reduced by the uncertainty that message delay causes"""
+        """Each peer's clock minus the local one, reduced by the uncertainty that message delay causes"""
         self._find_maddrs, self._is_known = find_maddrs, is_known
         self._on_link_closed: list[Callable[[str], None]] = []
         self._on_dialed: list[Callable[[str], None]] = []
@@ -86,21 +86,21 @@ class Endpoint:
         self.mismatches = mismatches or Mismatches()
         self.p2p, self._clock, self.protocol = daemon.p2p, clock, protocol
         self.hints: dict[str, int] = {}
-        """sent with each hello"""
+        """The hints that are sent with each hello"""
         self.dial: Dial = self.dial_directly
-        """how `link_to` gets a new link; nat/dial_chain.py adds forwarders and the relay"""
+        """How `link_to` gets a new link; nat/dial_chain.py adds forwarders and the relay"""
         self._links: defaultdict[str, list[Link]] = defaultdict(list)
         self._dialing: dict[str, asyncio.Future[Link]] = {}
         self._backing_off: set[str] = set()
-        """peers that will be dialed again, with no caller waiting for it"""
+        """Peers that will be dialed again, with no caller waiting for it"""
         self._methods: dict[str, RemoteMethod] = {"hello": RemoteMethod(self._on_hello, HELLOS)}
         self._budget, self._rates = budget, CallRates()
         self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
         self._closed_bytes = [0, 0]
         self.forwarded_bytes = 0
-        """bytes received from one peer and sent on to another"""
+        """The bytes received from one peer and sent on to another"""
         self.answered_bytes = Counter[str]()
-        """bytes in the bodies of this peer's answers, by method"""
+        """The bytes in the bodies of this peer's answers, by method"""
         self._background = BackgroundTasks()
         daemon.protect_links(self.linked_peers)
 

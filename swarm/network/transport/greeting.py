@@ -19,17 +19,17 @@ from swarm.version import VERSION
 
 PROTOCOL_NUMBER = 11
 MUST_UPDATE = "must update swarm"
-"""words in each error about a peer with another protocol"""
+"""The words in each error about a peer with another protocol"""
 MAX_CLOCK_S = 1e12
 HINT_LIMITS = {"forwards": 1, "depth": 16, "mailbox": 1, "keyless": 1}
 """Hint -> its highest value. `forwards`: the peer forwards links (nat/forwarder.py); `depth`: where its record is on
 the tree of the run's peers (discovery/record_tree.py); `mailbox`: it has one (mailbox/server.py); `keyless`: it was
 started with `--no-key` (access/address_keys.py)"""
 MAX_MISMATCHES, MAX_UNKNOWN_HOSTS = 1000, 8
-"""anybody can greet with another number, so both the memory and the warnings about unknown peers are limited"""
+"""Anybody can greet with another number, so both the memory and the warnings about unknown peers are limited"""
 
 _NAMED_PROTOCOL = re.compile(r"\(protocol ([0-9]{1,6})\)|we speak version (1) of the protocol")
-"""the second form is the refusal of releases 0.1 to 0.9"""
+"""The second form is the refusal of releases 0.1 to 0.9"""
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class Mismatches:
     def __init__(self, emit: Callable[[Warning], None] = lambda warning: None) -> None:
         self._emit = emit
         self.names: Mapping[str, str] = {}
-        """peer id -> what to call it, for the peers that the user knows"""
+        """What to call each peer that the user knows, by its id"""
         self._numbers: dict[str, int] = {}
         self._named: set[str] = set()
         self._unknown_hosts: set[str | None] = set()

@@ -19,19 +19,19 @@ from swarm.network.wire import frames
 from swarm.network.wire.call_rates import CallRate, CallRates
 
 MAX_CALLS = 64
-"""unanswered requests that one peer may have open"""
+"""The most unanswered requests that one peer may have open"""
 MAX_DROPPED_BYTES = 512 * 1024 * 1024
-"""the longest body of a refused request, which is read and dropped"""
+"""The longest body of a refused request, which is read and dropped"""
 MAX_BODY_S, BODY_PAUSE_S = 900.0, 120.0
 """Deadlines for a request's whole body, and for a pause in which no part of any body arrives on its link. A peer that
 sends 50 kB/s to 64 others at once needs 80 s for each part of 64 KiB"""
 NO_METHOD = CallRate(10.0, burst=100)
-"""rate limit for calls of methods that this peer does not serve"""
+"""The rate limit for calls of methods that this peer does not serve"""
 MAX_STEADY_ANSWERS = 32
 """Answers of a steady stream that are queued at once, however large. Until it has an answer's header, the sender of a
 microbatch cannot tell a busy line from a frozen peer"""
 MAX_QUEUED_FRAMES = 2000
-"""limit on the frames that wait to be sent; it is reached by a peer that sends requests and reads no answers"""
+"""The limit on the frames that wait to be sent. It is reached by a peer that sends requests and reads no answers"""
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ class RemoteMethod:
 @dataclass
 class _IncomingRequest:
     method: RemoteMethod | None
-    """None if it was refused, and its body is read and dropped"""
+    """The method that is called, or None if the request was refused, and its body is read and dropped"""
     header: dict[str, Any]
     expected: int
     began_at: float

@@ -77,16 +77,17 @@ class Link:
         self.observed_maddr = observed_maddr
         self.is_forwarded = is_forwarded(observed_maddr)
         self.hints: dict[str, int] = {}
-        """the hints in the other side's hello (endpoint.py)"""
+        """The hints in the other side's hello (endpoint.py)"""
         self.bytes_sent = self.bytes_received = 0
         self.greeted = False
-        """whether both sides have sent hello; until then no other request is accepted"""
+        """Whether both sides have sent hello; until then no other request is accepted"""
         self.ticket: object = ""
-        """the ticket or the proofs of keys that the other side has presented"""
+        """The ticket or the proofs of keys that the other side has presented"""
         self.session = ""
         self.last_heard = self.last_body_at = asyncio.get_running_loop().time()
         self.is_silent = False
-        """no data has arrived for too long, so calls fail immediately; the peer may recover, as after a freeze"""
+        """Whether no data has arrived for too long, so that calls fail immediately. The peer may recover, as after a
+        freeze"""
         self._reader, self._writer = reader, writer
         up, self._down = lines or (BandwidthEstimator(), BandwidthEstimator())
         self._outbox = SendQueue(up, throttle or Throttle())
@@ -96,7 +97,7 @@ class Link:
         self._bodies_received = self._acknowledged = 0
         self._calls: dict[int, _OutgoingCall] = {}
         self._leaving: set[asyncio.Future[None]] = set()
-        """one for each notification with a body: done when the body is sent"""
+        """One for each notification with a body: done when the body is sent"""
         self._next_call = 0
         self._fastest_call_s = float("inf")
         self._backoff = CallBackoff()

@@ -31,14 +31,14 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.sockets import bound_socket, listen_error
 
 START_TIMEOUT_S = 60.0
-"""p2pd takes 0.1 s on an idle machine; hivemind's own limit of 15 s fails on slow and busy ones"""
+"""On an idle machine, p2pd takes 0.1 s to start. hivemind's own limit of 15 s fails on slow and busy ones"""
 SHUTDOWN_S = 2.0
 MAX_SOCKET_PATH = 60
-"""limit on the bytes of the folder's path. A Unix socket's path must be under 108 bytes, of which the runtime folder
-takes 13 and the socket's name 30"""
+"""The limit on the bytes of the folder's path. A Unix socket's path must be under 108 bytes, of which the runtime
+folder takes 13 and the socket's name 30"""
 CONFIG = '{"Relay": {"Enabled": false}}'
-"""libp2p's relays cut streams after 128 KiB; nat/forwarder.py does their job. p2pd's flags can only enable its relay
-service, which is on by default, serves anyone, and takes two thirds of the CPU time of a start"""
+"""The relays of libp2p cut streams after 128 KiB, so nat/forwarder.py does their job. p2pd's flags can only enable its
+relay service, which is on by default, serves anyone, and takes two thirds of the CPU time of a start"""
 
 _watchdogs: weakref.WeakSet[subprocess.Popen[bytes]] = weakref.WeakSet()
 

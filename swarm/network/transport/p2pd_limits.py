@@ -27,9 +27,9 @@ MIB = 1024**2
 GC_TARGET_BYTES = 512 * MIB
 """Go collects garbage more often near this size, instead of letting its heap grow to twice the live data"""
 HIGH_MEMORY_BYTES = 1024 * MIB
-"""above this, only peers with links keep their connections"""
+"""Above this memory, only peers with links keep their connections"""
 MAX_MEMORY_BYTES = 2048 * MIB
-"""above this, p2pd is killed before it exhausts the machine's memory"""
+"""Above this memory, p2pd is killed before it exhausts the machine's memory"""
 CHECK_S = 0.5
 
 log = logging.getLogger(__name__)
@@ -71,7 +71,7 @@ class P2pdGuard:
 
     def __init__(self, watchdog_pid: int) -> None:
         self.link_sources: list[Callable[[], Iterable[str]]] = []
-        """each returns the ids of peers with links"""
+        """Each returns the ids of peers with links"""
         self.num_answers = 0
         self._watchdog_pid = watchdog_pid
         self._reader: asyncio.StreamReader

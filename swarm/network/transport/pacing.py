@@ -49,7 +49,7 @@ longer. At other times it is `PROBE` times as fast, because a share is only know
 CATCH_UP, LAG_S = 1.2, 0.05
 """A steady stream makes up for what it could not send in the last `LAG_S`, at `CATCH_UP` times its rate"""
 DELAY_MEMORY_S = 30.0
-"""the smallest delay within this time is used as the delay of the empty path"""
+"""The smallest delay within this time is used as the delay of the empty path"""
 GROWTH = 0.25
 """Share by which the window grows in a round trip, once the path has been full. Doubling it would add a whole round
 trip of delay each time"""
@@ -78,9 +78,10 @@ class _Mark:
     sent: int
     at: float
     arrived: int
-    """bytes that were acknowledged by then"""
+    """The bytes that were acknowledged by then"""
     there_at: float | None
-    """when these had arrived, by the other side's clock; None if the link was idle, so that no rate can be derived"""
+    """When those bytes had arrived, by the other side's clock. It is None if the link was idle, so that no rate can be
+    derived"""
 
 
 class Pacing:
@@ -90,18 +91,18 @@ class Pacing:
     def __init__(self) -> None:
         self.window = FIRST_WINDOW
         self.bytes_per_s = 0.0
-        """the highest delivery rate of the last `RATE_MEMORY_S`"""
+        """The highest delivery rate of the last `RATE_MEMORY_S`"""
         self.round_trip_s = float("inf")
-        """the shortest time until bytes were acknowledged"""
+        """The shortest time until bytes were acknowledged"""
         self.is_steady = False
-        """whether the bodies that are being sent are steady (see the module's docstring)"""
+        """Whether the bodies that are being sent are steady (see the module's docstring)"""
         self.told_share = 0.0
-        """share of the receiver's line in bytes per second, as reported by the receiver; 0 if unknown"""
+        """The share of the receiver's line in bytes per second, as reported by the receiver, or 0 if it is unknown"""
         self.sent = self.arrived = 0
         self.progress_at = float("-inf")
-        """when something arrived last, or when bytes were sent after a pause"""
+        """When something arrived last, or when bytes were sent after a pause"""
         self.left_at = float("-inf")
-        """when the newest acknowledged bytes left this machine, estimated from their arrival and the path's smallest
+        """When the newest acknowledged bytes left this machine, estimated from their arrival and the path's smallest
         delay"""
         self._marks: deque[_Mark] = deque()
         self._there_at: float | None = None
@@ -114,7 +115,7 @@ class Pacing:
         self._queued_at = float("-inf")
         self._round_trip_ends = self._flat = 0
         self._best = self._reference = 0.0
-        """the highest rate of this round trip, and the one that it must exceed"""
+        """The highest rate of this round trip, and the one that it must exceed"""
 
     def room(self) -> int:
         """Bytes that may be sent now."""

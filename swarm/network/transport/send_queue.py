@@ -14,9 +14,9 @@ from swarm.network.transport.throttle import Throttle
 from swarm.network.wire import frames
 
 STALL_S = 20.0
-"""a peer that accepts no bytes for this long is gone"""
+"""A peer that accepts no bytes for this long is gone"""
 MAX_QUEUED_BYTES = 16 * 1024 * 1024
-"""above this many queued bytes, further answers with a body wait before they are queued"""
+"""Above this many queued bytes, further answers with a body wait before they are queued"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class _BodyFrame:
     part: memoryview
     steady: bool
     sent: asyncio.Future[None] | None
-    """done when the frame is sent; only the last frame of a body has one"""
+    """A future that is done when the frame is sent. Only the last frame of a body has one"""
 
 
 class SendQueue:
@@ -39,13 +39,13 @@ class SendQueue:
     def __init__(self, line: BandwidthEstimator, throttle: Throttle) -> None:
         self.pacing = Pacing()
         self.waiting_bytes = 0
-        """bytes of bodies that are not yet sent"""
+        """The bytes of bodies that are not yet sent"""
         self._line, self._throttle = line, throttle
         self._reserved_at: float | None = None
         self._control_frames: deque[bytes] = deque()
         self._bodies: deque[_BodyFrame] = deque()
         self._burst_bytes = 0
-        """queued bytes of bodies that are not steady"""
+        """The queued bytes of bodies that are not steady"""
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
         self._acknowledged = asyncio.Event()

@@ -7,9 +7,9 @@ be considered dead. To other peers the limit looks like a slow line. The clock i
 import math
 
 ON_TOP = 1.06
-"""bytes on the line for each byte that is written to a link: TCP, IP and encryption add 6 %"""
+"""The bytes on the line for each byte that is written to a link. TCP, IP and encryption add 6 %"""
 UPLOAD_BURST_S = 0.2
-"""upload that was unused within this time can be used for a burst"""
+"""Upload that was unused within this time can be used for a burst"""
 
 
 class Throttle:

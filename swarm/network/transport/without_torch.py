@@ -19,7 +19,7 @@ _UTILS = {
     "MSGPackSerializer": "serializer",
     "SerializerBase": "serializer",
 }
-"""names that the node imports from `hivemind.utils`, and the modules that define them"""
+"""The names that the node imports from `hivemind.utils`, and the modules that define them"""
 
 
 def skip_init(name: str) -> types.ModuleType | None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from swarm.errors import BadMessage
 
 PATIENCE = 10
-"""a link is closed once refused calls exceed the rate limit by this factor"""
+"""A link is closed once refused calls exceed the rate limit by this factor"""
 MAX_BUCKETS = 20_000
 """Limit on the stored buckets: about 40 for each of the 512 links that a peer may have"""
 

@@ -23,11 +23,11 @@ from typing import Any, Protocol
 from swarm.errors import BadMessage
 
 MAX_FRAME_BYTES = 512 * 1024
-"""the longest frame that is accepted"""
+"""The longest frame that is accepted"""
 FRAME_BYTES = 64 * 1024
-"""the longest frame of a body that is sent"""
+"""The longest frame of a body that is sent"""
 MAX_ENVELOPE_BYTES = 96 * 1024
-"""fits the largest commit with its signatures"""
+"""This fits the largest commit with its signatures"""
 MAX_JSON_DEPTH = 8
 
 REQUEST, REQUEST_BODY, ANSWER, ANSWER_BODY, REFUSED, CANCEL, ACK = range(1, 8)

@@ -14,7 +14,7 @@ _FOR_GUESTS = re.compile(
     r"docker|br-[0-9a-f]{6}|virbr|vmnet|vboxnet|lx[cd]br|incusbr|podman|cni|flannel|bridge1\d\d"
     r"|vEthernet \((WSL|Default Switch|DockerNAT|nat\))|VMware Network Adapter|VirtualBox Host-Only"
 )
-"""interfaces that lead only to containers and virtual machines of this machine"""
+"""The interfaces that lead only to containers and virtual machines of this machine"""
 _HOME_INTERFACES = ("en", "eth", "wl", "Ethernet", "Wi-Fi", "WiFi", "WLAN")
 
 

@@ -11,7 +11,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 _ID_PREFIX = bytes.fromhex("002408011220")
-"""multihash(identity, 36 bytes) of protobuf {key_type: Ed25519, data: 32 bytes}"""
+"""An identity multihash of 36 bytes, which holds the protobuf {key_type: Ed25519, data: 32 bytes}"""
 MAX_PEER_ID_CHARACTERS = 80
 MAX_VERIFIED = 4096
 

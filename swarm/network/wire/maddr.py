@@ -31,7 +31,7 @@ _FORWARDED = re.compile(r"(?P<via>(?:(?:/[^/]+){4})?/p2p/(?P<id>[1-9A-HJ-NP-Za-k
 class ForwarderAddress(NamedTuple):
     peer_id: str
     maddr: str | None
-    """its own full address; None if only its id is given"""
+    """The forwarder's own full address, or None if only its id is given"""
 
 
 def through(forwarder: str, peer_id: str) -> str:

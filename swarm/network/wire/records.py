@@ -30,14 +30,14 @@ from swarm.network.wire import frames
 from swarm.network.wire.keys import Keypair, verify
 
 MAX_RECORD_BYTES = 9_500
-"""hivemind's DHT fails with records over 10 kB"""
+"""The DHT of hivemind fails with records over 10 kB"""
 MAX_TTL_S = 600.0
 MAX_SPARES = 128
-"""limit on the spare copies in one status, which must fit into a heartbeat"""
+"""The limit on the spare copies in one status, which must fit into a heartbeat"""
 MAX_TOKENS = 10**15
 MAX_UPLOAD_RATE = 2**40
 MAX_CAUGHT = 8
-"""maximum number of misbehaving peers that one status reports"""
+"""The maximum number of misbehaving peers that one status reports"""
 MAX_COMPANY = 8
 """Any one of a peer's company ends its wait, so a large swarm needs no more"""
 MAX_VACANCIES = 8
@@ -52,7 +52,7 @@ TokenCount = Annotated[int, Field(ge=0, le=MAX_TOKENS)]
 
 
 RECEIVED = "received"
-"""context of validation: the data came from another peer or from the disk"""
+"""The context of a validation whose data came from another peer or from the disk"""
 
 
 class Strict(BaseModel):
@@ -93,7 +93,7 @@ class Hashed(Strict):
 
 
 Span = Annotated[list[Annotated[int, Field(ge=0, le=MAX_FRAGMENTS)]], Field(min_length=2, max_length=2)]
-"""fragments [first, one past the last)"""
+"""A range of fragments: the first, and one past the last"""
 
 
 class StageClaim(Strict):
@@ -110,7 +110,7 @@ class Tip(Strict):
     version: Annotated[int, Field(ge=0, le=2**40)]
     digest: Digest
     tokens: TokenCount
-    """tokens trained in all committed rounds of this fragment"""
+    """The tokens trained in all committed rounds of this fragment"""
 
 
 class Spare(Strict):
@@ -126,7 +126,7 @@ class BaseCopies(Strict):
     stored: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
     """The fragments that it can send from its disk"""
     room_bytes: Annotated[int, Field(ge=0, le=2**50)] = 0
-    """For further ones"""
+    """The room for further copies"""
     has_folder: bool = False
     """Its user has given it the whole model with `--base`"""
 
@@ -135,7 +135,7 @@ class Vacancy(Strict):
     """Fragments whose last holder is gone (averaging/spares/last_holders.py)."""
 
     peer_id: Annotated[str, Field(max_length=80)]
-    """Empty if that holder is unknown"""
+    """The id of that holder, or an empty string if it is unknown"""
     name: PeerName
     fragments: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)]
     is_young: bool = False
@@ -159,7 +159,7 @@ class TextStatus(Strict):
     """A peer's part in the shared text of a run."""
 
     chunks: Annotated[int, Field(ge=0, le=2**40)]
-    """number of chunks that it has"""
+    """The number of chunks that it has"""
     readings: Annotated[dict[Annotated[str, Field(max_length=60)], TextReading], Field(max_length=MAX_TEXT_READINGS)]
 
 
@@ -181,9 +181,9 @@ class DeclaredText(Strict):
     num_bytes: TokenCount
     """0 for the run's shared text"""
     num_rows: Annotated[TokenCount, OMITTED_IF_EMPTY] = 0
-    """the distinct rows that `fingerprint` covers"""
+    """The distinct rows that `fingerprint` covers"""
     fingerprint: Annotated[Fingerprint, OMITTED_IF_EMPTY] = ""
-    """one digest of all parsed rows together (private_data/own_rows.py); stored amendments can lack it"""
+    """One digest of all parsed rows together (private_data/own_rows.py); stored amendments can lack it"""
 
     @property
     def is_shared(self) -> bool:
@@ -205,38 +205,38 @@ class TextPace(Strict):
     clock: _VirtualTime
     times: Annotated[dict[_TextKey, _VirtualTime], Field(max_length=2)]
     read: Annotated[dict[_TextKey, TokenCount], Field(max_length=2)]
-    """tokens since its process started"""
+    """The tokens that it has read of each text since its process started"""
     new_tokens: Annotated[dict[_TextKey, TokenCount], Field(max_length=1)] = {}
-    """if the run lists another version of this person's text: its key -> the tokens of `own` that it lacks"""
+    """If the run lists another version of this person's text, the tokens of `own` that it lacks, by its key"""
     cut_tokens: Annotated[TokenCount, OMITTED_IF_EMPTY] = 0
-    """the length of the longest example of `own`, if this peer has to cut it"""
+    """The length of the longest example of `own`, if this peer has to cut it"""
 
 
 class Pause(Strict):
     """A peer's announcement that it will return (private_data/states.py)."""
 
     number: Annotated[int, Field(ge=0, le=MAX_PAUSE_NUMBER)]
-    """a peer's announcement with the highest number applies"""
+    """A peer's announcement with the highest number applies"""
     name: PeerName
     text: _TextKey
-    """the key of its own text; empty if it has none"""
+    """The key of its own text, or an empty string if it has none"""
     until: Annotated[float, Field(ge=0, le=MAX_PAUSE_END)] | None
-    """seconds since 1970; None if the end is unknown, and 0 if the pause is over"""
+    """The end in seconds since 1970. It is None if the end is unknown, and 0 if the pause is over"""
 
 
 class TextPresence(Strict):
     """What decides the state of a text, besides who reads it."""
 
     pauses: Annotated[dict[PeerIdText, Pause], Field(max_length=MAX_PAUSES)] = {}
-    """all that this peer has heard of, by peer id"""
+    """All pauses that this peer has heard of, by peer id"""
     is_unreadable: bool = False
-    """this peer has a text, but its stage lacks fragment 0"""
+    """Whether this peer has a text, but its stage lacks fragment 0"""
     finishes_without_absent: bool = False
-    """this is the owner's peer, and it will end a wait for a member who is gone"""
+    """Whether this is the owner's peer, and it will end a wait for a member who is gone"""
 
 
 Duty = Literal["training", "following", "applying", "waiting", "surplus"]
-"""what a peer does if the run has more peers than it can use (averaging/seats/standby.py)"""
+"""What a peer does if the run has more peers than it can use (averaging/seats/standby.py)"""
 DORMANT_DUTIES = ("applying", "waiting", "surplus")
 
 
@@ -245,11 +245,11 @@ class PieceLimits(Strict):
 
     count: Annotated[int, Field(ge=0, le=2**16)]
     tokens: TokenCount
-    """of all of them together"""
+    """The tokens of all pieces together"""
     multiple: Annotated[int, Field(ge=1, le=2**20)] = 1
-    """shortened rows should be padded to a multiple of this length"""
+    """Shortened rows should be padded to a multiple of this length"""
     overlaps: bool = False
-    """whether it can take a step while pieces of the next one are in flight"""
+    """Whether it can take a step while pieces of the next one are in flight"""
 
 
 Percent = Annotated[int, Field(ge=0, le=100)]
@@ -269,14 +269,15 @@ class LossRecord(Strict):
     """How well the model has done on a peer's text (peer/health/loss_watch.py)."""
 
     scope: Annotated[str, Field(max_length=16)] = ""
-    """a hash of the text, the phase and the newest rollback; only losses of one scope can be compared"""
+    """A hash of the text, the phase and the newest rollback; only losses of one scope can be compared"""
     best: float | None = None
     good_tokens: TokenCount = 0
-    """the run's tokens when the loss was last near the best one"""
+    """The run's tokens when the loss was last near the best one"""
 
 
 LossVerdict = Literal["none", "normal", "high", "diverged"]
-"""none: the peer reads no text; diverged: the loss has stayed high after it returned to the global weights"""
+"""A peer that reads no text reports `none`. It reports `diverged` if the loss has stayed high after it returned to the
+global weights"""
 
 
 class Health(Strict):
@@ -285,7 +286,7 @@ class Health(Strict):
     record: LossRecord
     verdict: LossVerdict
     rollback: Annotated[int, Field(ge=0, le=2**40)]
-    """the number of the newest rollback that all its fragments have"""
+    """The number of the newest rollback that all its fragments have"""
 
 
 MAX_DEVICE_CHARS = 40
@@ -298,71 +299,75 @@ class Status(Strict):
     name: PeerName
     role: Annotated[str, Field(pattern=r"^(trainer|rendezvous|observer)$")]
     collects: bool = False
-    """it exchanges amendments and results like a trainer, but trains nothing (peer/result/collector.py)"""
+    """Whether it exchanges amendments and results like a trainer, but trains nothing (peer/result/collector.py)"""
     maddrs: Annotated[list[Maddr], Field(max_length=8)] = []
     reach: Reach = ""
-    """whether others can dial it (reachability.py); empty if unknown"""
+    """Whether others can dial it (reachability.py), or an empty string if that is unknown"""
     tips: Annotated[list[Tip | None], Field(max_length=MAX_FRAGMENTS)] = []
-    """the tip of each fragment of the run, None for those that it does not hold; empty if it holds none"""
+    """The tip of each fragment of the run, with None for those that it does not hold. The list is empty if it holds
+    none"""
     pending: Annotated[list[TokenCount], Field(max_length=MAX_FRAGMENTS)] = []
-    """tokens in its drift, by fragment; 0 for those that it does not hold"""
+    """The tokens in its drift, by fragment, with 0 for those that it does not hold"""
     spares: Annotated[list[Spare], Field(max_length=MAX_SPARES)] = []
     spare_room_bytes: Annotated[int, Field(ge=0, le=2**50)] = 0
-    """room on its disk for all its spares together; 0 if it keeps none"""
+    """The room on its disk for all its spares together, or 0 if it keeps none"""
     bases: BaseCopies | None = None
-    """None unless the run has a frozen base that only peers have"""
+    """Its copies of the frozen base. It is None unless the run has a frozen base that only peers have"""
     tokens: TokenCount = 0
     tokens_per_s: Annotated[float, Field(ge=0, le=1e9)] = 0.0
     serving: Span | None = None
-    """the fragments that microbatches can use now; None: none"""
+    """The fragments that microbatches can use now, or None if there are none"""
     target: Span | None = None
-    """the stage that it is loading fragments for; None if it serves its final stage"""
+    """The stage that it is loading fragments for, or None if it serves its final stage"""
     dropping: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
-    """fragments that it gives up after their next round"""
+    """The fragments that it gives up after their next round"""
     cannot_load: bool = False
-    """it has a `target`, but no source for the next fragment"""
+    """Whether it has a `target`, but no source for the next fragment"""
     speed: Annotated[float, Field(ge=0, le=1e12)] = 0.0
-    """measured compute speed, in fragments times tokens per second; 0 if not yet known"""
+    """Its measured compute speed, in fragments times tokens per second, or 0 if that is not yet known"""
     pieces: PieceLimits | None = None
-    """None: it trains only on rows of the run's length"""
+    """Its limits on pieces, or None if it trains only on rows of the run's length"""
     time_shares: TimeShares | None = None
-    """None unless it trains a part of the model"""
+    """How it spends its time. It is None unless the peer trains a part of the model"""
     claim: StageClaim | None = None
     loss: Annotated[float, Field(ge=0, le=1e6)] | None = None
     health: Health | None = None
-    """None if the run has no rollbacks"""
+    """What it knows of the loss, or None if the run has no rollbacks"""
     leaving: bool = False
     company: Annotated[dict[PeerIdText, PeerName], Field(max_length=MAX_COMPANY)] = {}
-    """the peers that it waits for, or would wait for at its next start (averaging/company.py)"""
+    """The peers that it waits for, or would wait for at its next start (averaging/company.py)"""
     is_returning: bool = False
-    """it waits for them now"""
+    """Whether it waits for them now"""
     is_stuck: bool = False
-    """one of its passes stands still (peer/health/hang_watch.py)"""
+    """Whether one of its passes stands still (peer/health/hang_watch.py)"""
     vacancies: Annotated[list[Vacancy], Field(max_length=MAX_VACANCIES)] = []
     rebuilds: bool = False
-    """its user has agreed that lost layers begin again"""
+    """Whether its user has agreed that lost layers begin again"""
     stalled: bool = False
-    """its uncommitted work has reached its limit (averaging/lead.py)"""
+    """Whether its uncommitted work has reached its limit (averaging/lead.py)"""
     upload_rate: Annotated[int, Field(ge=0, le=MAX_UPLOAD_RATE)] = 0
-    """bytes per second that it sends in rounds (averaging/commits/upload_meter.py); 0 if not yet known"""
+    """The bytes per second that it sends in rounds (averaging/commits/upload_meter.py), or 0 if that is not yet
+    known"""
     abstains: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
-    """fragments of which it may have missed versions, so that it opposes no new one (averaging/commits/voters.py)"""
+    """The fragments of which it may have missed versions, so that it opposes no new one
+    (averaging/commits/voters.py)"""
     caught: Annotated[list[PeerIdText], Field(max_length=MAX_CAUGHT)] = []
-    """peers whose work was wrong when this peer recomputed it (reputation.py)"""
+    """Peers whose work was wrong when this peer recomputed it (reputation.py)"""
     text: TextStatus | None = None
-    """None if the run shares no text, or this peer does not train"""
+    """What it has of the shared text. It is None if the run shares no text, or this peer does not train"""
     pace: TextPace | None = None
-    """None if the run does not balance texts, or this peer reads none"""
+    """How much it has read. It is None if the run does not balance texts, or this peer reads none"""
     presence: TextPresence | None = None
-    """None if the run does not balance texts"""
+    """What it knows of the members' presence, or None if the run does not balance texts"""
     duty: Duty = "training"
     notices: Annotated[list[Annotated[int, Field(ge=0, le=2**40)]], Field(max_length=MAX_FRAGMENTS)] = []
-    """by fragment, the version of which it can give a notice (averaging/seats/notices.py); 0: none"""
+    """For each fragment, the version of which it can give a notice (averaging/seats/notices.py), or 0"""
     flops: Annotated[float, Field(ge=0, le=1e20)] = 0.0
-    """speed of its device in a matrix product, divided by its share of the model; 0 until the run has a roster"""
+    """The speed of its device in a matrix product, divided by its share of the model. It is 0 until the run has a
+    roster"""
     release: Annotated[str, Field(max_length=20)] = ""
     device: Annotated[str, Field(max_length=MAX_DEVICE_CHARS)] = ""
-    """such as `CPU` or the product name of a GPU"""
+    """Such as `CPU` or the product name of a GPU"""
 
     @property
     def stands_by(self) -> bool:

@@ -23,15 +23,15 @@ from swarm.network.wire.keys import Keypair
 
 HANDSHAKE_S = 15.0
 MAX_STREAMS = 256
-"""of one connection, in both directions"""
+"""The most streams of one connection, in both directions"""
 LINK_WINDOW_BYTES = 4 * 1024 * 1024
-"""enough for 300 Mbit/s with a round trip of 100 ms"""
+"""This is enough for 300 Mbit/s with a round trip of 100 ms"""
 FRAME_BYTES = 60 * 1024
-"""a frame of this size fits into one message of Noise"""
+"""A frame of this size fits into one message of Noise"""
 STREAM_BYTES = 32 * 1024
-"""what a stream's objects and task count as"""
+"""What a stream's objects and task count as"""
 MAX_BUFFERED_BYTES = 256 * 1024 * 1024
-"""of all connections together"""
+"""The most buffered bytes of all connections together"""
 
 
 def make_upgrader(keypair: Keypair) -> TransportUpgrader:
@@ -72,7 +72,7 @@ class Connection:
         self.last_used = trio.current_time()
         self.streams: set[Stream] = set()
         self.tasks = Tasks(nursery)
-        """they end with the connection"""
+        """They end with the connection"""
         self.sending = trio.Lock()
         self.muxer: yamux.Yamux
         self._budget = budget

@@ -17,12 +17,12 @@ from swarm.network.transport.py_libp2p.tcp import Tcp
 from swarm.network.wire.keys import Keypair
 
 MAX_HANDSHAKES = 128
-"""of incoming connections"""
+"""The most incoming connections that can be in their handshake at once"""
 MAX_DIALS = 128
 BACKOFF_S = 5.0
-"""an address that has failed is not dialed again for this long, as with p2pd"""
+"""An address that has failed is not dialed again for this long, as with p2pd"""
 REQUEST_S = 60.0
-"""limit on the life of an incoming stream that is not a link"""
+"""The limit on the life of an incoming stream that is not a link"""
 ACCEPT_AGAIN_S = 0.1
 
 Handler = Callable[[Stream], Awaitable[None]]

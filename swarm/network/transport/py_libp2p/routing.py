@@ -25,12 +25,12 @@ from swarm.network.wire.maddr import is_public, ranked
 
 IDENTIFY, KADEMLIA = "/ipfs/id/1.0.0", "/ipfs/kad/1.0.0"
 NEAREST = 20
-"""peers in one answer, and the number of nearest peers that a look-up must have asked"""
+"""Peers in one answer, and the number of nearest peers that a look-up must have asked"""
 ASKED_AT_ONCE = 10
 MAX_ASKED = 60
 MAX_CONTACTS = 4096
 MAX_MADDRS = 8
-"""of one peer"""
+"""The most addresses of one peer"""
 MAX_MADDRS_READ = 32
 MAX_REQUEST_BYTES = 1024
 MAX_ANSWER_BYTES = 64 * 1024
@@ -43,7 +43,7 @@ REFRESH_S = 600.0
 class _Contact:
     maddrs: list[str]
     is_server: bool
-    """whether it answers look-ups"""
+    """Whether it answers look-ups"""
 
 
 class Routing:
@@ -52,7 +52,7 @@ class Routing:
         self.own_maddrs = own_maddrs
         self._shares_contacts = shares_contacts
         self._contacts: dict[str, _Contact] = {}
-        """peers that were connected, the most recent last"""
+        """Peers that were connected, the most recent last"""
         self._dialed_at: list[str] = []
         """The public address at which the latest caller has reached this peer, such as a port that a router forwards"""
         self._has_server = trio.Event()

@@ -12,7 +12,7 @@ from swarm.network.transport.py_libp2p.trio_thread import TrioThread
 HIGH_UNSENT_BYTES = 256 * 1024
 """`drain` waits above this"""
 FLUSH_S = 10.0
-"""how long the bytes that were written before a close may take"""
+"""How long the bytes that were written before a close may take"""
 
 
 class StreamTransport(asyncio.Transport):

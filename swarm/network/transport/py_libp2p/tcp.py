@@ -5,13 +5,14 @@ import trio
 from swarm.network.transport.py_libp2p.tasks import Condition
 
 MAX_READ_BYTES = 256 * 1024
-"""py-libp2p reads as many bytes as the other side announces. Frames of p2pd and of py-libp2p have at most 64 KiB"""
+"""A limit is needed because py-libp2p reads as many bytes as the other side announces. Frames of p2pd and of py-libp2p
+have at most 64 KiB"""
 LOW_UNSENT_BYTES = 128 * 1024
 MAX_UNSENT_BYTES = 1024 * 1024
 """Streams wait for `drain`, so only the replies to a peer that sends and never reads can reach this"""
 DIAL_S = 5.0
 SILENT_S = 90.0
-"""yamux pings at least every 40 s, so a connection that is silent for this long is dead"""
+"""Since yamux pings at least every 40 s, a connection that is silent for this long is dead"""
 
 
 class Tcp:

@@ -30,14 +30,14 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.sockets import bound_socket, listen_error
 
 FLUSH_S, FLUSH_POLL_S = 0.5, 0.01
-"""at the end, the last messages of links get this long"""
+"""At the end, the last messages of links get this long"""
 
 StreamHandler = Callable[[StreamInfo, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 class ThreadDaemon:
     can_punch_holes = False
-    """To dial from the listening port, Windows would have to let all programs share that port."""
+    """To dial from the listening port, Windows would have to let all programs share that port"""
 
     def __init__(self, p2p: Client, thread: TrioThread, listening: list[socket.socket], folder: Path) -> None:
         self.p2p = p2p
