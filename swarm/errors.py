@@ -29,7 +29,7 @@ class SwarmError(Exception):
 
     exit_code = 1
     peers_have_left = False
-    """a join has failed, and the peers on which it depended are gone"""
+    """Whether a join has failed, and the peers on which it depended are gone"""
 
     def __init__(self, what: str, *, why: str = "", do: str = "") -> None:
         super().__init__(what)

@@ -125,7 +125,7 @@ def _check_rows(peer: LoopPeer, trainer: transformers.Trainer) -> None:
 
 
 def _trainer_frame() -> FrameType | None:
-    """That of the trainer's method that has called the callback."""
+    """Find the frame of the trainer's method that has called the callback."""
     callers = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     return next((frame for frame in callers if isinstance(frame.f_locals.get("self"), transformers.Trainer)), None)
 

@@ -55,7 +55,7 @@ class Optimizer(torch.optim.Optimizer):
     """
 
     _step_supports_amp_scaling = False
-    """so that a GradScaler unscales the gradients itself, even if the wrapped optimizer is fused"""
+    """This makes a GradScaler unscale the gradients itself, even if the wrapped optimizer is fused"""
 
     # Lightning recognizes an optimizer by a protocol, and `isinstance` does not call `__getattr__` for that.
     param_groups = _forwarded("param_groups")

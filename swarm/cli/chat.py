@@ -34,7 +34,7 @@ lazy from swarm.inference.model_target import check_target
 lazy from swarm.inference.opened_model import OpenedModel
 
 DEFAULT_ANSWER_TOKENS = 160
-"""for plain text, which rarely ends by itself"""
+"""The limit for plain text, which rarely ends by itself"""
 CHAT_ANSWER_TOKENS = 1024
 CHAT_HELP = "/new: clear the history   /quit (or Ctrl+D): exit   Ctrl+C: stop an answer"
 

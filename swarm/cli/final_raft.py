@@ -28,7 +28,8 @@ ON_HUB = "ought/raft"
 SKIP = "none"
 LABELS = ("original", "trained")
 COMPARED_ROWS = "16"
-"""Of each source. Few, since the run's own scorecard has compared the models on them already"""
+"""The rows that are compared of each source. They are few, since the run's own scorecard has compared the models on
+them already"""
 READ_S = 120.0
 _READ_RAFT = """
 import sys

@@ -61,9 +61,9 @@ lazy from swarm.shared_data.withheld_text import withhold_deleted_rows
 
 _RULE = "-" * 79
 MAX_DURATION_S = 3660 * 86400.0
-"""ten years"""
+"""Ten years"""
 MAX_INVITED = 50_000
-"""a copy of `MAX_USES` in network/access/tickets.py, so that --help does not wait for that import"""
+"""A copy of `MAX_USES` in network/access/tickets.py, so that --help does not wait for that import"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -101,7 +101,8 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _withhold_deleted_rows(home: Home, run: RunConfig) -> None:
-    """Before the friend can ask anybody for them. A running peer does that itself, which saves importing torch."""
+    """Withhold deleted rows before the friend can ask anybody for them. A running peer does that itself, which saves
+    importing torch."""
     if status := status_in_run(home.path, run.run_id):
         is_withheld = status.get("withholds_text")
     else:
@@ -192,7 +193,8 @@ def _attachment_folder(home: Path) -> Path:
 
 
 def _print_message(message: FriendMessage, name: str | None, *, for_scripts: str) -> None:
-    """Only the join command goes to stdout. Scripts add their own options, so they get it without a placeholder."""
+    """Print an invitation. Only the join command goes to stdout. Scripts add their own options, so they get it without
+    a placeholder."""
     title = f"--- Send this message to {name or 'your friend'}: " if sys.stdout.isatty() else ""
     print_stderr(f"{title.ljust(len(_RULE), '-')}\n{message.opening}")
     print(message.line if sys.stdout.isatty() else for_scripts, flush=True)

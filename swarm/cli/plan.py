@@ -56,7 +56,7 @@ MAIN_MEMORY_BY_GPU = ((16, "28GB"), (24, "56GB"), (math.inf, "120GB"))
 SMALLEST_BYTES = 100_000_000
 REPLICAS = 4
 PRICE_KWH = 0.3
-"""an assumption: about what homes in Europe pay, in euros"""
+"""An assumption: about what homes in Europe pay, in euros"""
 THIN_STEPS, THIN_BITS = 73, 2
 """Inner steps per round and bits per value that cost no quality in a fine-tune (four peers, 35 rounds)."""
 KNOWN_SHAPES: dict[str, dict[str, Any]] = {
@@ -65,7 +65,7 @@ KNOWN_SHAPES: dict[str, dict[str, Any]] = {
         "vocab_size": 50400, "bos_token_id": 50256, "eos_token_id": 50256, "tie_word_embeddings": False,
     },
 }  # fmt: skip
-"""model configs that need not be downloaded from the hub"""
+"""The model configs that need not be downloaded from the hub"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:

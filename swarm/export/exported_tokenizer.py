@@ -26,9 +26,9 @@ from swarm.inference.prompt_format import is_pretrained, knows_template, special
 from swarm.store.inputs import settings_folder
 
 READS_BYTE_TOKENS = ("llama", "mistral", "mixtral")
-"""families whose vocabulary llama.cpp's converter takes from a tokenizer.json with byte tokens"""
+"""The families whose vocabulary llama.cpp's converter takes from a tokenizer.json with byte tokens"""
 SPACE = "\u2581"
-"""how SentencePiece and llama.cpp write a space"""
+"""How SentencePiece and llama.cpp write a space"""
 
 
 def exported_tokenizer(

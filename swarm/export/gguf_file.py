@@ -48,8 +48,8 @@ _TYPES = {torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16"}
 
 
 def find_converter(path: Path | None, config: PreTrainedConfig, tokenizer: PreTrainedTokenizerBase) -> Path | None:
-    """llama.cpp's converter at `path`, which is the script or its folder. None if there is no `path` and the model
-    needs no converter. Raises ConfigError."""
+    """Find llama.cpp's converter at `path`, which is the script or its folder. Returns None if there is no `path` and
+    the model needs no converter. Raises ConfigError."""
     if path is None:
         if reason := why_converter_is_needed(config, tokenizer):
             raise ConfigError("this model needs llama.cpp's converter", why=reason, do=GET_CONVERTER)

@@ -30,7 +30,8 @@ _SPACE = "\u2581"
 
 
 def pre_tokenizer_name(tokenizer: PreTrainedTokenizerBase) -> str | None:
-    """llama.cpp's name for how the tokenizer splits text; "default" for SentencePiece, and None if it is not known."""
+    """Return llama.cpp's name for how the tokenizer splits text. It is "default" for SentencePiece, and None if it is
+    not known."""
     core = _core(tokenizer)
     if core.get("model", {}).get("type") != "BPE":
         return None

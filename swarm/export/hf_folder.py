@@ -25,11 +25,11 @@ from swarm.host.files import remove_folder, replace_path, sync_folder
 from swarm.model.support.extras import Extras
 
 MARKER = ".swarm-export"
-"""file that lists the exported files; a folder that has it and no unlisted files may be replaced"""
+"""The file that lists the exported files. A folder that has it and no unlisted files may be replaced"""
 RUN_FILE = RunStore.config.path.name
 MAX_SHARD_BYTES = 5_000_000_000
 FILE_MANAGER_FILES = {".DS_Store", "Thumbs.db", "desktop.ini", ".directory"}
-"""files that a file manager writes into every folder that the user opens"""
+"""The files that a file manager writes into every folder that the user opens"""
 
 
 def export(

@@ -18,7 +18,7 @@ from swarm.train.held_model import load_states
 from swarm.train.state_weights import state_reader
 
 MAX_EXACT_PARAMETERS = 1_000_000_000
-"""the largest model that is exported in fp32 by default, where it takes 4 GB"""
+"""The largest model that is exported in fp32 by default, where it takes 4 GB"""
 
 
 def plain_weights(found: GlobalWeights, *, with_adapters: bool = True) -> PlainWeights:

@@ -61,36 +61,36 @@ class ModelCardFacts:
     tips: Sequence[tuple[int, int, str]]
     """(version, tokens, digest) of each fragment"""
     names: Sequence[str] = ()
-    """names of peers that took part, as far as they are known"""
+    """The names of peers that took part, as far as they are known"""
     contributors: Sequence[tuple[str | None, int]] = ()
     """The (name, tokens) of each contributor, in descending order. The name None stands for all others."""
     has_bidirectional_prompt: bool = False
-    """the tokens of a prompt see each other, as in the last phase"""
+    """Whether the tokens of a prompt see each other, as in the last phase"""
     leading_ids: Sequence[int] = ()
-    """token ids to put before a prompt"""
+    """The token ids to put before a prompt"""
     datasets: Sequence[str] = ()
-    """hub ids of the data sets"""
+    """The hub ids of the data sets"""
     is_adapter: bool = False
-    """the folder has the adapters alone, in PEFT's layout"""
+    """Whether the folder has the adapters alone, in PEFT's layout"""
     is_multimodal: bool = False
-    """the base has towers, and the adapters have the names of the model that includes them"""
+    """Whether the base has towers, and the adapters have the names of the model that includes them"""
     needs_wrapper: bool = False
     """`AutoModelForCausalLM` cannot load it"""
     limits: Sequence[str] = ()
-    """what programs other than transformers cannot do with the model"""
+    """What programs other than transformers cannot do with the model"""
     amendments: Sequence[tuple[int, int, str]] = ()
     """(version of the first fragment, tokens, what changed) of each change by the run's owner"""
     dtype: str = "float32"
-    """dtype of the weights, for an export of the whole model"""
+    """The dtype of the weights, for an export of the whole model"""
     results: str = ""
-    """scores and answers of the original and the trained model, as Markdown"""
+    """The scores and answers of the original and the trained model, as Markdown"""
     is_chat: bool = False
-    """the model answers messages in its chat template"""
+    """Whether the model answers messages in its chat template"""
     example_prompt: str = ""
-    """a message that it answers, or a text that it continues"""
+    """A message that it answers, or a text that it continues"""
     provenance: Provenance = field(default_factory=Provenance)
     unconfirmed: Sequence[tuple[str, int]] = ()
-    """the (name, tokens) of contributors that were flagged for a time (averaging/state/agreement.py)"""
+    """The (name, tokens) of contributors that were flagged for a time (averaging/state/agreement.py)"""
 
 
 def render_model_card(facts: ModelCardFacts) -> str:

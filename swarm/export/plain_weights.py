@@ -29,13 +29,13 @@ NO_EXTRAS = Extras()
 
 class PlainWeights(NamedTuple):
     model: PreTrainedModel
-    """gives the config, names and shapes; it may be on the meta device"""
+    """The model gives the config, names and shapes. It may be on the meta device"""
     tensors: Iterable[tuple[str, torch.Tensor]]
-    """its state dict entries on the CPU, with those of a block adjacent; can be iterated only once"""
+    """Its state dict entries on the CPU, with those of a block adjacent; can be iterated only once"""
     is_tied: bool
-    """the head equals the embedding, and the family can store one tensor for both"""
+    """Whether the head equals the embedding, and the family can store one tensor for both"""
     read: ReadValues | None = None
-    """gives the values of the trained parameters, in place of those in `tensors`"""
+    """Gives the values of the trained parameters, in place of those in `tensors`"""
 
     @classmethod
     def of(cls, model: PreTrainedModel) -> PlainWeights:

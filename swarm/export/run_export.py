@@ -43,7 +43,7 @@ from swarm.ui.scorecard_text import scorecard_markdown
 from swarm.units import is_path
 
 RANDOM_LOSS_SHARE = 0.95
-"""Of the loss of guessing uniformly. A model with more is untrained, whichever way its run was started"""
+"""A share of the loss of guessing uniformly. A model with more is untrained, whichever way its run was started"""
 
 
 def export_run(

@@ -43,11 +43,11 @@ class Conversation:
         self._parser = reply_parser(target.tokenizer)
         self._turns: list[tuple[str, str]] = []
         self.ids: list[int] = []
-        """token ids of the last answer"""
+        """The token ids of the last answer"""
         self.thought = ""
-        """what a reasoning model wrote before that answer"""
+        """What a reasoning model wrote before that answer"""
         self.cut_reason = ""
-        """why that answer was cut off, and what avoids it; empty if it is complete"""
+        """Why that answer was cut off, and what avoids it. It is empty if the answer is complete"""
 
     @property
     def turns(self) -> list[tuple[str, str]]:

@@ -18,7 +18,7 @@ from swarm.data.text.tokenizer import start_ids
 from swarm.inference.token_choice import choose_token
 
 TokenSampler = Callable[[torch.Tensor], int]
-"""chooses a token from the logits [vocabulary] of the last position"""
+"""Chooses a token from the logits [vocabulary] of the last position"""
 
 
 class InferenceModel(Protocol):
@@ -38,28 +38,28 @@ class PromptFormat:
     """How a prompt must look for the model of a run."""
 
     sequence_length: int
-    """context length in tokens, for prompt and answer together"""
+    """The context length in tokens, for prompt and answer together"""
     end: int
-    """the token that ends a text"""
+    """The token that ends a text"""
     num_tokens: int
-    """size of the tokenizer; further rows of the vocabulary decode to no text"""
+    """The size of the tokenizer. Further rows of the vocabulary decode to no text"""
     has_bidirectional_prompt: bool = False
-    """whether the tokens of a prompt see each other, because the last phase had a prefix objective; otherwise attention
+    """Whether the tokens of a prompt see each other, because the last phase had a prefix objective; otherwise attention
     is causal"""
     leading_ids: tuple[int, ...] = ()
-    """token ids before each prompt: after UL2, its mode for continuing a text"""
+    """The token ids before each prompt. After UL2, they are its mode for continuing a text"""
     end_of_turn: int | None = None
-    """the token that ends an answer in the tokenizer's chat template; often it is `end`"""
+    """The token that ends an answer in the tokenizer's chat template; often it is `end`"""
     is_chat: bool = False
-    """whether the model answers messages in the tokenizer's chat template; otherwise it continues a text"""
+    """Whether the model answers messages in the tokenizer's chat template; otherwise it continues a text"""
     system_prompt: str = ""
-    """the system message of chats that have none"""
+    """The system message of chats that have none"""
     stops: frozenset[int] = frozenset()
-    """further tokens at which generation ends, such as those of the model's generation config"""
+    """Further tokens at which generation ends, such as those of the model's generation config"""
     continues_lines: bool = False
-    """whether the model has learned tasks, whose answer follows the question on the same line"""
+    """Whether the model has learned tasks, whose answer follows the question on the same line"""
     ends_at_newline: bool = False
-    """whether it has learned to begin the next example after an answer, instead of ending the text"""
+    """Whether it has learned to begin the next example after an answer, instead of ending the text"""
 
 
 def generate_tokens(

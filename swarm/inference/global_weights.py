@@ -62,7 +62,7 @@ from swarm.ui.status import validation_line
 
 Say = Callable[[str], None]
 Which = Literal["newest", "best", "auto"]
-"""auto: the newest checkpoint, unless the run is complete and the best one is clearly better"""
+"""With `auto`, the newest checkpoint is used, unless the run is complete and the best one is clearly better"""
 OUTDATED_SHARE = 0.02
 OUTDATED_ROUNDS = 2
 """Fragments have separate rounds, so one is outdated only if it lacks both this share and this many rounds"""
@@ -91,32 +91,32 @@ class GlobalWeights:
     held: HeldModel
     states: list[GlobalState]
     names: list[str] = field(default_factory=list)
-    """names of the peers that trained, as far as they are known"""
+    """The names of the peers that trained, as far as they are known"""
     chosen_names: Mapping[str, str] = field(default_factory=dict)
-    """peer id -> name, for the peers whose names are known"""
+    """The name of each peer whose name is known, by its id"""
     files: LocalFiles = field(default_factory=LocalFiles)
-    """where the home folder's peer finds the run's text"""
+    """Where the home folder's peer finds the run's text"""
     base: str | None = None
-    """folder of the frozen base of a run with adapters, if it is not on the hub"""
+    """The folder of the frozen base of a run with adapters, if it is not on the hub"""
     is_best: bool = False
-    """whether this is the checkpoint that did best on held-out text"""
+    """Whether this is the checkpoint that did best on held-out text"""
     cache: BaseCache | None = None
-    """the home folder's cache of frozen base models, read-only"""
+    """The home folder's cache of frozen base models, read-only"""
     missing_tokens: int = 0
-    """tokens that remain until the end of the run; 0 if it is complete"""
+    """The tokens that remain until the end of the run, or 0 if it is complete"""
     scorecard: Scorecard | None = None
-    """of these weights, if they are the result of the run"""
+    """The scorecard of these weights, if they are the result of the run"""
     is_complete: bool = True
     provenance: Provenance = field(default_factory=Provenance)
-    """of the model that the run started from"""
+    """The provenance of the model that the run started from"""
     store: RunStore | None = None
-    """the run's folder, unless the weights are from a live swarm"""
+    """The run's folder, unless the weights are from a live swarm"""
     home: Path | None = None
     """The home folder of a command that has fetched them from a live swarm"""
     harm: str = ""
     """The score by which the original model is clearly better than these weights; empty if there is none"""
     is_rolled_back: bool = False
-    """whether the owner has discarded these weights"""
+    """Whether the owner has discarded these weights"""
     degeneration: str = ""
     """How the answers of these weights have degenerated; empty if they have not"""
 
@@ -302,7 +302,7 @@ def from_swarm(
 
 
 async def _ask_scorecard(observer: Observer) -> Scorecard | None:
-    """That of the result of a complete run, from a peer that the run trusts."""
+    """Ask a peer that the run trusts for the scorecard of the result of a complete run."""
     network = observer.network
     for peer_id in [one for one in network.directory.alive() if observer.run.trusts(one)][:MAX_ASKED]:
         with contextlib.suppress(NetworkError, ValueError):  # it has none
@@ -419,7 +419,7 @@ def _saved(
 def _whole_model(
     run: RunConfig, store: RunStore, which: Which | Path, wanted: Wanted, others: Sequence[RunStore]
 ) -> StoredModel:
-    """Raises StateError."""
+    """Find a stored model that has all fragments. Raises StateError."""
     if isinstance(which, Path):
         model = model_at(store, which, wanted)
     elif which == "best":

@@ -23,7 +23,7 @@ from swarm.model.support.trial import with_structure
 from swarm.model.support.unpacking import unpack_when_needed
 
 SEQUENCES_AT_ONCE, LOGITS_AT_ONCE = 8, 2**26
-"""limits for one forward pass; the logits take 270 MB in fp32, and the loss needs another 270 MB"""
+"""The limits for one forward pass. The logits take 270 MB in fp32, and the loss needs another 270 MB"""
 
 
 class LocalModel:

@@ -40,7 +40,7 @@ from swarm.train.memory.memory_modes import MemoryMode
 from swarm.units import format_bytes
 
 MAX_FP32_BYTES, FP32_MEMORY_SHARE = 1_000_000_000, 0.5
-"""a CPU computes fastest with plain fp32 weights, so it gets them up to this size and this share of free memory"""
+"""A CPU computes fastest with plain fp32 weights, so it gets them up to this size and this share of free memory"""
 WORKING_BYTES, WORKING_SHARE = 2_000_000_000, 0.25
 """GPU memory that is kept for the KV cache and activations, and the largest share of the free memory that this takes"""
 
@@ -49,9 +49,9 @@ class Placement(NamedTuple):
     device: torch.device
     say: Say
     needs_fp32: bool = False
-    """the GPU has failed its check in 16 bits"""
+    """Whether the GPU has failed its check in 16 bits"""
     home: str | None = None
-    """the folder that has the verdicts of the precision check"""
+    """The folder that has the verdicts of the precision check"""
 
 
 ModelBuilder = Callable[[Placement], PreTrainedModel]

@@ -55,9 +55,9 @@ from swarm.peer.join.run_folder import is_unchanged, noted_files
 from swarm.train.checks.device_check import choose_checked_device
 
 SEQUENCE_LENGTH_DEFAULT = 1024
-"""sequence length for a model whose config gives no maximum"""
+"""The sequence length for a model whose config gives no maximum"""
 UNLIMITED_CONTEXT = 2**15
-"""the context of such a model in a chat"""
+"""The context of such a model in a chat"""
 LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError)
 
 Placer = Callable[[ModelBuilder], PreTrainedModel]
@@ -66,27 +66,27 @@ Placer = Callable[[ModelBuilder], PreTrainedModel]
 @dataclass(frozen=True)
 class OpenedModel:
     what: str
-    """a short description for the user"""
+    """A short description for the user"""
     model: InferenceModel
     tokenizer: PreTrainedTokenizerBase
     vocabulary: int
-    """rows of the model's embedding"""
+    """The rows of the model's embedding"""
     prompt_format: PromptFormat
     run: RunConfig | None = None
-    """None if the run that the model comes from is not known"""
+    """The run that the model comes from, or None if it is not known"""
     tokens: int | None = None
-    """swarm tokens that it was trained for, if known"""
+    """The tokens that the swarm has trained it for, if they are known"""
     folder: Path | None = None
-    """folder of an export"""
+    """The folder of an export"""
     files: LocalFiles = field(default_factory=LocalFiles)
-    """the files on this machine that the run may read as text"""
+    """The files on this machine that the run may read as text"""
     metadata: dict[str, Any] = field(default_factory=dict)
-    """further fields for --json"""
+    """Further fields for --json"""
     max_positions: int | None = None
-    """the architecture's context length, if known; it may exceed the sequence length of the training"""
+    """The architecture's context length, if known; it may exceed the sequence length of the training"""
     scorecard: Scorecard | None = None
     base: str | None = None
-    """folder or hub id of the frozen model that its adapters were trained on, if known"""
+    """The folder or hub id of the frozen model that its adapters were trained on, if known"""
 
     @property
     def original(self) -> str | None:

@@ -23,7 +23,7 @@ from swarm.pipeline.routing import Router
 from swarm.train.memory.microbatches import microbatch_sequences
 
 MAX_MICROBATCHES = 4
-"""microbatches in flight, so that all stages have work"""
+"""There are this many microbatches in flight, so that all stages have work"""
 
 
 class SwarmModel:

@@ -27,9 +27,9 @@ class ChosenText:
     name: str
     """A name for the run file, derived from the files, such as "letters"."""
     pattern: str
-    """the files, as a run config names them"""
+    """The files, as a run config names them"""
     summary: str
-    """how many files, where, and their size"""
+    """How many files, where, and their size"""
     num_bytes: int
     paths: tuple[Path, ...] = ()
     all_files: bool = False

@@ -70,7 +70,7 @@ COMMENTS = {
     "averaging.bits": "for each value that is sent; fewer for slow connections",
     "averaging.outer_momentum": "less if the loss swings with the rounds",
 }
-"""By key. The keys of `data` also apply to each of the `sources`."""
+"""The comment of each key. The keys of `data` also apply to each of the `sources`."""
 ALWAYS_WRITTEN = {
     "model.lora.rank",
     "model.lora.alpha",

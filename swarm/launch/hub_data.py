@@ -20,7 +20,7 @@ SMALL_BYTES = 2**25
 """A tiny data set is downloaded, and so is a small one that can only be read from its start. All of it is then
 shuffled, which matters if its rows are sorted"""
 LARGE_BYTES = 2**30
-"""Of a larger data set, only the default share of run files is held out"""
+"""Only the default share of run files is held out of a larger data set"""
 MOST_NAMED_SUBSETS = 12
 
 

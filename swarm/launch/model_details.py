@@ -31,7 +31,7 @@ from swarm.model.weights.folder_check import check_folder
 from swarm.train.optim.long_run_defaults import describe_filled, lacks_rate, with_file_defaults
 
 REFUSED_BY_PEFT = dict.fromkeys(("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"), "out_proj")
-"""family -> a layer whose adapter PEFT would not load, since fused kernels bypass it"""
+"""For each family, a layer whose adapter PEFT would not load, since fused kernels bypass it"""
 
 
 def run_to_start(

@@ -29,7 +29,7 @@ from swarm.errors import ConfigError
 from swarm.model.compute.segment_attention import IGNORED, targets_of
 
 WANTED_STEPS, MOST_PASSES = 200, 3.0
-"""one pass over the data, or more until the run has this many steps"""
+"""One pass over the data, or more until the run has this many steps"""
 PAIRS_PER_STEP, PROMPTS_PER_STEP, PROMPTS_MEASURED = 3, 4, 2_000
 ANSWER_ROOM, SHORTEST_PROMPT_ROW, ROW_MULTIPLE = 1.25, 128, 64
 WORKED_COLUMNS = ("solution", "response")

@@ -19,7 +19,7 @@ from swarm.model.support.balancing import COEFFICIENT_KEYS, is_balanced
 from swarm.model.weights.new_rows import ROW_MULTIPLE
 
 BALANCING_COEFFICIENT = 0.01
-"""That of the Switch Transformer (https://arxiv.org/abs/2101.03961)"""
+"""The coefficient of the Switch Transformer (https://arxiv.org/abs/2101.03961)"""
 _DROPOUT = re.compile(r"dropout|pdrop|layerdrop")
 
 

@@ -26,7 +26,7 @@ from swarm.model.structure import LmHead, structure_of
 PADDED_SHARE = 0.9
 LARGE_VOCABULARY = 1024
 CHUNK_TARGETS = 256
-"""targets per chunk; enough for matrix products to run at full speed"""
+"""The targets in a chunk. They are enough for matrix products to run at full speed"""
 
 
 def has_chunked_loss(model: Any) -> bool:

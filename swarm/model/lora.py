@@ -39,7 +39,7 @@ from swarm.model.weights.weight_init import module_seed
 
 TRAINED_NAMES = ("lora_a", "lora_b", token_rows.PARAMETER)
 HASHED_VALUES = 2**20
-"""values that are copied from the device and converted at a time for hashing"""
+"""The number of values that are copied from the device and converted at a time for hashing"""
 
 
 def adapt(model: PreTrainedModel, lora: LoraConfig, seed: int) -> None:

@@ -50,7 +50,7 @@ def mean_loss(parts: Iterable[tuple[float, int]]) -> float:
 
 
 def perplexity(loss: float) -> float:
-    """exp(loss) for a mean loss in nats per token, clamped to avoid an overflow."""
+    """Return exp(loss) for a mean loss in nats per token, clamped to avoid an overflow."""
     return math.exp(min(loss, 700.0))
 
 

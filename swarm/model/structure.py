@@ -24,30 +24,30 @@ class Structure:
     """What a trial has found that an architecture supports. Each default is the choice that is safe for any model."""
 
     failure: str = ""
-    """why the model cannot be trained at all"""
+    """Why the model cannot be trained at all"""
     is_causal: bool = False
     keeps_loaded_weights: bool = False
-    """the family's initialization does not write to matrices that were loaded"""
+    """Whether the family's initialization does not write to matrices that were loaded"""
     obeys_masks: bool = False
-    """a mask and position ids separate the texts of a row, and can make a prefix bidirectional"""
+    """Whether a mask and position ids separate the texts of a row, and can make a prefix bidirectional"""
     passes_masks_on: bool = False
-    """only `scaled_dot_product_attention` reads the mask, so a `PackedMask` never needs its values"""
+    """Whether only `scaled_dot_product_attention` reads the mask, so that a `PackedMask` never needs its values"""
     counts_from_zero: bool = False
-    """without position ids, the tokens of a row get the positions 0, 1, 2 and so on"""
+    """Whether the tokens of a row without position ids get the positions 0, 1, 2 and so on"""
     separates_texts: bool = False
-    """each text of a packed row is computed as it would be alone, with a mask or by unpacking"""
+    """Whether each text of a packed row is computed as it would be alone, with a mask or by unpacking"""
     chunk_tokens: int = 1
-    """some layers pad each sequence to a multiple of this length"""
+    """Some layers pad each sequence to a multiple of this length"""
     lm_head: LmHead | None = None
-    """None if the loss cannot be computed in chunks"""
+    """The LM head, or None if the loss cannot be computed in chunks"""
     takes_trees: bool = False
-    """rows can be computed as their prefix trees (`compute/compact_rows.py`)"""
+    """Whether rows can be computed as their prefix trees (`compute/compact_rows.py`)"""
     has_stages: bool = False
     """Whether the blocks can be computed one by one from hidden states alone, as stages and offloading need"""
     scales_inputs: bool = False
-    """the model changes `inputs_embeds` before its first block, as Granite does"""
+    """Whether the model changes `inputs_embeds` before its first block, as Granite does"""
     takes_compact_tables: bool = False
-    """the embedding and the LM head can stay in bfloat16 (`base/tables.py`)"""
+    """Whether the embedding and the LM head can stay in bfloat16 (`base/tables.py`)"""
 
 
 def structure_of(model: Any) -> Structure:

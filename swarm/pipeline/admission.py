@@ -21,9 +21,9 @@ from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.messages import BUSY, Encoding, MicrobatchRequest
 
 TRAINING_PER_INFERENCE = 4
-"""training slots per inference slot; there is at least one inference slot"""
+"""The training slots for each inference slot. There is at least one inference slot"""
 PLACES_PER_SPARE = 8
-"""an origin leaves one in this many training slots to others"""
+"""An origin leaves one in this many training slots to others"""
 WAITING_S = 2.0
 """An origin that was refused because all slots were taken is expected to send its microbatch again within this time"""
 MAX_NUMBERS = 1024
@@ -71,7 +71,7 @@ class Admission:
         self._encodings, self._first_held, self._clock = encodings, first_held, clock
         self._is_caught = is_caught
         self._refused_at: dict[str, float] = {}
-        """origin -> time at which it found no free slot"""
+        """The time at which each origin found no free slot"""
 
     def check_sender(self, request: MicrobatchRequest, asker: str) -> None:
         """Raise PeerRefused if `asker` may not send this microbatch now, and BadMessage if it is invalid."""

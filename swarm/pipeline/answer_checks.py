@@ -29,17 +29,17 @@ from swarm.pipeline.origin import CROWDED, GIVE_UP_S
 from swarm.pipeline.routing import Router, StagePeer
 
 USUAL_RATE = 0.03
-"""the share of a peer's answers that is checked once the router trusts it; until then, all are checked"""
+"""The share of a peer's answers that is checked once the router trusts it; until then, all are checked"""
 MOST = 0.05
 """A peer has others compute at most this much for its checks, as a share of what it computes itself"""
 SAVINGS = 20.0
-"""the most unused check requests that are saved for new or suspected peers"""
+"""The most unused check requests that are saved for new or suspected peers"""
 ALIKE, UNLIKE = 0.5, 0.25
 """Gradients with a cosine over the first agree, and with one below the second they do not. Those of holders that have
 trained apart for a round have 0.91, and at least 0.85; an invented one has 0"""
 
 Opinion = tuple[MicrobatchAnswer, bytes]
-"""what a peer has answered, and the gradient"""
+"""What a peer has answered, and the gradient"""
 
 log = logging.getLogger(__name__)
 
@@ -64,11 +64,11 @@ class AnswerChecks:
         self._me, self._handler, self._transport, self._router = me, handler, transport, router
         self._reputation, self._numbers, self._spawn, self._rng = reputation, numbers, spawn, rng
         self._allowance = SAVINGS
-        """requests that may be sent for checks now"""
+        """The requests that may be sent for checks now"""
         self._under_check: set[str] = set()
-        """peers, each with one answer at a time"""
+        """Peers, each with one answer at a time"""
         self._own: set[int] = set()
-        """numbers of the requests under way that this object has sent"""
+        """The numbers of the requests under way that this object has sent"""
         handler.downstream.subscribe(self._on_answer)
 
     def _on_answer(

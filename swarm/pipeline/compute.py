@@ -210,7 +210,7 @@ class StageCompute:
     def _microbatch(
         self, inputs: torch.Tensor, ids: torch.Tensor | None, segments: Segments | None, *, trains: bool
     ) -> Microbatch:
-        """Raises BadMessage for one that does not suit the loss."""
+        """Build a microbatch from what has arrived. Raises BadMessage if it does not suit the loss."""
         loss = self.training_loss if trains else CROSS_ENTROPY
         inputs = self.spans.on_device(inputs)
         reference = inputs if loss.has_reference else None
@@ -231,7 +231,8 @@ class StageCompute:
         return MicrobatchGraph(fragments, microbatch, self.graphs.current_weights(), tokens)
 
     def _served(self, start: int, end: int) -> dict[int, FragmentSpec]:
-        """Raises PeerRefused if the stage has changed since the microbatch arrived."""
+        """Return the fragments [start, end). Raises PeerRefused if the stage has changed since the microbatch
+        arrived."""
         fragments = {index: self.fragments[index] for index in range(start, end) if index in self.fragments}
         blocks = [fragment.blocks for fragment in fragments.values()]
         if len(blocks) < end - start or blocks[0][0] < self.stage.start or blocks[-1][1] > self.stage.end:

@@ -31,20 +31,20 @@ from swarm.pipeline.messages import (
 from swarm.pipeline.routing import Router, StagePeer
 
 WORKING_S = 0.5
-"""interval between the progress notices that a peer sends to those waiting for it"""
+"""The interval between the progress notices that a peer sends to those waiting for it"""
 SILENT_S = 2.5
-"""After this long without such a notice another peer is asked. The death of a process is noticed at once, because its
+"""After this long without such a notice, another peer is asked. The death of a process is noticed at once, because its
 link closes; this limit is for machines that freeze"""
 MAX_SILENT_S = 40.0
 """The limit doubles up to this for a peer that is still heard, since its notices may be queued on a busy line.
 A peer that no other can replace gets it at once, because sending again would only fill that line further"""
 SLOWEST_BYTES_PER_S = 64e3
-"""the first notice may take as long as sending the microbatch takes at this rate"""
+"""The first notice may take as long as sending the microbatch takes at this rate"""
 MICROBATCH_TIMEOUT_S = 600.0
 TIMEOUT_VALUES_PER_S = 16e3
 """Timeouts grow by a second for this many values in a microbatch's hidden states, which cross several slow lines"""
 HOLDER_WAIT_S = 60.0
-"""how long a training microbatch waits for a peer that holds the next fragment"""
+"""How long a training microbatch waits for a peer that holds the next fragment"""
 INFERENCE_HOLDER_WAIT_S = 5.0
 """The same for inference, which occupies one of few slots meanwhile; the client retries"""
 DOWNSTREAM_RETRY_S = 0.2
@@ -100,9 +100,9 @@ class ModelShape:
     max_tokens: int
     """Tokens in the largest microbatch that memory is planned for"""
     sequence_length: int
-    """tokens of each row that is trained on"""
+    """The tokens of each row that is trained on"""
     max_length: int
-    """tokens that a row for inference may have"""
+    """The tokens that a row for inference may have"""
 
     @classmethod
     def of(cls, run: RunConfig, *, hidden: int, vocabulary: int, positions: int | None) -> ModelShape:
@@ -120,11 +120,11 @@ class _PendingCall:
     """A request that is not answered yet."""
 
     heard_at: float
-    """time of the peer's last progress notice"""
+    """The time of the peer's last progress notice"""
     later_hops: list[Hop] = field(default_factory=list)
-    """the peers after it, as it reports them"""
+    """The peers after it, as it reports them"""
     has_arrived: bool = False
-    """whether a notice has confirmed that the peer has the whole request"""
+    """Whether a notice has confirmed that the peer has the whole request"""
     has_answer_begun: bool = False
     """From then on no notices come, and the body may wait for seconds behind others"""
 
@@ -154,7 +154,7 @@ class DownstreamClient:
         self._continue_here, self._is_held_here = continue_here, is_held_here
         self._pending: dict[tuple[str, tuple[str, int, int]], _PendingCall] = {}
         self._silent_s: dict[str, float] = {}
-        """the limits of the peers that need more than `SILENT_S`"""
+        """The limits of the peers that need more than `SILENT_S`"""
         self._background = BackgroundTasks()
         self._on_answer: list[OnAnswer] = []
 

@@ -41,7 +41,7 @@ class GraphStore:
     def __init__(self, stage: Stage, parameters: Mapping[str, torch.nn.Parameter]) -> None:
         self.stage = stage
         self.budget: GraphBudget | None = None
-        """None if the stage admits only as many microbatches as it can keep whole"""
+        """The memory for graphs, or None if the stage admits only as many microbatches as it can keep whole"""
         self._parameters = parameters
         self._weights: GraphWeights | None = None
         self._graphs: dict[Hashable, MicrobatchGraph] = {}

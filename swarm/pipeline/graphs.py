@@ -20,7 +20,7 @@ class GraphWeights:
 
     stage: Stage
     leaves: dict[str, torch.Tensor]
-    """by name in the whole model"""
+    """The weights, by name in the whole model"""
 
 
 class RandomState:
@@ -48,13 +48,13 @@ class MicrobatchGraph:
     """A microbatch between its forward and its backward."""
 
     fragments: dict[int, FragmentSpec]
-    """the fragments that are computed, in their order"""
+    """The fragments that are computed, in their order"""
     microbatch: Microbatch
     weights: GraphWeights
     tokens: int
     has_loss: bool = False
     parts: list[SpanGraph] = field(default_factory=list)
-    """Empty if the backward pass computes them again"""
+    """The graphs of the parts. There are none if the backward pass computes them again"""
     random_state: RandomState | None = None
     layer_random_states: dict[tuple[int, int], RandomState] = field(default_factory=dict)
     """These states replace `random_state` if the layers are offloaded"""
@@ -105,7 +105,7 @@ class BackwardResult:
 
     loss: float = 0.0
     input_gradients: list[torch.Tensor] = field(default_factory=list, repr=False)
-    """gradients of the inputs, one tensor for each part"""
+    """The gradients of the inputs, one tensor for each part"""
     gradients: dict[int, dict[str, torch.Tensor]] = field(default_factory=dict, repr=False)
 
     def input_gradient(self) -> torch.Tensor | None:

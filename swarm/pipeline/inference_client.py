@@ -20,9 +20,9 @@ from swarm.pipeline.messages import Bits, MicrobatchAnswer, MicrobatchRequest
 from swarm.pipeline.routing import Router, StagePeer
 
 MISSING_HOLDER_S = 10.0
-"""how long a fragment may be without a holder: peers come back, and statuses may be a moment old"""
+"""How long a fragment may be without a holder: peers come back, and statuses may be a moment old"""
 INFERENCE_TIMEOUT_S = 120.0
-"""how long a failed request is retried, for example while peers are overloaded"""
+"""How long a failed request is retried, for example while peers are overloaded"""
 
 
 class InferenceClient:
@@ -56,9 +56,9 @@ class InferenceClient:
         return answer.loss
 
     async def logits(self, batch: Batch, *, positions: int = 1) -> torch.Tensor:
-        """fp32 [sequences, positions, vocabulary] of the last positions of each row. Raises as `loss` does, and
-        BadMessage if they exceed the size limit of an answer. The tokens in the prefix of a segment see each other, as
-        they do in training."""
+        """Return the logits of the last positions of each row, as fp32 [sequences, positions, vocabulary]. Raises as
+        `loss` does, and BadMessage if they exceed the size limit of an answer. The tokens in the prefix of a segment
+        see each other, as they do in training."""
         microbatch = self._microbatch(batch, logits=positions)
         _, body = await self._ask(microbatch, batch)
         return microbatch_codec.decode_logits(body, microbatch, vocabulary=self.shape.vocabulary)

@@ -19,9 +19,9 @@ MAX_HOPS = MAX_FRAGMENTS
 MAX_SEQUENCES = 4096
 MAX_LENGTH = 2**20
 MAX_POSITIONS = 1024
-"""positions whose logits may be asked for at once; their bytes are limited as well (admission.py)"""
+"""The most positions whose logits may be asked for at once. Their bytes are limited as well (admission.py)"""
 MAX_LOSS = 1e6
-"""nats per token; a larger loss counts as not finite, which it is about to become"""
+"""A loss of more nats per token counts as not finite, which it is about to become"""
 PROBE_TOKENS = 128
 MAX_SQUARES = 1e60
 BUSY = "too many microbatches here"
@@ -57,7 +57,7 @@ LEVELS = (
     Encoding(32, 8),
     Encoding(32, 32),
 )
-"""From the coarsest on. The backward pass is linear, so it tolerates more error than the forward pass"""
+"""The encodings, from the coarsest on. The backward pass is linear, so it tolerates more error than the forward pass"""
 
 
 class BitLimits(NamedTuple):
@@ -86,40 +86,42 @@ class MicrobatchRequest(Strict):
     start: FragmentIndex
     sequences: Annotated[int, Field(ge=1, le=MAX_SEQUENCES)]
     length: Annotated[int, Field(ge=1, le=MAX_LENGTH)]
-    """tokens of each sequence, at least two for a loss"""
+    """The tokens of each sequence. A loss needs at least two"""
     bits: Bits = 8
-    """bits of each value in this message"""
+    """The bits of each value in this message"""
     back_bits: Bits = 8
-    """bits of each value of the gradient in the answer"""
+    """The bits of each value of the gradient in the answer"""
     rotated: bool = False
-    """whether both use codec/activations.py instead of the blocks of codec/quantise.py"""
+    """Whether both use codec/activations.py instead of the blocks of codec/quantise.py"""
     train: bool = True
     """False: only the loss or logits are wanted; nothing is trained and nothing kept"""
     is_probe: bool = False
-    """Without `train`: one row crosses each boundary both exactly and in this encoding (probes/codec_check.py)"""
+    """Whether this is a probe, which does not `train`. Its one row crosses each boundary both exactly and in this
+    encoding (probes/codec_check.py)"""
     least_level: Annotated[int, Field(ge=0, lt=len(LEVELS))] = EXACT_LIMITS.least_level
-    """the first of the `LEVELS` in which it may cross a boundary, if it trains"""
+    """The first of the `LEVELS` in which it may cross a boundary, if it trains"""
     allows_blocks: bool = False
-    """whether it may also cross one in `BLOCKS`"""
+    """Whether it may also cross one in `BLOCKS`"""
     logits: Annotated[int, Field(ge=0, le=MAX_POSITIONS)] = 0
-    """number of last positions of each sequence whose logits are wanted, in place of the loss"""
+    """The number of last positions of each sequence whose logits are wanted, in place of the loss"""
     segments: Annotated[int, Field(ge=0, le=MAX_SEQUENCES * MAX_LENGTH)] = 0
-    """number of segments in the body, for all sequences together; 0: each sequence is one causal segment"""
+    """The number of segments in the body, for all sequences together. With 0, each sequence is one causal segment"""
     version: Annotated[int, Field(ge=0, le=2**40)] = 0
-    """the lowest version that the fragments may have (`sync` runs, which have one version a step)"""
+    """The lowest version that the fragments may have (`sync` runs, which have one version a step)"""
     step: Number = 0
-    """the origin's step that it belongs to; 0: the origin has no steps"""
+    """The origin's step that it belongs to, or 0 if the origin has no steps"""
     ahead: Annotated[int, Field(ge=0, le=1)] = 0
     """Steps that its origin may begin while this one is unfinished. With any, its gradients wait for no verdict"""
     counted_tokens: Annotated[int, Field(ge=0, le=MAX_SEQUENCES * MAX_LENGTH)] = 0
-    """of a piece (pieces.py), whose rows may be shorter than the run's; 0: it counts as `tokens`"""
+    """The tokens that a piece counts as (pieces.py), whose rows may be shorter than the run's. With 0, it counts as
+    `tokens`"""
     again: bool = False
-    """a peer that was asked before has died or fallen silent, so the microbatch has waited already and goes before the
-    others of its origin. If that claim is false, no other origin waits longer for it (work_queue.py)"""
+    """Whether a peer that was asked before has died or fallen silent. The microbatch has then waited already, and goes
+    before the others of its origin. If that claim is false, no other origin waits longer for it (work_queue.py)"""
     through: Annotated[list[PeerIdText], Field(max_length=MAX_HOPS)] = []
-    """the only peers that may receive it, because its text is unshared; empty: any"""
+    """The only peers that may receive it, because its text is unshared. If the list is empty, any peer may"""
     known: Annotated[list[Hop], Field(max_length=MAX_HOPS)] = []
-    """the peers that have done, or are doing, the later fragments: they answer without computing them again"""
+    """The peers that have done, or are doing, the later fragments: they answer without computing them again"""
 
     def may_reach(self, peer_id: str) -> bool:
         return not self.through or peer_id in self.through
@@ -160,31 +162,31 @@ class MicrobatchAnswer(Strict):
     wanted, or at fragment 0), or the logits."""
 
     loss: Annotated[float, Field(ge=0, le=MAX_LOSS)]
-    """mean over the microbatch's targets, nats per token; 0 if logits were requested"""
+    """The mean loss over the microbatch's targets in nats per token, or 0 if logits were requested"""
     path: Annotated[list[Hop], Field(min_length=1, max_length=MAX_HOPS)]
-    """the peers from the one that answers to the one that computed the loss"""
+    """The peers from the one that answers to the one that computed the loss"""
     finite: bool = True
     """False: somewhere on the path the loss, hidden states or a gradient were not finite. Other peers would most likely
     find the same, so the microbatch is dropped. There is no body then, and the path may end where this was found"""
     squared_error: Annotated[float, Field(ge=0, le=MAX_SQUARES)] = 0.0
-    """of a probe: the squared distance between its two gradients of the weights, summed over the path"""
+    """The squared distance between a probe's two gradients of the weights, summed over the path"""
     squared_norm: Annotated[float, Field(ge=0, le=MAX_SQUARES)] = 0.0
-    """the same for the length of the exact one"""
+    """The same for the length of the exact one"""
     inside_s: Seconds = 0.0
-    """from the arrival of the request until the answer was ready; the rest of the caller's wait is transfer"""
+    """The time from the arrival of the request until the answer was ready. The rest of the caller's wait is transfer"""
     service_s: Seconds = 0.0
-    """time spent computing at this peer alone"""
+    """The time spent computing at this peer alone"""
     waited_s: Seconds = 0.0
-    """time spent waiting for this peer's processor"""
+    """The time spent waiting for this peer's processor"""
     queue: Annotated[int, Field(ge=0, le=10**6)] = 0
-    """number of microbatches at this peer that wait for its processor"""
+    """The number of microbatches at this peer that wait for its processor"""
     crowded: Annotated[float, Field(ge=0, le=FULL)] = 0.0
-    """number of microbatches that wait for the busiest processor or line of the path; if it is high, the origin
+    """The number of microbatches that wait for the busiest processor or line of the path. If it is high, the origin
     sends fewer at once"""
     needs_rounding: bool = False
-    """whether exact values would slow down a line of the path"""
+    """Whether exact values would slow down a line of the path"""
     transfer_s: Annotated[Seconds, Field(exclude=True)] = 0.0
-    """time that both bodies spent on the line, without its latency. The caller measures it, so it is not sent"""
+    """The time that both bodies spent on the line, without its latency. The caller measures it, so it is not sent"""
 
     def check(self, microbatch: MicrobatchRequest, peer_id: str, num_fragments: int) -> None:
         """Raise BadMessage unless the path begins with the peer that answers and covers all fragments that were asked

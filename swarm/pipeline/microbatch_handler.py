@@ -76,18 +76,18 @@ class _HeldMicrobatch:
 
     request: MicrobatchRequest
     end: int
-    """fragments [request.start, end) are done here"""
+    """The fragments [request.start, end) are computed here"""
     downstream_path: list[Hop]
-    """which peers do the rest, as far as known; `DownstreamClient` alone writes it"""
+    """The peers that do the rest, as far as they are known. Only `DownstreamClient` writes it"""
     askers: set[str]
-    """the peers that want the answer; once there are none, the microbatch is forgotten"""
+    """The peers that want the answer; once there are none, the microbatch is forgotten"""
     task: asyncio.Task[Answer]
     last_activity_at: float
-    """when it was begun or answered, or when the last call that waited for it ended"""
+    """When it was begun or answered, or when the last call that waited for it ended"""
     waiting: int = 0
-    """calls that wait for it"""
+    """The number of calls that wait for it"""
     is_superseded: bool = False
-    """its origin has begun a step that it may begin only after this one"""
+    """Whether its origin has begun a step that it may begin only after this one"""
 
     def is_answered(self) -> bool:
         return self.task.done() and not self.task.cancelled() and self.task.exception() is None

@@ -13,7 +13,8 @@ class OomSplitter:
     def __init__(self, *, max_sequences: int | None = None, warn: Callable[[str], None] = lambda text: None) -> None:
         self.max_sequences = max_sequences
         self.next_mode: Callable[[], str] = lambda: ""
-        """switches to a mode that takes less memory and returns its description; "" if there is none"""
+        """Switches to a mode that takes less memory, and returns its description, or an empty string if there is
+        none"""
         self.warn = warn
 
     def run[T](self, sequences: int, compute: Callable[[int], T]) -> T:

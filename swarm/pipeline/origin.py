@@ -36,7 +36,7 @@ from swarm.pipeline.probes.codec_check import CodecCheck
 VERDICT_S = 5.0
 VERDICT_TRIES = 6
 GIVE_UP_S = 2.0
-"""timeout for notifying peers of an abandoned microbatch; those that miss the message discard it later"""
+"""The timeout for notifying peers of an abandoned microbatch. Those that miss the message discard it later"""
 CROWDED, IDLE = 6.0, 2.0
 """With more microbatches than the first waiting, fewer are sent at once; with fewer than the second, more. They arrive
 irregularly, so a processor that is never idle has some waiting. In a simulation of four stages whose transfers take as
@@ -44,12 +44,12 @@ long as their computing, 8 microbatches under way reach 0.83 of the possible spe
 vary by 30 %, 12 reach 0.85 and 16 reach 0.93. The limits 8 and 3, or 10 and 4, gave no more speed on lines of 100
 Mbit/s"""
 AIM = (CROWDED + IDLE) / 2
-"""microbatches that should wait after the number was reduced"""
+"""The number of microbatches that should wait after the number was reduced"""
 LESS, LEAST = 0.8, 0.5
-"""a reduction leaves at most and at least these shares of the number"""
+"""A reduction leaves at most and at least these shares of the number"""
 FIRST_IN_FLIGHT = 2
 WARN_EVERY_S = 60.0
-"""pause between two warnings of microbatches that were left out, because there may be many"""
+"""The pause between two warnings of microbatches that were left out, because there may be many"""
 
 log = logging.getLogger(__name__)
 MAX_PIECES = 16
@@ -111,7 +111,7 @@ class InFlightLimit:
         self.largest, self._is_doubling = largest, True
         self._seen: list[float] = []
         self._first_number = 0
-        """the first microbatch that began after the last change; earlier ones do not show its effect"""
+        """The first microbatch that began after the last change; earlier ones do not show its effect"""
 
     def adapt(self, crowded: float, *, number: int, following: int) -> None:
         """Adapt the limit to what a finished microbatch has seen. `crowded`: microbatches that waited for the busiest
@@ -160,11 +160,11 @@ class Origin:
         self.in_flight_limit = InFlightLimit(largest=max_in_flight)
         self._numbers, self._last_number = numbers, 0
         self._running: dict[asyncio.Task[float | None], int] = {}
-        """each microbatch or piece under way, with its size in tokens"""
+        """Each microbatch or piece under way, with its size in tokens"""
         self._steps: deque[asyncio.Task[None]] = deque()
         self._telling: set[asyncio.Task[None]] = set()
         self._unjudged: set[int] = set()
-        """numbers of the microbatches under way"""
+        """The numbers of the microbatches under way"""
         self._tuner, self._step, self._stages = PieceTuner(), 0, 1
         self._paths: deque[tuple[str, ...]] = deque(maxlen=KEPT_PATHS)
         self._timings: list[float] = []
@@ -174,7 +174,7 @@ class Origin:
         self._needs_rounding = handler.bit_tuner.needs_rounding()
         self.codec_check = CodecCheck(self._probe, handler.bit_tuner.encodings) if handler.bit_tuner.adapts else None
         self.on_skipped: Callable[[], None] = lambda: None
-        """called for a microbatch of `run`, or a whole `send_step`, that is not finite"""
+        """This function is called for a microbatch of `run`, or a whole `send_step`, that is not finite"""
         self._left_out, self._warned_at = 0, float("-inf")
 
     async def run(self, *, until: Callable[[], bool]) -> None:

@@ -27,12 +27,12 @@ RECENT, RECENT_S = 0.2, 2.0
 second
 """
 FIRST_SERVICE_S = 0.1
-"""computing time of a fragment before anything was measured"""
+"""The assumed computing time of a fragment before anything was measured"""
 TRY_AGAIN_S = 5.0
 """A peer that was not asked for this long is asked once, however slow it was. Otherwise a peer that has become faster
 would go unnoticed"""
 TRY_ONE_IN = 10
-"""at most one request in this many is such a trial"""
+"""At most one request in this many is such a trial"""
 FASTEST = 4.0
 """A peer counts as at most this many times as fast as is usual, and one that would take this many times longer than is
 usual is not waited for"""
@@ -41,7 +41,7 @@ LARGEST_SHARE, RECENT_REQUESTS = 0.5, 32
 TRUSTED_ANSWERS, ANSWER_S = 16, 0.5
 """A new peer's share grows until it has given this many answers. Answers within this time count as one"""
 TRUST_S = 600.0
-"""such a peer is not new if it comes back within this time"""
+"""Such a peer is not new if it comes back within this time"""
 FIRST_BAN_S, LONGEST_BAN_S = 1.0, 60.0
 SAMPLE = 16
 """Candidates that are compared, drawn at random from larger numbers. Already two choices balance the load well"""
@@ -55,7 +55,7 @@ class StagePeer:
     first: int
     end: int
     leaving: bool = False
-    """it is about to leave, and is asked only if no other peer holds the fragment"""
+    """Whether it is about to leave, and is asked only if no other peer holds the fragment"""
     pieces: PieceLimits | None = None
 
 
@@ -64,21 +64,21 @@ class Estimate:
     """What this peer has measured of another one."""
 
     service_s: float | None = None
-    """time to compute a fragment, forward and backward"""
+    """The time to compute a fragment, forward and backward"""
     link_s: float = 0.0
-    """time to transfer a microbatch and its gradient"""
+    """The time to transfer a microbatch and its gradient"""
     queue: int = 0
-    """microbatches that wait there, by its last answer"""
+    """The microbatches that wait there, by its last answer"""
     outstanding: int = 0
-    """microbatches that this peer has sent there and that are not answered"""
+    """The microbatches that this peer has sent there and that are not answered"""
     asked_at: float = float("-inf")
     answered_at: float = float("-inf")
     answers: int = 0
-    """gradients that it has sent, up to `TRUSTED_ANSWERS`"""
+    """The number of gradients that it has sent, up to `TRUSTED_ANSWERS`"""
     counted_at: float = float("-inf")
-    """when the last of them was counted"""
+    """When the last of them was counted"""
     failures: int = 0
-    """failures in a row, without those during a ban"""
+    """The failures in a row, without those during a ban"""
     banned_until: float = float("-inf")
 
 
@@ -90,11 +90,12 @@ class Router:
         self._estimates: dict[str, Estimate] = {}
         self._since_trial = TRY_ONE_IN
         self._recent: deque[str] = deque(maxlen=RECENT_REQUESTS)
-        """the peers that were asked last"""
+        """The peers that were asked last"""
         self._handed_over: deque[str] = deque(maxlen=RECENT_REQUESTS)
-        """for the last microbatches: the peer that took fragments over which this one holds as well; empty: none"""
+        """For each recent microbatch, the peer that took over fragments which this one holds as well, or an empty
+        string"""
         self.own_service_s = 0.0
-        """this peer's own time for a fragment; 0: not known yet"""
+        """This peer's own time for a fragment, or 0 if it is not known yet"""
 
     def estimate_of(self, peer_id: str) -> Estimate:
         return self._estimates.setdefault(peer_id, Estimate())

@@ -37,13 +37,13 @@ class _StageResult:
 
     loss: float
     body: bytes
-    """the gradient of the stage's input, or logits"""
+    """The gradient of the stage's input, or logits"""
     service_s: float
-    """time spent computing at this peer"""
+    """The time spent computing at this peer"""
     waited_s: float
-    """time spent waiting for this peer's processor"""
+    """The time spent waiting for this peer's processor"""
     path: list[Hop]
-    """the peers that did the rest"""
+    """The peers that did the rest"""
     crowded: float = 0.0
     finite: bool = True
     needs_rounding: bool = False
@@ -77,10 +77,11 @@ class StageRunner:
         self.on_loss: Callable[[float], None] = lambda loss: None
         """Gets the loss of each microbatch that trains; infinite if any of its values was not finite"""
         self.service_s = 0.0
-        """running mean of the computing time of a fragment; 0: not known yet"""
+        """The running mean of the computing time of a fragment, or 0 if it is not known yet"""
         self._mean_work = 0.0
         self.speed = 0.0
-        """average fragments times tokens per second while it computes, from the same mean; 0: not known yet"""
+        """The average fragments times tokens per second while it computes, from the same mean, or 0 if it is not known
+        yet"""
 
     async def run(
         self, request: MicrobatchRequest, read: ReadMicrobatch, *, end: int, path: list[Hop], askers: Collection[str]
@@ -272,7 +273,7 @@ class StageRunner:
 def _begin_encoding(
     values: torch.Tensor | None, bits: int, *, rotated: bool = False, prefix: bytes = b""
 ) -> Future[bytes] | None:
-    """On the training thread. A GPU computes the next microbatch meanwhile."""
+    """Begin to encode values, on the training thread. A GPU computes the next microbatch meanwhile."""
     if values is None:
         return None
     return read_in_background(

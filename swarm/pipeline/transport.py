@@ -19,7 +19,7 @@ MAX_BODY_BYTES = 2**28
 MICROBATCHES = CallRate(500.0, burst=500)
 """Even the smallest microbatch takes milliseconds to compute. Refused ones are retried soon"""
 NOTICES = CallRate(2 * MICROBATCHES.per_s, burst=2 * MICROBATCHES.burst)
-"""one at the beginning of each microbatch, and others while it is computed"""
+"""One at the beginning of each microbatch, and others while it is computed"""
 
 
 class LinkTransport:

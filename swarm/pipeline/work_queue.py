@@ -25,20 +25,20 @@ from swarm.host import operations
 VERDICT, BACKWARD, REPAIR, FORWARD, OWN, INFERENCE = range(6)
 """The priorities. This peer's own new microbatches come after those of others, because other peers wait for theirs"""
 INFERENCE_SHARE = 0.1
-"""time for inference, as a share of the time of other work"""
+"""The time for inference, as a share of the time of other work"""
 OTHERS_SHARE = 1.0
-"""time for the microbatches of other peers, as a share of the time of a thread's own work"""
+"""The time for the microbatches of other peers, as a share of the time of a thread's own work"""
 SAVINGS_S = 1.0
-"""at most this much unused time is kept for later requests"""
+"""At most this much unused time is kept for later requests"""
 
 
 @dataclass(frozen=True)
 class TimedResult[T]:
     value: T
     waited_s: float
-    """time spent waiting for the processor"""
+    """The time spent waiting for the processor"""
     service_s: float
-    """time spent computing"""
+    """The time spent computing"""
 
 
 class TrainingThreadExecutor(Protocol):
@@ -46,7 +46,7 @@ class TrainingThreadExecutor(Protocol):
 
     @property
     def num_waiting(self) -> int:
-        """the number of functions that wait, without those for inference"""
+        """The number of functions that wait, without those for inference"""
 
     def __call__[T](self, function: Callable[[], T], *, urgency: int, origin: str = "") -> Awaitable[TimedResult[T]]:
         """`origin`: of the microbatch that the function belongs to."""
@@ -85,7 +85,7 @@ class _UsedTime:
     def __init__(self) -> None:
         self._taken_s: dict[str, float] = {}
         self._least_s = 0.0
-        """the time used by the origin that was served last, which was the least among those waiting"""
+        """The time used by the origin that was served last, which was the least among those waiting"""
 
     def taken_s(self, origin: str) -> float:
         return max(self._taken_s.get(origin, 0.0), self._least_s)
@@ -106,12 +106,12 @@ class WorkQueue:
         self._for_inference, self._for_others = _Allowance(INFERENCE_SHARE), _Allowance(OTHERS_SHARE)
         self._used_time = _UsedTime()
         self._away_since: float | None = None
-        """when `run_pending` last ended: since then the thread has done work of its own"""
+        """When `run_pending` last ended: since then the thread has done work of its own"""
         self._numbers = itertools.count()
         self._changed = threading.Condition()
         self._closed = False
         self.running_urgency: int | None = None
-        """that of the function that is running now"""
+        """The urgency of the function that is running now"""
 
     @property
     def num_waiting(self) -> int:

@@ -52,7 +52,7 @@ LONGEST_TIMED_STEP_S = 10.0
 log = logging.getLogger(__name__)
 TRIALS = 3
 PASSES_PER_TRIAL = 4
-"""without a wait between them, since the host runs ahead of the device in a step, too"""
+"""The passes run without a wait between them, since the host runs ahead of the device in a step, too"""
 
 
 def measure_tokens_per_s(

@@ -33,9 +33,9 @@ DDP_VALUE_BYTES = 2
 BLOCK_LAUNCHES = 58
 """Kernel launches of a Llama block in a training step, apart from its matrices. Counted on the stand-in GPU"""
 MATRIX_LAUNCHES = 8
-"""for each matrix: its products, and either those of its adapter or its casts"""
+"""The launches for each matrix: its products, and either those of its adapter or its casts"""
 DECODING_LAUNCHES = 4
-"""more for a matrix in NF4"""
+"""More for a matrix in NF4"""
 
 
 @dataclass(frozen=True)
@@ -54,11 +54,11 @@ class FewestMachines:
 
     machine: MachineMemory
     holding_plans: tuple[HoldingPlan, ...]
-    """one per machine, in layer order"""
+    """One per machine, in layer order"""
     too_large: tuple[int, ...] = ()
-    """fragments that do not fit into such a machine even alone: larger machines must hold them"""
+    """The fragments that do not fit into such a machine even alone. Larger machines must hold them"""
     too_large_table: str = ""
-    """memory table of the first of those fragments"""
+    """The memory table of the first of those fragments"""
 
 
 @dataclass(frozen=True)
@@ -79,28 +79,29 @@ class Costs:
 
     total_tokens: int
     rounds: int
-    """per fragment"""
+    """The number of rounds of each fragment"""
     round_bytes: tuple[int, ...]
-    """encoded size of a contribution, by fragment"""
+    """The encoded size of a contribution, by fragment"""
     forward_bytes: float
-    """activation bytes per token between two stages"""
+    """The activation bytes per token between two stages"""
     back_bytes: float
-    """gradient bytes per token between two stages"""
+    """The gradient bytes per token between two stages"""
     parameters: int
-    """trainable parameters"""
+    """The number of trainable parameters"""
     step_tokens: int
-    """tokens in one inner step of one peer"""
+    """The tokens in one inner step of one peer"""
     round_values: tuple[int, ...] = ()
-    """values in each fragment's flat vector, padding included"""
+    """The values in each fragment's flat vector, padding included"""
     forward_flop: tuple[float, ...] = ()
     """FLOPs of the forward pass per token, by fragment"""
     passes: int = 3
-    """work of a training step, in forward passes: the backward pass counts as two, or one where the base is frozen"""
+    """The work of a training step, in forward passes. The backward pass counts as two, or one where the base is
+    frozen"""
     microbatch_tokens: int = 0
     step_flop: tuple[float, ...] = ()
     """FLOPs of Muon's step, by fragment; empty with AdamW, whose step is negligible"""
     launches: tuple[int, ...] = ()
-    """kernel launches of a forward and a backward pass on a GPU, by fragment"""
+    """The kernel launches of a forward and a backward pass on a GPU, by fragment"""
 
 
 def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMachines:

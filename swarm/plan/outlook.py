@@ -50,7 +50,7 @@ class StageForecast:
     fragment_span: tuple[int, int]
     compute_tokens_per_s: float
     sent_bytes: float
-    """per token, including TCP headers"""
+    """The bytes per token, including TCP headers"""
     received_bytes: float
     in_flight: int
 
@@ -80,21 +80,21 @@ class RunForecast:
     machines: int
     chains: tuple[ChainForecast, ...]
     rounds: tuple[RoundTime, ...]
-    """per fragment"""
+    """The time of a round of each fragment"""
     due_s: float
-    """time to train the tokens of one round"""
+    """The time to train the tokens of one round"""
     wanted_s: float
-    """planned time between two rounds of a fragment: `due_s`, or `max_round_s` where that is less"""
+    """The planned time between two rounds of a fragment: `due_s`, or `max_round_s` where that is less"""
     period_s: float
-    """actual time between two rounds of a fragment, which is at least what a round takes"""
+    """The actual time between two rounds of a fragment, which is at least what a round takes"""
     round_share: float
-    """fraction of the time for which the busiest machine's rounds saturate the slowest line"""
+    """The fraction of the time for which the busiest machine's rounds saturate the slowest line"""
     core_share: float
-    """fraction of one core that the busiest machine spends on rounds"""
+    """The fraction of one core that the busiest machine spends on rounds"""
     num_rounds: int
-    """per fragment"""
+    """The number of rounds of each fragment"""
     sent_bytes: float
-    """total of the machine that sends most, including TCP headers"""
+    """The total of the machine that sends most, including TCP headers"""
     seconds: float
     kwh: float
 

@@ -20,7 +20,7 @@ from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
 from swarm.plan.topology import Line, LineTopology
 
 LEGS = 4
-"""proposal, push, result and commit"""
+"""The legs of a round are the proposal, push, result and commit"""
 TCP_OVER_PAYLOAD = 1.036
 """Bytes on the wire for each byte of payload: packets of 1500 bytes carry 1448. Encryption is not counted."""
 ROUND_LINE_SHARE = 0.56
@@ -33,9 +33,9 @@ CONTRIBUTE_NS, ENCODE_NS, REDUCE_NS, DECODE_NS = 10.0, 11.0, 12.0, 4.0
 """CPU time for each value of the fragment, on one core of an EPYC with 10 M values: copy the drift; encode it and keep
 the error; decode, compare, add up and encode all members' values of this member's own parts; decode the results"""
 APPLY_NS, BUFFER_NS = 16.0, 8.5
-"""the outer step with its hash and the update of the working weights; and more for each vector of outer momentum"""
+"""The outer step with its hash and the update of the working weights; and more for each vector of outer momentum"""
 KERNEL_SHARE = 1 / 3
-"""Of these times, for a fragment that is large enough for the compiled kernels"""
+"""The share of these times that remains for a fragment that is large enough for the compiled kernels"""
 FILE_NS = 10.0
 REPLAY_NS = 2.0
 """Further time for a state in files: to read and write, and for each earlier outer step that is repeated"""
@@ -48,11 +48,11 @@ class RoundTime:
     legs_s: float
     sending_s: float
     line_s: float
-    """time for which the slowest line is saturated: `sending_s` without TCP's slow start"""
+    """The time for which the slowest line is saturated: `sending_s` without TCP's slow start"""
     arithmetic_s: float
-    """only what does not overlap with sending"""
+    """The time of the arithmetic that does not overlap with sending"""
     wire_bytes: float
-    """sent by each member"""
+    """The bytes that are sent by each member"""
     cpu_s: float
     """CPU time at each member"""
 

@@ -19,9 +19,9 @@ from swarm.host.presets import preset_path
 from swarm.units import RATE_UNITS, TIME_UNITS, parse_quantity
 
 MAX_LINES = 64
-"""limit on the hosts of a lab and on the members of a round"""
+"""The limit on the hosts of a lab and on the members of a round"""
 DEFAULT_LATENCY_S = 0.01
-"""one-way latency of a host that specifies none"""
+"""One-way latency of a host that specifies none"""
 TOPOLOGY_KEYS = {"network", "seed", "defaults", "hosts", "pairs", "sysctls"}
 LINE_EXAMPLE = "20/100/30ms: Mbit/s up, Mbit/s down, round-trip time to another peer"
 
@@ -34,7 +34,7 @@ class Line:
     up_bits_per_s: float = 0.0
     down_bits_per_s: float = 0.0
     latency_s: float = DEFAULT_LATENCY_S
-    """one-way latency to the core"""
+    """One-way latency to the core"""
 
 
 @dataclass(frozen=True)
@@ -43,9 +43,9 @@ class PairOverride:
 
     between: tuple[str, str]
     latency_s: float | None = None
-    """one way; None: the sum of both lines'"""
+    """The one-way latency. With None, it is the sum of both lines' latencies"""
     bits_per_s: float = 0.0
-    """rate limit of the path; 0: only the lines limit it"""
+    """The rate limit of the path. With 0, only the lines limit it"""
 
 
 def parse_link_rate(value: Any) -> float:

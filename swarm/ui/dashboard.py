@@ -66,16 +66,16 @@ METRICS = {
     "answer_tokens": ("answer_tokens", "Mean length of this peer's recent samples"),
     "no_signal": ("no_signal_ratio", "Share of recent groups whose rewards were all equal"),
 }
-"""field of `Progress` -> name and meaning"""
+"""The name and the meaning of each field of `Progress`"""
 _TERMINAL_HINT = re.compile(r"[;.] [^;.]*Ctrl\+C[^;]*|, or \w+=True in Python")
 _UNSAVED_TOPIC = "unsaved work"
 
 
 class WatchedPeer(Protocol):
     alive_statuses: dict[str, PeerStatus]
-    """statuses of the live peers, this peer's own first"""
+    """The statuses of the live peers, this peer's own first"""
     blocks: list[tuple[int, int]]
-    """the block range of each fragment"""
+    """The block range of each fragment"""
     home: Home
 
     @property

@@ -39,9 +39,9 @@ from swarm.units import printable
 
 REFRESH_S = 0.25
 FRAME = 4
-"""columns that the panel's frame takes"""
+"""The columns that the panel's frame takes"""
 MARGIN = 2
-"""columns beside the panel, where a terminal writes ^C: on the next line it would spoil the panel"""
+"""The columns beside the panel, where a terminal writes ^C. On the next line it would spoil the panel"""
 LABEL, MAX_WARNING_CHARS = 10, 120
 ROUTINE_CHECKS = {
     "page": "",

@@ -43,7 +43,7 @@ from swarm.ui.public_status import public_status
 
 HOST, FIRST_PORT, PORTS = "127.0.0.1", 8390, 10
 IDLE_S = 10.0
-"""timeout after which an idle connection is closed"""
+"""The timeout after which an idle connection is closed"""
 MAX_BROWSER_CONNECTIONS = 64
 MAX_WAITING = 4
 """Open requests for last.json from one machine, beside one without the key. A browser opens at most six connections

@@ -58,7 +58,7 @@ class _Figures(Strict):
 
     overview: RunOverview = RunOverview()
     contributors: list[ContributorShare] = []
-    """With hashes in place of peer ids"""
+    """The contributors, with hashes in place of peer ids"""
 
 
 _SAMPLES = TypeAdapter(list[ChartPoint])

@@ -45,26 +45,26 @@ REWARD_EXPLAINED = "The reward should rise. No signal: prompts whose answers got
 @dataclass(frozen=True)
 class UiState:
     checks: tuple[Check, ...] = ()
-    """the newest check of each name, in the order in which the names first came"""
+    """The newest check of each name, in the order in which the names first came"""
     ready: Ready | None = None
     progress: Progress | None = None
     rounds: tuple[Round, ...] = ()
-    """the last few, oldest first"""
+    """The last few, oldest first"""
     version: int = 0
-    """the highest version seen of any fragment"""
+    """The highest version seen of any fragment"""
     warned: tuple[tuple[float, Warning], ...] = ()
     """The most recent unresolved warnings with their times, oldest first"""
     activity: Activity = field(default_factory=lambda: Activity("starting"))
     operations: Operations = field(default_factory=lambda: Operations([]))
     validations: tuple[Validation, ...] = ()
-    """the curve of the held-out loss"""
+    """The curve of the held-out loss"""
     members: tuple[MemberScore, ...] = ()
-    """the newest score of each member"""
+    """The newest score of each member"""
     counted: tuple[float, ...] = ()
     """`Round.counted` of the last rounds to which this peer contributed"""
     complete: Complete | None = None
     left: str | None = None
-    """why this peer left"""
+    """Why this peer left"""
 
     @property
     def warnings(self) -> tuple[str, ...]:

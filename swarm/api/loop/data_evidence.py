@@ -31,13 +31,15 @@ MAX_HASHED_BYTES, ROWS_AT_ONCE = 2**28, 256
 MAX_PROBED_VALUES = 2**20
 """A larger output, such as the logits of a language model, is not stored"""
 MAX_TARGET_DISTANCE = 0.1
-"""between two gradients of length 1. It is well above the rounding of 16 bits, and below one other label among 32"""
+"""The largest distance between two gradients of length 1. It is well above the rounding of 16 bits, and below one other
+label among 32"""
 KEPT_STEPS, FEWEST_EARLIER_STEPS = 1024, 32
 FEWEST_JUDGED_STEPS, MOST_JUDGED_STEPS = 3, 12
 """The optimizer is still warming up, so the weights are about those of the stop"""
 STANDARD_ERRORS = 4
 LEAST_RATIO, LEAST_RATIO_OF_FEW = 1.4, 2.0
-"""by which the gradients must have grown; the second if the run ends before `FEWEST_JUDGED_STEPS`"""
+"""The factor by which the gradients must have grown. The second one applies if the run ends before
+`FEWEST_JUDGED_STEPS`"""
 LEAST_LOSS_SCALE = 256
 """A gradient that shrinks more between the backward pass and the step was scaled by a GradScaler"""
 
@@ -111,7 +113,7 @@ class GradientSizes:
     def __init__(self) -> None:
         self.sizes: deque[torch.Tensor] = deque(maxlen=KEPT_STEPS)
         self._backward: tuple[torch.Tensor, torch.Tensor] | None = None
-        """the parameter and its norm after the last backward pass"""
+        """The parameter and its norm after the last backward pass"""
 
     def note_backward(self, parameter: torch.Tensor) -> None:
         self._backward = parameter, _gradient_norm(parameter)
@@ -133,13 +135,13 @@ class DataEvidence:
         self._file, self._run_id = store.data_evidence, store.run_id
         self._stored = (self._file.read(_parse) if is_resumed else None) or {}
         self._is_open = bool(self._stored)
-        """whether the data may still turn out to be other data"""
+        """Whether the data may still turn out to be other data"""
         self._may_compare_sizes = self._is_open
         self._first: FirstBatch | None = None
         self._gradients = GradientSizes()
         self._hooks = contextlib.ExitStack()
         self._random_state: torch.Tensor | None = None
-        """torch's, at the first step"""
+        """The random state of torch at the first step"""
 
     def watch(self, model: nn.Module) -> None:
         """Add hooks to the model, until `close`. The gradient of its last matrix shows best how well it fits."""

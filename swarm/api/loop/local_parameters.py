@@ -34,7 +34,7 @@ class LocalParameters:
         self._tensors, self._bus = tensors, bus
         self._changed: dict[str, nn.Parameter] = {}
         self._trained = ""
-        """the name of one of them that was unfrozen, even if it is frozen again"""
+        """The name of one of them that was unfrozen, even if it is frozen again"""
 
     def check(self, *, compare_values: bool, is_alone: Callable[[], bool]) -> None:
         """Find the unshared parameters that have changed. Call it after each step. Raises ConfigError if the peers'

@@ -22,7 +22,7 @@ _DEFAULTS: dict[int, Any] = {signal.SIGINT: signal.default_int_handler, signal.S
 class ScriptSignals:
     def __init__(self) -> None:
         self._pid: int | None = None
-        """Of the process whose peer is open"""
+        """The id of the process whose peer is open"""
         self._signaled_at = -math.inf
         self._is_terminated = False
         self._is_deferring = False

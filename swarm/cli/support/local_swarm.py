@@ -35,7 +35,7 @@ LEAVE_S = 120.0
 TELL_S = 5.0
 """The timeout for a peer to dump the stacks of its threads"""
 ALL_FILES = ("--data", "/")
-"""for a peer that joins a run of the same user, who has chosen its files already"""
+"""The options for a peer that joins a run of the same user, who has chosen its files already"""
 
 
 @dataclass
@@ -47,7 +47,7 @@ class LocalPeer:
     process: subprocess.Popen[str]
     newest: dict[str, dict[str, Any]] = field(default_factory=dict)
     tips: dict[int, tuple[int, str]] = field(default_factory=dict)
-    """fragment -> (version, digest)"""
+    """The version and the digest of each fragment"""
     digests: dict[tuple[int, int], str] = field(default_factory=dict)
     """(fragment, version) -> digest, of all rounds it applied"""
     warnings: list[str] = field(default_factory=list)
@@ -231,11 +231,11 @@ def agree(peers: list[LocalPeer]) -> bool:
 @dataclass(frozen=True)
 class SwarmProgress:
     tokens: int
-    """committed by the swarm"""
+    """The tokens committed by the swarm"""
     tokens_per_s: float
-    """of the swarm"""
+    """The speed of the swarm"""
     loss: float
-    """the mean over its peers, nan while none has any"""
+    """The mean over its peers, nan while none has any"""
 
 
 def progress_of(peers: Sequence[LocalPeer]) -> SwarmProgress:

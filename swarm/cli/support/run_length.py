@@ -8,7 +8,7 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError
 
 DECAY_SHARE = 0.1
-"""Of the tokens that the run has trained"""
+"""The length of the decay, as a share of the tokens that the run has trained"""
 FEWEST_DECAY_ROUNDS = 4
 """Peers should average several times while the learning rate falls"""
 

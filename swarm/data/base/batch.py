@@ -25,13 +25,13 @@ Segment = tuple[int, int]
 @dataclass(frozen=True, eq=False)
 class Batch:
     tokens: torch.Tensor
-    """int64 [sequences, length]"""
+    """The token ids, as int64 [sequences, length]"""
     segments: tuple[tuple[Segment, ...], ...] | None = None
     """Segments of each row, whose lengths add up to the row length. None means that each row is one causal segment"""
     weights: tuple[tuple[float, ...], ...] | None = None
-    """Per row, one weight for each entry of `answer_lengths`, for losses that weight answers"""
+    """The weights of each row, one for each entry of `answer_lengths`, for losses that weight answers"""
     records: tuple[str, ...] | None = None
-    """Per row, the sample as JSON, if the row stands for a prompt whose answers have yet to be sampled"""
+    """The sample of each row as JSON, if the row stands for a prompt whose answers have yet to be sampled"""
 
     def __post_init__(self) -> None:
         if self.segments is None:
@@ -60,7 +60,7 @@ class Batch:
 
     @property
     def answer_lengths(self) -> list[list[int]]:
-        """Per row, the number of targets in each segment that has any."""
+        """Return for each row the number of targets in each segment that has any."""
         rows = self.segments or [((0, self.tokens.shape[1]),)] * len(self)
         return [[count for segment in row if (count := count_row_targets([segment]))] for row in rows]
 

@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 import numpy as np
 
 Ids = np.ndarray[Any, Any]
-"""token ids [tokens], of an integer type"""
+"""A vector of token ids, of any integer type"""
 CHAT = "chat"
 
 
@@ -39,7 +39,7 @@ def utf8_size(text: str) -> int:
 
 class TrainingExample(NamedTuple):
     tokens: Ids
-    """int32 [n], with n from 2 to the length of a row"""
+    """A vector of int32, whose length is from 2 to that of a row"""
     prefix: int
     """Length of the bidirectional prefix, which has no loss; less than n"""
     answers: tuple[tuple[int, int], ...] = ()

@@ -14,7 +14,7 @@ from swarm.data.examples.row_packing import OPEN_ROWS, PackedRow
 
 class Continuation(NamedTuple):
     prompt: tuple[int, ...]
-    """at least one token"""
+    """The prompt, which has at least one token"""
     answer: tuple[int, ...]
     """The targets; at least one"""
 

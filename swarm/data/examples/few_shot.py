@@ -30,7 +30,7 @@ class SampleGroup(NamedTuple):
 
     samples: tuple[Sample, ...]
     labels: tuple[str, ...] = ()
-    """all answers of the task, sorted, if there are few"""
+    """All answers of the task, sorted, if there are few"""
 
 
 class Template(NamedTuple):

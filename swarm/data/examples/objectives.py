@@ -31,7 +31,7 @@ class CausalObjective:
     length: int
     """Maximum length of an example, in tokens"""
     end: int
-    """token id that ends a text"""
+    """The token id that ends a text"""
 
     def examples(self, text: Ids, rng: np.random.RandomState, *, prompt: int = 0) -> list[TrainingExample]:
         return [TrainingExample(window, 0) for window in _windows(text, self.end, self.length)]

@@ -19,16 +19,16 @@ OPEN_ROWS = 16
 
 class PackedRow(NamedTuple):
     tokens: Ids
-    """int32 [sequence_length], or longer for a single long example"""
+    """A vector of int32. It has the run's `sequence_length`, or is longer for a single long example"""
     segments: tuple[Segment, ...]
     record: str = ""
-    """see `Batch.records`"""
+    """The row's entry in `Batch.records`"""
 
 
 @dataclass
 class _OpenRow:
     room: int
-    """tokens that are still free"""
+    """The tokens that are still free"""
     examples: list[TrainingExample] = field(default_factory=list)
 
 
@@ -41,7 +41,7 @@ class Packer:
         self._length, self._pad, self._open_rows = sequence_length, pad, open_rows
         self._open: list[_OpenRow] = []
         self.padded = 0
-        """tokens of padding in all rows so far"""
+        """The tokens of padding in all rows so far"""
 
     def add(self, example: TrainingExample) -> list[PackedRow]:
         """Add an example and return the rows that it completes. Raises ValueError if it is longer than a row."""

@@ -32,7 +32,7 @@ TITLE = DocumentEnd("before each line '= Title ='", re.compile(r"(?<![^\r\n])(?=
 DOC_TAGS = DocumentEnd(
     "at each </doc>, and the tags are left out", re.compile(_OWN_LINE.format(r"<doc id=.*?>|</doc>"))
 )
-"""As WikiExtractor writes them"""
+"""The tags are those that WikiExtractor writes"""
 BLANK_ROW = DocumentEnd("at each blank row", re.compile(r"\s*\Z"))
 
 

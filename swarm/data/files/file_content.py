@@ -28,10 +28,10 @@ MAX_WHOLE_BYTES = 2**28
 MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO = 2**30, 200
 """A compressed file may expand to this size, or to this multiple of its own size if that is larger."""
 INPUT_BYTES, GZIP_INPUT_BYTES = 2**10, 2**16
-"""zstd and gzip make at most 64 MiB of this much. The offsets of samples depend on these sizes"""
+"""From this much input, zstd and gzip make at most 64 MiB. The offsets of samples depend on these sizes"""
 OUTPUT_BYTES = 2**16
 LARGEST_WINDOW_BYTES = 2**31
-"""That of `zstd --long=31`"""
+"""The window of `zstd --long=31`"""
 GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
 PADDING = b"\0\r\n"
 

@@ -119,7 +119,7 @@ def _matches(top: Path, parts: Sequence[str], may_enter: Callable[[Path], bool])
 
 
 def _entries(folder: Path) -> dict[str, Path]:
-    """By name. The `info` of these paths knows their type without asking the system again."""
+    """Return a folder's entries by name. The `info` of these paths knows their type without asking the system again."""
 
     def read() -> dict[str, Path]:
         try:

@@ -16,7 +16,7 @@ from swarm.data.text.template_traits import PROBE_CALL
 
 Field = dict[str, Any]
 Call = dict[str, Any]
-"""has `name` and `arguments`"""
+"""A tool call, which has `name` and `arguments`"""
 
 _NAME = r"(?P<name>[\w.-]+)"
 _JSON = {"repeats": True, "content": "json"}

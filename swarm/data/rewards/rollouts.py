@@ -34,9 +34,9 @@ class Rollout(NamedTuple):
     ids: tuple[int, ...]
     text: str
     nats: float
-    """negative log-probability of all its tokens"""
+    """The negative log-probability of all its tokens"""
     reward: float | None
-    """None: the reward function does not apply"""
+    """The reward, or None if the reward function does not apply"""
 
 
 class RolloutSampler:

@@ -26,14 +26,14 @@ class TextChunk(ManifestRecord):
 
     digest: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
     size: Annotated[int, Field(ge=1, le=MAX_CHUNK_BYTES)]
-    """bytes before compression"""
+    """The bytes before compression"""
 
 
 class SharedSource(ManifestRecord):
     train: Annotated[list[TextChunk], Field(min_length=1, max_length=MAX_CHUNKS)]
     held_out: TextChunk | None = None
     samples: Annotated[int, Field(ge=1, le=2**40)]
-    """in `train`"""
+    """The number of samples in `train`"""
     files: Annotated[list[Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]], Field(max_length=MAX_FILE_DIGESTS)] = []
     """A digest of each file's samples, by which a peer recognizes its own copy of that file"""
 

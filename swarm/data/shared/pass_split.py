@@ -18,9 +18,9 @@ from typing import NamedTuple
 Slots = tuple[int, int]
 """[first, end)"""
 REPORTED_RANGES, KEPT_RANGES = 32, 1024
-"""ranges in a report, and in a peer's memory. The shortest ones are forgotten, and may be read again"""
+"""The most ranges in a report, and in a peer's memory. The shortest ones are forgotten, and may be read again"""
 LAST_BELIEVED_SLOT = 2**50
-"""reports that go further are ignored, so that no peer can push the others' numbers beyond what messages can hold"""
+"""Reports that go further are ignored, so that no peer can push the others' numbers beyond what messages can hold"""
 ROW_CLAIM_S = 4.0
 """A peer claims as many rows as it has read in this time: a report takes up to 2 s to reach another peer, and that
 peer's answer as long"""
@@ -30,9 +30,9 @@ class ReadingReport(NamedTuple):
     """What one peer reports to the others."""
 
     read: tuple[Slots, ...] = ()
-    """slots that it or any other peer has read"""
+    """The slots that it or any other peer has read"""
     claim: Slots = (0, 0)
-    """slots that it will read before the others hear from it again"""
+    """The slots that it will read before the others hear from it again"""
 
 
 ReadingReports = Mapping[str, ReadingReport]
@@ -49,7 +49,7 @@ class PassSplit:
         self._read = _merged(read)
         self._others: Mapping[str, ReadingReport] = {}
         self._next = next_slot
-        """the slot after the last one that this peer has read; 0: it has not begun"""
+        """The slot after the last one that this peer has read, or 0 if it has not begun"""
         self._lock = threading.Lock()
 
     def learn(self, others: Mapping[str, ReadingReport]) -> None:

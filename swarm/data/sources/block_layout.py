@@ -33,7 +33,7 @@ USUAL_BUNDLES = 32
 """Bundles of plain text get fewer sections until there are this many, so that each peer can have its own. A file of
 tasks or chats often holds a single task, so those are always mixed widely"""
 MOST_BUNDLE_SECTIONS = 64
-"""For files so small that `BUNDLE_SECTIONS` of them do not fill a block"""
+"""This limit is for files so small that `BUNDLE_SECTIONS` of them do not fill a block"""
 LARGEST_BUNDLE_BYTES = 2**29
 """Limits what a peer reads in vain when it enters a bundle of compressed files in the middle"""
 
@@ -175,7 +175,7 @@ def sample_source(shards: Sequence[Shard]) -> tuple[list[Sample], float]:
         places[index].append((position - starts[index]) / shards[index].size)
 
     def read(index: int) -> tuple[list[Sample], float]:
-        """Also returns how many samples of the source each of them stands for."""
+        """Return the samples of a block, and how many samples of the source each of them stands for."""
         sample = shards[index].sample
         assert sample is not None
         samples, share = sample(places[index], BLOCK_BYTES)

@@ -92,7 +92,7 @@ def with_found_format(source: SourceConfig) -> SourceConfig:
 
 
 def _reading_on_hub(source: SourceConfig) -> _Reading | None:
-    """Only beginnings of files are fetched."""
+    """Find how a data set on the hub is read. Only the beginnings of its files are fetched."""
     shards = find_shards(replace(source, streaming=True, split=source.split.partition("[")[0]))
     readers = [partial(shard.read_unfiltered, ignore_note) for shard in shards[:HUB_FILES_PROBED]]
     return next(filter(None, (_reading_of(read, source) for read in readers)), None)

@@ -129,7 +129,8 @@ def content_key(sample: Sample, *, of_opening: bool = False) -> bytes:
 
 
 def _folded(text: str) -> str:
-    """In lower case and with single spaces. A list of all words of a long text would take 15 times its memory."""
+    """Return the text in lower case and with single spaces. A list of all words of a long text would take 15 times its
+    memory."""
     if len(text) <= FOLDED_CHARS:
         return " ".join(text.casefold().split())
     parts = (" ".join(found[0].casefold().split()) for found in _WHOLE_WORDS.finditer(text))

@@ -216,7 +216,8 @@ class LeftOut:
             )
 
     def _lost_bytes(self) -> dict[int, int]:
-        """By file. Of a damaged one it is an estimate, which is too low if the file is compressed."""
+        """Return the lost bytes of each file. For a damaged file that is an estimate, which is too low if the file is
+        compressed."""
         lost = {file: self._weights[file].if_left_out for file in self._failed}
         if not (self._is_streamed or self._may_lose_most):  # a stream may have read only a section
             cut = {file: tally for file, tally in self._tallies.items() if tally.is_cut and tally.good}

@@ -12,7 +12,7 @@ from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
 
 COMPARED_CHARS = 2**25
-"""So much of the training text is compared with the validation files."""
+"""This much of the training text is compared with the validation files."""
 PROBED_ROWS = 1_000
 """All examples are read only if most of these are held out."""
 
@@ -57,7 +57,8 @@ def _is_validation_trained(source: SourceConfig, files: LocalFiles) -> bool:
 
 
 def _are_most_held_out(source: SourceConfig, files: LocalFiles) -> bool:
-    """Not if all have the same prompt, since the run then holds out none."""
+    """Whether most examples would be held out. That is not so if all have the same prompt, since the run then holds out
+    none."""
     sides = map(HeldOutRule.of(source, files=files).excludes, _samples(source, files))
     held = list(islice(sides, PROBED_ROWS))
     if sum(held) > len(held) / 2:

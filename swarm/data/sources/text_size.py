@@ -27,13 +27,13 @@ from swarm.data.text.tokenizer import start_ids, tokenize_texts
 from swarm.model.architecture import architecture, max_positions
 
 SAMPLE_CHARS = 1_000_000
-"""So many characters from all over the text are tokenized. Their ratio of tokens to bytes is applied to the rest."""
+"""This many characters from all over the text are tokenized. Their ratio of tokens to bytes is applied to the rest."""
 MEASURED_FILES = 20_000
 """The size of the sample of small files of one type. Opening such a file takes longer than reading it."""
 SMALL_FILE_BYTES = 2**13
 EXCERPT_CHARS = 1_000
 EXAMPLE_CHARS = 2**15
-"""Of a longer example, only so much is tokenized."""
+"""Only this much of a longer example is tokenized."""
 OVERSIZE_BYTES_PER_TOKEN = 8
 """An example with more bytes for each token of a row could outweigh a sample, so it is counted by itself."""
 SIZE_STEP = 1.05
@@ -217,7 +217,7 @@ class _Measured(NamedTuple):
     excerpt: Sample
     size: int
     tokens: int
-    """Without the tokens that start and end a text; 0 for a chat that the template refuses."""
+    """The tokens without those that start and end a text, or 0 for a chat that the template refuses."""
     density: float
     """Tokens per character."""
     longest: int

@@ -38,12 +38,12 @@ FEWEST_HELD_CHARS = 2**16
 MOST_SEARCHED_BLOCKS = 32
 """Every peer fetches the searched blocks of a streamed source, so they are a small share of it"""
 SEARCHED_CHARS = 2**29
-"""Of a longer source, only so much is searched for held-out samples: about ten seconds of reading"""
+"""Only this much of a longer source is searched for held-out samples, which takes about ten seconds"""
 PIECE_CHARS = 2**13
 """A long document is sampled in pieces, so that it cannot fill a measurement alone"""
 
 _held_of_pinned: dict[str, list[SplitSample]] = {}
-"""By source, for data sets that never change"""
+"""The held-out samples of each source whose data set never changes"""
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class HeldOutQuestion:
     prompt: str
     answer: str
     labels: tuple[str, ...]
-    """all answers of the task, if there are few"""
+    """All answers of the task, if there are few"""
 
 
 def held_out_rows(

@@ -45,7 +45,7 @@ class PhaseProgress:
 
     tokens: dict[str, int]
     rows: int = 0
-    """drawn from all sources together"""
+    """The rows drawn from all sources together"""
 
 
 @dataclass
@@ -56,7 +56,7 @@ class ActivePhase:
     progress: PhaseProgress
     prefetchers: dict[str, Feed] = field(default_factory=dict)
     stalled: set[str] = field(default_factory=set)
-    """sources whose stall has been reported"""
+    """The sources whose stall has been reported"""
 
     def behind(self, name: str) -> float:
         """Tokens by which this source is behind its share."""

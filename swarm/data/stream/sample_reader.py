@@ -60,9 +60,9 @@ class ReadSettings:
     chunk_chars: int
     """The usual length of a block"""
     room_chars: int
-    """longest group, in characters: about the length of a row"""
+    """The most characters in a group, which is about the length of a row"""
     shots: int
-    """largest number of solved examples in a group"""
+    """The largest number of solved examples in a group"""
     fill_rows: bool = False
     classification_share: float = 0.0
     """Both are keys of the source"""

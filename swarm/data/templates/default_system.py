@@ -9,7 +9,7 @@ _FOLD = (
     "{% set messages = [{'role': 'user', 'content': messages[0]['content'] + '\\n\\n' + messages[1]['content']}]"
     " + messages[2:] %}"
 )
-"""For templates without a system role. Training does the same (text/template_fitting.py)"""
+"""This version serves templates without a system role. Training does the same (text/template_fitting.py)"""
 DEFAULT_SYSTEM = re.compile(f"{re.escape(_BEFORE)}.*?{re.escape(_AFTER)}")
 """Matches the part of a template that has the run's system prompt"""
 

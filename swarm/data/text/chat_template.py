@@ -39,7 +39,7 @@ _HEADER_CHARS = 20
 
 class ChatText(NamedTuple):
     text: str
-    """Must be tokenized by `ChatTemplate.tokens`, since control tokens inside messages are escaped."""
+    """The text, which must be tokenized by `ChatTemplate.tokens`, since control tokens inside messages are escaped."""
     answers: Spans
     """The character spans [first, last) of the assistant's turns, including their stop tokens."""
 

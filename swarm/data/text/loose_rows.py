@@ -52,7 +52,7 @@ def _with_content(item: Any) -> Any:
 
 
 def _messages_of_turn(item: Any, note: Note) -> list[Message]:
-    """Of [question, answer], or of an object whose keys are the roles."""
+    """Return the messages of [question, answer], or of an object whose keys are the roles."""
     if isinstance(item, list) and len(item) == 2:
         item = {"user": item[0], "assistant": item[1]}
     if not isinstance(item, dict):

@@ -46,9 +46,9 @@ USE_FOLDER = "export a folder, and use it with swarm serve or transformers"
 
 class Quantization(NamedTuple):
     name: str
-    """in llama.cpp and Ollama"""
+    """Its name in llama.cpp and Ollama"""
     bytes_per_weight: float
-    """an upper estimate, since some tensors keep more bits"""
+    """An upper estimate, since some tensors keep more bits"""
     uses_llama_cpp: bool
 
 

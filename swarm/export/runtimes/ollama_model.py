@@ -21,7 +21,7 @@ _PART = r"\w[\w.-]{0,79}"
 _NAME = re.compile(rf"(?:{_PART}/){{0,2}}{_PART}(?::{_PART})?", re.ASCII)
 _TIMEOUT = httpx.Timeout(1800, connect=10)
 _MODELS_FOLDERS = ("/usr/share/ollama", "~/.ollama/models")
-"""of the Linux service, and of the app"""
+"""The folders of the Linux service, and of the app"""
 
 
 class OllamaModel:

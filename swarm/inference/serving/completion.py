@@ -21,7 +21,7 @@ from swarm.inference.serving.structured_output import StructuredAnswer
 NEUTRAL_SAMPLING = {"temperature": 1.0, "top_k": 0, "top_p": 1.0, "min_p": 0.0}
 
 Delta = dict[str, Any]
-"""what a message gains: `content`, `reasoning_content` or `tool_calls`"""
+"""What a message gains: `content`, `reasoning_content` or `tool_calls`"""
 
 
 def default_sampling(target: OpenedModel) -> dict[str, Any]:

@@ -26,7 +26,7 @@ UNSUPPORTED_FIELDS: dict[str, list[Any]] = {
     **{name: [] for name in ("json_schema", "structured_outputs", "guided_json", "guided_regex", "guided_choice")},
     **{name: [] for name in ("audio", "reasoning", "web_search_options", "truncate_prompt_tokens")},
 }
-"""field -> its values, beside null, that ask for nothing special"""
+"""The values of each field, beside null, that ask for nothing special"""
 
 
 class RequestError(Exception):

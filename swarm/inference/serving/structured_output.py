@@ -46,7 +46,7 @@ class StructuredAnswer:
         self._param = "tools" if request.forces_call else "response_format"
         self._opening: list[int] = []
         self._names: dict[str, str] = {}
-        """the text of a call up to its arguments -> the tool's name"""
+        """The name of each tool, by the text of a call up to its arguments"""
         choices = []
         if not request.forces_call:
             wanted = request.response_format.json_schema

@@ -24,9 +24,9 @@ class TrainingSpeed:
     run_of_length: Callable[[int], RunConfig]
     costs: Costs
     tokens_per_s: float
-    """Of one copy of the model, including the time for validation"""
+    """The speed of one copy of the model, including the time for validation"""
     machines: int
-    """That hold one copy"""
+    """The number of machines that hold one copy"""
     copies: int
     upload_bytes_per_s: int
 

@@ -27,8 +27,8 @@ CHAT_TEMPLATE = (
 )
 _PATTERNS = {name: steps[0] for steps, name in PRE_TOKENIZERS.items()}
 WORD_PATTERN = _PATTERNS["qwen35"]
-"""llama.cpp knows only some patterns. This one keeps combining marks, such as the vowels of Hindi, within words. It
-keeps digits apart, so no number of the text enters the vocabulary"""
+"""Only some patterns are known to llama.cpp. This one keeps combining marks, such as the vowels of Hindi, within words.
+It keeps digits apart, so no number of the text enters the vocabulary"""
 UNMARKED_WORD_PATTERN = _PATTERNS["qwen2"]
 """Splits text without combining marks in the same way, and older versions of llama.cpp and Ollama know it too"""
 NEGLIGIBLE_MARK_SHARE = 1e-4
@@ -40,7 +40,7 @@ LONGEST_TOKEN_BYTES = 24
 
 class CorpusSample(NamedTuple):
     excerpts: list[str]
-    """From all over the corpus"""
+    """Excerpts from all over the corpus"""
     corpus_bytes: int
 
 

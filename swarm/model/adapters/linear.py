@@ -18,7 +18,7 @@ from swarm.model.compute import cuda_graphs
 from swarm.model.compute.autocast import product_dtype
 
 EQUIVALENT_CLASSES = ("FalconLinear",)
-"""subclasses of `nn.Linear` that override `forward` but compute the same"""
+"""The subclasses of `nn.Linear` that override `forward` but compute the same"""
 
 
 def fused_product(

@@ -22,7 +22,7 @@ from swarm.model.wrappers import renamed
 
 CONFIG_FILE, WEIGHTS_FILE = "adapter_config.json", "adapter_model.safetensors"
 PREFIX = "base_model.model."
-"""the prefix that PEFT adds to the model's module names"""
+"""The prefix that PEFT adds to the model's module names"""
 PEFT_NAMES = {"lora_a": "lora_A.weight", "lora_b": "lora_B.weight"}
 PEFT_ROWS = "token_adapter.trainable_tokens_delta"
 

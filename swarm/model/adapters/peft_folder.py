@@ -55,13 +55,13 @@ _LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportEr
 @dataclass(frozen=True)
 class PeftAdapter:
     name: str
-    """as the user gave it"""
+    """The name as the user gave it"""
     folder: Path
     base: str
-    """folder or hub id"""
+    """The folder or hub id of the base model"""
     revision: str | None
     settings: dict[str, Any]
-    """the content of its config file"""
+    """The content of its config file"""
 
     def load_base(self) -> PreTrainedModel:
         """The base on the CPU, dequantized. Raises ConfigError, or NetworkError if the hub is unreachable."""

@@ -13,11 +13,12 @@ from typing import NamedTuple
 import torch
 
 PANEL_BYTES = 4
-"""for each weight"""
+"""The bytes for each weight"""
 NARROWEST = 192
 """BLAS is as fast for a matrix with fewer rows or columns"""
 TOLERANCE = 2.0**-25
-"""float16 rounds bfloat16 values below 2^-17 by at most this much, which is as little as fp32 rounds a sum"""
+"""Values of bfloat16 below 2^-17 are rounded by at most this much in float16, which is as little as fp32 rounds a
+sum"""
 CHECKED_VALUES = 2**16
 """How many are compared at once. Larger temporaries get fresh pages, which costs more than the comparison"""
 

@@ -27,15 +27,16 @@ from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.split_bf16 import value_ranges
 
 WEIGHTS_PER_SCALE = 64
-"""weights that share a scale"""
+"""The number of weights that share a scale"""
 WEIGHTS_AT_ONCE = 2**18
-"""weights that are encoded at a time, so that they stay in the CPU's cache: a multiple of `WEIGHTS_PER_SCALE`"""
+"""This many weights are encoded at a time, so that they stay in the CPU's cache. It is a multiple of
+`WEIGHTS_PER_SCALE`"""
 LARGE_MATRIX_WEIGHTS, CONVERTED_WEIGHTS = 2**25, 2**22
-"""a matrix with at least the first number of weights, such as an LM head, is cast in slices of the second size"""
+"""A matrix with at least the first number of weights, such as an LM head, is cast in slices of the second size"""
 CPU_SLICE_ROWS, CPU_SLICE_WEIGHTS = 512, 2**20
-"""minimum size of the slices that a CPU converts and multiplies while they are in its cache"""
+"""The minimum size of the slices that a CPU converts and multiplies while they are in its cache"""
 FUSED_ROWS = 64
-"""with up to this many rows of inputs, as when answers are sampled, decoding a matrix takes longer than the product"""
+"""With up to this many rows of inputs, as when answers are sampled, decoding a matrix takes longer than the product"""
 NF4 = (
     -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
     -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
@@ -47,14 +48,16 @@ class Matrix(NamedTuple):
     """A stored matrix: NF4 if it has `scales`; otherwise `values` are fp32 or bfloat16 [rows, columns]."""
 
     values: torch.Tensor
-    """for NF4: two codes per byte, uint8 [padded weights / 2], or int8 in the layout of `base/nf4_kernel.py`"""
+    """The weights. NF4 has two codes per byte, as uint8 [padded weights / 2], or int8 in the layout of
+    `base/nf4_kernel.py`"""
     scales: torch.Tensor | None
-    """for NF4: bfloat16, one for each 64 consecutive weights"""
+    """The scales of NF4 in bfloat16, one for each 64 consecutive weights"""
     shape: tuple[int, int]
     fetch: Callable[[], Matrix] | None = None
-    """for a matrix that is streamed from main memory: returns it on the GPU, for immediate use (`base/streaming.py`)"""
+    """Returns a matrix that is streamed from main memory on the GPU, for immediate use (`base/streaming.py`)"""
     correction: tuple[torch.Tensor, torch.Tensor] | None = None
-    """bfloat16 [rows, rank] and [rank, columns], whose product is added to the values (`base/correction.py`)"""
+    """Two matrices of bfloat16, [rows, rank] and [rank, columns], whose product is added to the values
+    (`base/correction.py`)"""
 
     @property
     def num_bytes(self) -> int:
@@ -291,7 +294,7 @@ def _decode(matrix: Matrix, offset: int, out: torch.Tensor) -> None:
 
 
 def _encode(flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """fp32 [blocks * 64] -> (uint8 [blocks * 32], bfloat16 [blocks])"""
+    """Encode fp32 [blocks * 64] as codes, uint8 [blocks * 32], and scales, bfloat16 [blocks]."""
     blocks = flat.view(-1, WEIGHTS_PER_SCALE)
     scales = blocks.abs().amax(dim=1).to(torch.bfloat16)
     divisor = scales.to(torch.float32)

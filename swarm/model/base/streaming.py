@@ -22,12 +22,12 @@ from swarm.codec.transfer import Copier
 
 SLOTS = 2
 ALIGNMENT_BYTES = 512
-"""of the GPU's allocations"""
+"""The alignment of the GPU's allocations"""
 
 Stored = tuple[torch.Tensor, torch.Tensor | None]
-"""the values and scales of a frozen layer"""
+"""The values and scales of a frozen layer"""
 Fetch = Callable[[], Stored]
-"""returns them on the GPU, for the kernels that are launched before another block is fetched"""
+"""Returns those tensors on the GPU, for the kernels that are launched before another block is fetched"""
 
 
 class StreamableModule(nn.Module):

@@ -20,7 +20,7 @@ from swarm.model.fragments import find_blocks
 from swarm.model.structure import structure_of
 
 COMPACT_TABLE_VALUES = 2**25
-"""a smaller table would save less than 67 MB, and is not worth a conversion in each step"""
+"""A smaller table would save less than 67 MB, and is not worth a conversion in each step"""
 
 
 def keep_large_tables_compact(model: Any) -> None:

@@ -19,9 +19,9 @@ from swarm.model.structure import longest_packed_row
 @dataclass
 class SampledAnswer:
     ids: list[int] = field(default_factory=list)
-    """including the stop token, if the model generated one"""
+    """The generated tokens, including the stop token, if the model generated one"""
     nats: float = 0.0
-    """negative log-probability of all its tokens"""
+    """The negative log-probability of all its tokens"""
 
 
 def sample_answers(

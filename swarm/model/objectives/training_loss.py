@@ -49,9 +49,9 @@ class Predictions:
     cross_entropy: Callable[[], torch.Tensor]
     """`-log_probs().mean()`, computed in less time and memory"""
     log_probs: Callable[[], torch.Tensor]
-    """fp32 [targets], row after row"""
+    """Returns the log-probabilities as fp32 [targets], row after row"""
     reference_log_probs: Callable[[], torch.Tensor]
-    """the same with the adapters off, and without a gradient"""
+    """The same with the adapters off, and without a gradient"""
 
 
 class TrainingLoss(Protocol):

@@ -35,7 +35,7 @@ from swarm.model.wrappers import renamed as renamed
 from swarm.store.inputs import extras_file
 
 BUFFER, TOWER, FILE = "buffer/", "tower/", "file/"
-"""prefixes of the names in the packed file. A file is stored as a tensor of bytes"""
+"""The prefixes of the names in the packed file. A file is stored as a tensor of bytes"""
 PROCESSOR_FILES = (
     "preprocessor_config.json",
     "processor_config.json",
@@ -50,12 +50,12 @@ class Extras:
     """What an export adds to the trained language model."""
 
     towers: Mapping[str, Read] = field(default_factory=dict)
-    """keyed by their names in the checkpoint"""
+    """The towers' tensors, by their names in the checkpoint"""
     files: Mapping[str, bytes] = field(default_factory=dict)
     composite: PreTrainedConfig | None = None
-    """the config of the whole checkpoint, if there are towers"""
+    """The config of the whole checkpoint, if there are towers"""
     warning: str = ""
-    """describes what the export lacks, for the user and the model card"""
+    """Describes what the export lacks, for the user and the model card"""
 
     def tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
         return ((name, read()) for name, read in self.towers.items())

@@ -46,7 +46,8 @@ PACKED = [[(0, LENGTH), (0, LENGTH)]]
 """The segments of the row that has both texts"""
 TOLERANCE = 1e-3
 SMALL_GRADIENT_SHARE = 0.01
-"""Of the largest gradient. The error of a smaller one, which may be only rounding noise, is measured against that"""
+"""A share of the largest gradient. The error of a smaller one, which may be only rounding noise, is measured against
+that"""
 SMALL_LOGIT, HUGE_LOGIT = 2.0**-20, 2.0**40
 IRRELEVANT_KEYS = frozenset(
     {"_name_or_path", "architectures", "dtype", "output_router_logits", "tie_word_embeddings", "use_cache"}

@@ -24,7 +24,7 @@ from swarm.model.recompute import recomputing
 from swarm.model.structure import longest_packed_row, structure_of
 
 MAX_PADDING = 0.25
-"""maximum share of padding in a group. Less padding means more groups, and each group needs a forward pass"""
+"""The maximum share of padding in a group. Less padding means more groups, and each group needs a forward pass"""
 
 
 def unpack_when_needed(model: PreTrainedModel) -> None:

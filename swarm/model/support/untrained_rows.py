@@ -15,12 +15,13 @@ from swarm.model.skeleton import Skeleton
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, read_stored, stored_names
 
 WINDOW_ROWS = 64
-"""rows that are read at a time. Unused tokens are neighbors of each other, or at the end of the vocabulary"""
+"""The number of rows that are read at a time. Unused tokens are neighbors of each other, or at the end of the
+vocabulary"""
 TAIL_PROBES = 4
-"""tokens that are tested together, since a vocabulary also has single untrained ones"""
+"""The number of tokens that are tested together, since a vocabulary also has single untrained ones"""
 CLOSE = 0.1
-"""distance to zero or to another row below which a row counts as untrained, relative to that of ordinary tokens. The
-chat markers of SmolLM2-135M-Instruct, which were learned late and do work, lie between 0.1 and 0.3"""
+"""The distance to zero or to another row below which a row counts as untrained, relative to that of ordinary tokens.
+The chat markers of SmolLM2-135M-Instruct, which were learned late and do work, lie between 0.1 and 0.3"""
 
 
 def untrained_tokens(checkpoint: SafetensorsCheckpoint, whole: Skeleton, candidates: Collection[int]) -> list[int]:

@@ -18,7 +18,7 @@ from transformers import PreTrainedModel
 from swarm.model.weights.weight_init import init_weights
 
 GROUP_VALUES = 16
-"""torch transforms uniform numbers in groups of this size, and uses another algorithm for smaller tensors"""
+"""Uniform numbers are transformed by torch in groups of this size. It uses another algorithm for smaller tensors"""
 DRAWN_VALUES = 2**20
 
 
@@ -26,7 +26,7 @@ DRAWN_VALUES = 2**20
 class DrawnTensor:
     seed: int
     sizes: tuple[int, ...]
-    """Of the tensors that are drawn from this seed, up to and including this one"""
+    """The sizes of the tensors that are drawn from this seed, up to and including this one"""
     mean: float = 0.0
     std: float = 1.0
     zeros: list[tuple[int, int]] = field(default_factory=list)

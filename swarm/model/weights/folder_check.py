@@ -19,7 +19,8 @@ from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, locate
 from swarm.model.weights.weight_files import GET_AGAIN, ONE, checked_header, plain_name, weight_sets
 
 COMPARED_VALUES = 2**14
-"""Of each tensor. Training changes nearly every value of a tensor that it changes at all"""
+"""The number of values that are compared in each tensor. Training changes nearly every value of a tensor that it
+changes at all"""
 _ADAPTER_TENSOR = re.compile(r"\.lora_(embedding_)?[ABab]\b")
 
 

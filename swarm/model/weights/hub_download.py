@@ -34,7 +34,7 @@ from swarm.units import format_bytes
 _http: Any = huggingface_hub.utils  # it exports its functions in a way that type checkers do not see
 
 OUTAGE_S = 600.0
-"""how long a download waits for a hub that has answered before; a router needs minutes to restart"""
+"""How long a download waits for a hub that has answered before; a router needs minutes to restart"""
 FIRST_CONTACT_S = 7.0
 LONGEST_PAUSE_S = 15.0
 

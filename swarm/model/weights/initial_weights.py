@@ -108,7 +108,7 @@ def _open_drawn(whole: Skeleton, seed: int) -> _Readers | None:
 def _open_checkpoint(
     whole: Skeleton, blocks: tuple[int, int] | None, source: str, revision: str | None, *, new_rows: int, readable: bool
 ) -> _Readers | None:
-    """Also sets the persistent buffers."""
+    """Open the checkpoint that has the initial weights, and set the persistent buffers."""
     part = _part_of(whole, blocks)
     names = [name for name, _ in part.named_parameters() if readable]
     buffers = persistent_buffers(part)

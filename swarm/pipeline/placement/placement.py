@@ -52,22 +52,22 @@ from swarm.pipeline.placement.placement_snapshot import (
 from swarm.pipeline.placement.throughput import Bools, Floats, Ints
 
 DECISION_INTERVAL_S = 60.0
-"""how often a peer considers moving, in swarms of up to `SMALL_SWARM_PEERS`"""
+"""How often a peer considers moving, in swarms of up to `SMALL_SWARM_PEERS`"""
 SMALL_SWARM_PEERS = 256
 MAX_DECISION_INTERVAL_S = 600.0
-"""the longest interval: in large swarms one peer matters less, and more peers consider a move"""
+"""The longest interval: in large swarms one peer matters less, and more peers consider a move"""
 CLAIM_S = 10.0
-"""after two refreshes, a claim has reached all peers"""
+"""After two refreshes, a claim has reached all peers"""
 HEAL_S = 4.0
-"""a little over two heartbeats, because nothing can be trained while a fragment has no holder"""
+"""A little over two heartbeats, because nothing can be trained while a fragment has no holder"""
 LOST_HEAL_S = 0.5
 """All peers notice the end of a process together, so their claims only have to cross the network"""
 PATIENCE_S = 60.0
-"""how long a better claim is respected, so that a peer that claims and never moves does not stop the others"""
+"""How long a better claim is respected, so that a peer that claims and never moves does not stop the others"""
 REST_S = 300.0
-"""minimum time between two moves of a peer"""
+"""The minimum time between two moves of a peer"""
 PEERS_PER_MOVER = 64
-"""one peer in this many may move at the same time"""
+"""One peer in this many may move at the same time"""
 MIN_GAIN = 1.0
 """A move must gain the swarm at least this many times the speed of the peer that moves. That is not much: in an
 unbalanced swarm one more peer at the bottleneck lets many others work. Lower limits (0.3 and 0.6) give up to twice as
@@ -77,7 +77,7 @@ MAX_GAIN = 1e9
 MIN_EXTENSION_SPEEDUP, EXTENSION_TOLERANCE = 1.25, 0.95
 """A stage is extended if that speeds up the swarm by the first factor, and only until it has this share of the best"""
 LOAD_GAIN_PER_S = 0.5 / 1800
-"""additional gain that a move needs per second of loading, in the unit of `MIN_GAIN`"""
+"""The additional gain that a move needs per second of loading, in the unit of `MIN_GAIN`"""
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ class PlacementState:
     moved_at_s: float = float("-inf")
     looked_at_s: float = float("-inf")
     wanted: StageSpan | None = None
-    """the stage that the last decision found worth moving to"""
+    """The stage that the last decision found worth moving to"""
     claim: Claim | None = None
     claimed_at_s: float = 0.0
     ahead: tuple[tuple[str, float], ...] = ()
@@ -97,9 +97,9 @@ class PlacementState:
 class PlacementAction(Enum):
     STAY = "stay"
     CLAIM = "claim"
-    """publish `PlacementDecision.claim`, and decide again soon"""
+    """Publish `PlacementDecision.claim`, and decide again soon"""
     GO = "go"
-    """move to the claim's stage now, and withdraw the claim"""
+    """Move to the claim's stage now, and withdraw the claim"""
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,7 @@ class PlacementDecision:
     act: PlacementAction
     memory: PlacementState
     claim: Claim | None = None
-    """the claim to publish; None: withdraw it"""
+    """The claim to publish, or None to withdraw it"""
 
 
 def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer, *, previous: StageSpan = NO_STAGE) -> StageSpan:

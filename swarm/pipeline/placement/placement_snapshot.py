@@ -31,7 +31,7 @@ class FragmentCosts:
     """The compute cost of each fragment, which all peers of a run know."""
 
     work: tuple[float, ...]
-    """computing work of a microbatch in each fragment, in any unit that peers' speeds share"""
+    """The computing work of a microbatch in each fragment, in any unit that peers' speeds share"""
 
     def __post_init__(self) -> None:
         if min(self.work, default=0) <= 0:
@@ -47,10 +47,10 @@ class Claim:
 
     stage: StageSpan
     gain: float
-    """what the swarm gains, in multiples of the peer's speed; if it fills a gap, the factor by which the swarm's value
+    """What the swarm gains, in multiples of the peer's speed; if it fills a gap, the factor by which the swarm's value
     rises"""
     heals: bool = False
-    """whether the move gives a holder to fragments that have none"""
+    """Whether the move gives a holder to fragments that have none"""
 
 
 @dataclass(frozen=True)
@@ -59,20 +59,20 @@ class PlacedPeer:
 
     peer_id: str
     serving: StageSpan
-    """the fragments that microbatches can use now; `NO_STAGE` while it joins"""
+    """The fragments that microbatches can use now; `NO_STAGE` while it joins"""
     target: StageSpan
-    """the stage that it serves or is loading"""
+    """The stage that it serves or is loading"""
     stages: Mapping[StageSpan, float]
-    """every stage that fits its memory, with its relative speed there. Only the peer itself knows them"""
+    """Every stage that fits its memory, with its relative speed there. Only the peer itself knows them"""
     speed: float
-    """measured, in work per second"""
+    """The measured speed, in work per second"""
     claim: Claim | None = None
     first_allowed: int = 0
-    """the lowest fragment that it may move to"""
+    """The lowest fragment that it may move to"""
     has_own_text: bool = False
-    """no other peer can read its text, for which it needs fragment 0"""
+    """Whether no other peer can read its text, for which it needs fragment 0"""
     text_share: float = 0.0
-    """the share of the run that would become unreadable if it gave up fragment 0"""
+    """The share of the run that would become unreadable if it gave up fragment 0"""
 
 
 class PlacementSnapshot:

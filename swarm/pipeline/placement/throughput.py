@@ -31,7 +31,7 @@ one"""
 NOTHING = 1e-3
 """Rate of a fragment without a holder, as a share of the average. It is not 0, so that two gaps are worse than one"""
 CHEAPEST = 1e-6
-"""lowest price, as a share of the average one"""
+"""The lowest price, as a share of the average one"""
 
 
 @dataclass(frozen=True)

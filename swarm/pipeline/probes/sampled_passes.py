@@ -25,7 +25,7 @@ from swarm.model.stage import Stage
 from swarm.pipeline.span import Microbatch, Span, SpanCompute
 
 SAMPLED_VALUES = 2**14
-"""Of the gradient of each matrix"""
+"""The number of values that are sampled from the gradient of each matrix"""
 
 
 @dataclass(frozen=True)

@@ -16,14 +16,14 @@ CPU = torch.device("cpu")
 DLPACK_DEVICES = {"cuda": 2, "mps": 8, "xpu": 14}
 VIEWS = {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "is_set_to"}
 WAITS = {"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "unique_consecutive", "bincount"}
-"""the host needs a value, or the size of the result"""
+"""The host needs a value, or the size of the result"""
 ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
 PRODUCTS, TILE = {"mm", "addmm", "addmm_", "bmm", ATTENTION, f"{ATTENTION}_backward"}, 2048
 INDEXING = {"index", "_index_put_impl_"}
 SPARSE = {*INDEXING, "gather", "scatter_", "index_select", "index_add_", "nll_loss_forward"}
-"""they touch only the indexed part of their first operand"""
+"""They touch only the indexed part of their first operand"""
 SINGLE_KERNELS = {"copy_", "convolution", "convolution_backward"}
-"""torch would choose among kernels of the real device, which cannot run here"""
+"""For these operators, torch would choose among kernels of the real device, which cannot run here"""
 OVERWRITING = {"copy_", "fill_", "zero_"}
 
 _C: Any = torch._C
@@ -32,7 +32,7 @@ _capsule_pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c
     ("PyCapsule_GetPointer", ctypes.pythonapi)
 )
 _libraries: list[Any] = []
-"""kernels are unregistered when their library is collected"""
+"""The libraries are kept, since kernels are unregistered when their library is collected"""
 
 
 def register_aten() -> None:

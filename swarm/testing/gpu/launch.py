@@ -33,9 +33,9 @@ class StandIn:
     """`cuda`, `xpu` or `mps`"""
     memory_bytes: int = 8_000_000_000
     capability: int = 8
-    """major compute capability; below 8 a card has no bfloat16"""
+    """The major compute capability. Below 8, a card has no bfloat16"""
     report: str = ""
-    """file to which each process appends its counters as a line of JSON when it ends"""
+    """The file to which each process appends its counters as a line of JSON when it ends"""
 
     def environment(self, base: Mapping[str, str] = os.environ) -> dict[str, str]:
         """The variables `base`, with those that install the device. The first call on a machine compiles the guard,

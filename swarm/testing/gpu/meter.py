@@ -25,13 +25,13 @@ _PACKAGE, _HERE = f"{Path(__file__).parents[2]}/", str(Path(__file__).parent)
 @dataclass(eq=False)
 class Usage:
     launches: Counter[str] = field(default_factory=Counter)
-    """by operator"""
+    """The kernel launches, by operator"""
     traffic: Counter[str] = field(default_factory=Counter)
-    """bytes that kernels read and write, by operator"""
+    """The bytes that kernels read and write, by operator"""
     waits: Counter[str] = field(default_factory=Counter)
-    """times that the host waited for the device, by file and line"""
+    """The number of times that the host waited for the device, by file and line"""
     wrong_threads: Counter[str] = field(default_factory=Counter)
-    """launches that Metal would not survive, by thread, file and line"""
+    """The launches that Metal would not survive, by thread, file and line"""
     peak_bytes: int = 0
 
 
@@ -40,7 +40,7 @@ class Meter:
         self.kind, self.capability = "cuda", 8
         self.total_bytes = self.allocated_bytes = 0
         self.fraction = 1.0
-        """of `total_bytes` that this process may allocate"""
+        """The share of `total_bytes` that this process may allocate"""
         self.overall = Usage()
         self._open = [self.overall]
         self._allocating, self._launching = threading.RLock(), threading.RLock()

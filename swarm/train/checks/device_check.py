@@ -69,18 +69,18 @@ OFFLOADED_MODEL = {
     "bos_token_id": 0,
     "eos_token_id": 0,
 }
-"""with the heads of GPT-J-6B, whose size takes other attention kernels"""
+"""This model has the heads of GPT-J-6B, whose size takes other attention kernels"""
 CHECK_RATE = 1e-3
 MUON_SHAPES = ((2, 256, 192), (2, 128, 512))
 """In fp32, wide matrices take another path through the iteration"""
 FP32_TOLERANCE, PROGRESS_TOLERANCE = 1e-3, 0.1
-"""relative errors: of the gradient and the logits in fp32, and of what one step takes off the loss"""
+"""The relative errors of the gradient and the logits in fp32, and of what one step takes off the loss"""
 DIRTY_BYTES = (2**16, 2**19, 2**22, 2**25, 2**27)
-"""sizes of the blocks that are filled with NaN, to cover the allocators' pools for small and large tensors"""
+"""The sizes of the blocks that are filled with NaN, to cover the allocators' pools for small and large tensors"""
 MIN_SPEEDUP = 1.2
-"""by which a type must beat the one before it in `PRECISIONS`, to pay for casts or for loss scaling"""
+"""The factor by which a type must beat the one before it in `PRECISIONS`, to pay for casts or for loss scaling"""
 PRECISIONS = {"float32": None, "bfloat16": torch.bfloat16, "float16": torch.float16}
-"""name -> 16-bit type, from the most to the least robust"""
+"""The 16-bit type of each precision, from the most to the least robust"""
 TIMING_ROUNDS = 3
 """The types alternate, because the clock of an idle GPU takes a while to rise"""
 REPORT_DEVICE = "swarm doctor --benchmark prints a block for a bug report"
@@ -93,7 +93,7 @@ class DeviceFull(ConfigError):
 class _Case(NamedTuple):
     lora: bool
     texts: tuple[tuple[int, int], ...] | None = None
-    """the segments of each row"""
+    """The segments of each row"""
     shape: tuple[int, int] = (2, 64)
     streamed_layers: int = 0
     offloads_layers: bool = False
@@ -113,14 +113,14 @@ class _Outcome(NamedTuple):
     """The tensor is empty with offloading, which does not generate"""
     gradients: list[torch.Tensor]
     progress: float
-    """by how much the first step lowers the loss"""
+    """How much the first step lowers the loss"""
 
 
 class DeviceCheck(NamedTuple):
     problem: str
-    """empty if the device trains correctly"""
+    """What is wrong, or an empty string if the device trains correctly"""
     gradient_error: float = 0.0
-    """the largest one, relative to the gradient's norm"""
+    """The largest one, relative to the gradient's norm"""
 
 
 def check_device(device: torch.device, *, weights: str = "auto") -> DeviceCheck:

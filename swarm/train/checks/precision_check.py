@@ -54,13 +54,15 @@ from swarm.version import VERSION
 WIDENED_LIMIT = 0.6
 """The `Difference.size` that a remedy should reach. The errors of a model that needs one vary more between rows"""
 SPAN_SHARES = (0.5, 0.25, 0.1)
-"""Of that limit, for the difference that one span causes. The next share is tried if their sum is still too large"""
+"""The shares of that limit for the difference that one span causes. The next share is tried if their sum is still too
+large"""
 STAGE_LIMIT = 0.7
 """For a part of the model, to whose errors those of other stages are added"""
 NOISE_FACTOR = 1.2
 """A module that lowers the difference by less is not worth computing in fp32"""
 FP32_SHARE = 0.25
-"""Of the weights. A module in fp32 takes about three times as long, so beyond this share float16 should be faster"""
+"""The largest share of the weights in fp32. A module in fp32 takes about three times as long, so beyond this share
+float16 should be faster"""
 FEWEST_TOKENS = 8
 MOST_ATTEMPTS = 3
 """For a check that can wait: a repeated one, or one of a row that is not finite, which trains nothing"""

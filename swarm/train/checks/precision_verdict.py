@@ -43,7 +43,7 @@ class PrecisionVerdict(BaseModel):
     """The model, its layers and the device"""
     precision: str
     planned: Difference
-    """Of the planned mode"""
+    """The difference in the planned mode"""
     fp32_parts: dict[str, int] = {}
     """The modules that must compute in fp32, with their layers"""
     uses_float16: bool = False
@@ -51,7 +51,7 @@ class PrecisionVerdict(BaseModel):
     is_all_fp32: bool = False
     """Neither remedy suffices"""
     widened: Difference
-    """With that remedy"""
+    """The difference with that remedy"""
     is_right: bool
 
     @property

@@ -27,7 +27,7 @@ class BaseSizes:
 
     panel_bytes: int = 0
     blocks: tuple[tuple[int, ...], ...] = ()
-    """for each block, the bytes of each tensor of its matrices"""
+    """The bytes of each tensor of each block's matrices"""
     lm_head_bytes: int = 0
     """0 if the head cannot be streamed, or shares the memory of the embedding"""
 

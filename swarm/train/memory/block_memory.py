@@ -34,7 +34,7 @@ from swarm.model.structure import longest_packed_row, structure_of
 
 HALF_FUNCTIONS = {"linear", "matmul", "__matmul__", "bmm", "baddbmm", "addmm", "scaled_dot_product_attention"}
 FP32_FUNCTIONS = {"layer_norm", "softmax", "pow", "rsqrt"}
-"""the part of CUDA's autocast rules that transformers' blocks use"""
+"""The part of CUDA's autocast rules that transformers' blocks use"""
 SMALLEST_PRIME = 11
 RECURRENT_TOKENS = 64
 """A recurrent layer loops over its sequence, so it is measured on one of little more than this, or on a few chunks"""
@@ -48,7 +48,7 @@ class BlockSetting:
 
     sequence_length: int
     is_packed: bool
-    """rows may have an attention mask"""
+    """Whether rows may have an attention mask"""
     uses_bf16: bool
     autocast: bool
     device_type: str
@@ -110,9 +110,9 @@ class _Batch(NamedTuple):
     rows: int
     length: int
     prime: int
-    """a factor of `length`"""
+    """A factor of `length`"""
     ratio: float
-    """of the real length to `length`"""
+    """The ratio of the real length to `length`"""
 
     def row_bytes(self, num_bytes: int) -> int:
         """What a storage of this size would take for one row of the real length."""

@@ -95,7 +95,7 @@ class DiskNeeds:
     optional_bytes: int = 0
     """There too, for the best checkpoint and the cache of a frozen base"""
     download_bytes: int = 0
-    """In the hub's cache"""
+    """The bytes that are downloaded into the hub's cache"""
     daily_bytes: int = 0
     """Written in a day"""
 

@@ -40,45 +40,49 @@ from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.training_step import OffloadSettings
 
 ROOMY_CHUNK_TARGETS = 2048
-"""on a GPU with memory to spare: fewer launches, and fewer passes over the head and its gradient"""
+"""A GPU with memory to spare takes this many targets at a time. That needs fewer launches, and fewer passes over the
+head and its gradient"""
 MAX_BF16_SLOWDOWN = 2.0
-"""relative to fp32. On a CPU without instructions for bfloat16, a product can take a hundred times as long"""
+"""The limit is relative to fp32. On a CPU without instructions for bfloat16, a product can take a hundred times as
+long"""
 USEFUL_ROUNDS = 64
-"""rounds whose results are kept at most. A peer that has missed more needs fewer bytes to download the state"""
+"""The most rounds whose results are kept. A peer that has missed more needs fewer bytes to download the state"""
 
 
 @dataclass(frozen=True)
 class MemoryMode:
     uses_bf16: bool = False
-    """frozen weights in bfloat16, or if none is frozen, all with 8 further bits (split_bf16.py)"""
+    """Whether the frozen weights are in bfloat16. If none is frozen, all weights are, with 8 further bits
+    (split_bf16.py)"""
     optimizer_bits: int = 32
     retention: Retention = FULL_RETENTION
     recompute: bool = False
-    """blocks are recomputed in the backward pass (swarm/model/recompute.py)"""
+    """Whether blocks are recomputed in the backward pass (swarm/model/recompute.py)"""
     forward_sequences: int = 0
-    """sequences in one forward; 0: all of a microbatch"""
+    """The sequences in one forward pass. With 0, that is all of a microbatch"""
     base: str | None = None
-    """folder of the frozen base model, in runs that train adapters"""
+    """The folder of the frozen base model, in runs that train adapters"""
     autocast: bool = False
-    """fp32 weights are multiplied in 16 bits (swarm/model/compute/autocast.py)"""
+    """Whether fp32 weights are multiplied in 16 bits (swarm/model/compute/autocast.py)"""
     keeps_parts: bool = False
-    """with `forward_sequences`: the graphs of all parts of a microbatch are kept, which saves a forward"""
+    """With `forward_sequences`, whether the graphs of all parts of a microbatch are kept, which saves a forward pass"""
     always_compiles: bool = False
     """--compile was given"""
     home: str | None = field(default=None, compare=False)
-    """the peer's home folder, in which the frozen base is cached"""
+    """The peer's home folder, in which the frozen base is cached"""
     chunk_targets: int = 0
-    """targets that have logits at the same time; 0: the fewest that `chunked_loss` is fast with"""
+    """The targets that have logits at the same time. With 0, they are the fewest that `chunked_loss` is fast with"""
     uses_fp16: bool = False
     """`autocast` is in float16, with a loss scale"""
     adapters: bool = False
-    """the run trains adapters"""
+    """Whether the run trains adapters"""
     may_use_eight_bits: bool = False
-    """the peer may switch to 8-bit moments when memory runs out"""
+    """Whether the peer may switch to 8-bit moments when memory runs out"""
     has_panels: bool = False
-    """a CPU keeps a second copy of the frozen base, in the layout of its matrix kernel"""
+    """Whether a CPU keeps a second copy of the frozen base, in the layout of its matrix kernel"""
     streamed_layers: int = 0
-    """layers of the frozen base that stay in main memory (base_placement.py). `build_held_model` must know it"""
+    """The number of layers of the frozen base that stay in main memory (base_placement.py). `build_held_model` must
+    know it"""
     offloads_layers: bool = False
     """Whether the trained layers are offloaded: they stay in main memory, and are on the device only to compute"""
     widens_weights: bool = False
@@ -88,7 +92,7 @@ class MemoryMode:
     step_sequences: int = 0
     """With offloading, the most sequences in a step. With 0, a step has those of the run"""
     validates_concurrently: bool = False
-    """with the state in files: there is memory for a validation during a step"""
+    """With the state in files, whether there is memory for a validation during a step"""
 
     @property
     def splits_weights(self) -> bool:

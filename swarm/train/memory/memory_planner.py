@@ -48,9 +48,9 @@ from swarm.train.optim.matrix_optimizer import matrix_optimizer
 from swarm.units import format_layers
 
 MEASURE_ABOVE_BYTES = 100_000_000
-"""if the upper bound of a step's activations is smaller, measuring them would change nothing"""
+"""If the upper bound of a step's activations is smaller, measuring them would change nothing"""
 RECOMPUTE_SPEED = 0.7
-"""relative speed with recomputation, which adds a pass to the two or three of a step"""
+"""The relative speed with recomputation, which adds a pass to the two or three of a step"""
 
 
 class DoesNotFit(SwarmError):
@@ -60,12 +60,12 @@ class DoesNotFit(SwarmError):
 @dataclass(frozen=True)
 class HoldingPlan:
     fragment_span: tuple[int, int]
-    """fragments [first, end)"""
+    """The fragments [first, end)"""
     max_in_flight: int
-    """microbatches, its own and those of others, that the peer can keep whole at once"""
+    """The number of microbatches, its own and those of others, that the peer can keep whole at once"""
     memory_plan: MemoryPlan
     description: str
-    """which fragments, and why"""
+    """Says which fragments the peer holds, and why"""
     planner: MemoryPlanner
     """Plans the stages that the peer may move to later"""
     spares_fit: bool = True
@@ -138,20 +138,20 @@ class MemoryPlanner:
     with_optimizer: Callable[[int], Sequence[StageSize]]
     """`sizes` with the state of an optimizer that has this many bits"""
     spares: bool = True
-    """whether this peer may keep spare copies of fragments that it does not hold"""
+    """Whether this peer may keep spare copies of fragments that it does not hold"""
     least_in_flight: int = 1
-    """microbatches that a stage of its own choice has room for"""
+    """The number of microbatches that a stage of its own choice has room for"""
     validates: bool = True
-    """with the whole model, room is kept to measure it on held-out text"""
+    """Whether a peer with the whole model keeps room to measure it on held-out text"""
     is_needed: bool = False
-    """other peers hold parts of the model, and so need this one to compute their microbatches"""
+    """Whether other peers hold parts of the model, and so need this one to compute their microbatches"""
     device_type: str = "cpu"
     has_flash_attention: bool = False
     block_meter: BlockMeter | None = None
     fragment_work: tuple[float, ...] = ()
     """The arithmetic of each fragment, relative to the average one"""
     forward_flop: float = 0.0
-    """Of the whole model, for one token"""
+    """The operations of a forward pass of the whole model, for one token"""
     base: BaseSizes = field(default_factory=BaseSizes)
     max_fragments: float = math.inf
     """The user's limit on the length of a stage"""

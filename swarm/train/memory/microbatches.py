@@ -7,20 +7,20 @@ from swarm.config.averaging import FINE_TUNE
 
 MICROBATCHES_PER_STEP = 4
 MAX_IN_FLIGHT = 32
-"""upper limit of the microbatches in flight at one peer"""
+"""The upper limit of the microbatches in flight at one peer"""
 STAGE_IN_FLIGHT = 4
-"""microbatches that a stage should have memory for; with fewer, it waits for gradients from the network"""
+"""A stage should have memory for this many microbatches. With fewer, it waits for gradients from the network"""
 LINE_IN_FLIGHT = 16
 """A stage of a pipeline that never drains reserves memory for the inputs of this many. The origin uses as many as its
 lines need (pipeline/origin.py)"""
 FEWEST_OVERLAPPED_STEPS = 250
 """A shorter run has no time to make up for late gradients"""
 FORWARD_TOKENS = 2048
-"""tokens of one forward pass in main memory, at most: more take more memory and are no faster"""
+"""The most tokens of one forward pass in main memory. More would take more memory, and be no faster"""
 THREAD_TOKENS = 256
-"""tokens of one forward pass that keep a thread of a CPU busy"""
+"""The tokens of one forward pass that keep a thread of a CPU busy"""
 GPU_FORWARD_TOKENS = 4096
-"""with fewer tokens in a forward pass, the kernels of a small model take less time than launching them"""
+"""With fewer tokens in a forward pass, the kernels of a small model take less time than launching them"""
 
 
 def microbatch_sequences(run: RunConfig) -> int:

@@ -17,7 +17,7 @@ BUS_BYTES_PER_S = 6e9
 PRODUCT_SHARE = 0.5
 """Assumed share of a step that matrix products take"""
 LINE_SHARE = 0.5
-"""Of an uplink, for microbatches. Rounds take the rest"""
+"""The share of an uplink that microbatches get. Rounds take the rest"""
 DRAINED_SHARE, OVERLAPPED_SHARE = 0.55, 0.8
 """Assumed share of the time in which a stage computes, if its pipeline drains after each step and if steps overlap"""
 TIMED_FEATURES = 1024

@@ -46,7 +46,7 @@ _PDFIUM_LOCK = threading.Lock()
 MAX_SCAN_CHARS = 500
 """A scanned page can have this much typed text, such as a stamp, a header or a page number."""
 MAX_OWN_SCAN_CHARS = 100
-"""Of that text, this much can be in lines that no other page has."""
+"""This much of that text can be in lines that no other page has."""
 COVERED_SHARE = 0.5
 """Pictures cover at least this share of a scanned page. Many scans have margins."""
 

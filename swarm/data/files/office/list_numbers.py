@@ -19,7 +19,8 @@ class ListNumbers:
         self._kinds = {one.get(f"{WORD}abstractNumId"): one for one in numbering.iter(f"{WORD}abstractNum")}
         self._lists = {one.get(f"{WORD}numId"): one for one in numbering.iter(f"{WORD}num")}
         self._counts: dict[str, dict[int, int]] = {}
-        """By level. The lists of one kind continue each other, unless one names a start."""
+        """The counts of each kind of list, by level. The lists of one kind continue each other, unless one names a
+        start."""
         self._begun: set[tuple[str, int]] = set()
 
     def next(self, list_id: str, level: int) -> str:

@@ -16,7 +16,8 @@ _READ_AS = {
     "ptab": "tab",
     "softHyphen": "t",
 }
-"""mammoth drops most of these, and reads the content of a smart tag. An optional hyphen becomes an empty text."""
+"""The elements that are read as others. mammoth drops most of these, and reads the content of a smart tag. An optional
+hyphen becomes an empty text."""
 _OFF = ("0", "false", "off")
 
 

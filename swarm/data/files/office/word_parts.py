@@ -15,7 +15,7 @@ _SCRIPTS = {"sub": "_", "sup": "^", "lim": "_"}
 _INTEGRAL = "\u222b"
 _HAS_TEXT = re.compile(rb"<w:t[ >]")
 Rewrite = Callable[[ElementTree.Element], ElementTree.Element]
-"""Is applied first to each part of the document."""
+"""A function that is applied first to each part of the document."""
 
 
 def with_plain_runs(archive: zipfile.ZipFile, rewrite: Rewrite) -> BytesIO:
