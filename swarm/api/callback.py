@@ -56,7 +56,8 @@ class TrainerCallback(transformers.TrainerCallback):
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
     ) -> None:
-        optimizer, scheduler = parts["optimizer"], getattr(parts["lr_scheduler"], "scheduler", parts["lr_scheduler"])
+        optimizer = parts["optimizer"]
+        scheduler = getattr(parts["lr_scheduler"], "scheduler", parts["lr_scheduler"])
         counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
         options = {"steps": state.max_steps, "scheduler": scheduler if counts_steps else None, **self._options}
         peer = self._peer = Optimizer(parts["model"], optimizer, start_step=state.global_step, **options)._peer
@@ -115,7 +116,8 @@ def _reseed(loader: Any, seed: int) -> bool:
 
 def _check_rows(peer: LoopPeer, trainer: transformers.Trainer) -> None:
     """Raises ConfigError if the run was trained on other rows. A script without a seed may split them anew."""
-    trained, held_out = rows_digest(trainer.train_dataset), rows_digest(trainer.eval_dataset)
+    trained = rows_digest(trainer.train_dataset)
+    held_out = rows_digest(trainer.eval_dataset)
     try:
         if trained is not None:
             peer.participant.evidence.check_rows([trained, trained + (held_out or 0)])

@@ -79,7 +79,9 @@ class PeerHandle:
     To get one, call `swarm.start` or `swarm.join`."""
 
     def __init__(self, process: PeerProcess, *, progress: bool = True) -> None:
-        self._process, self._shows_progress, self._next_shown = process, progress, 0
+        self._process = process
+        self._shows_progress = progress
+        self._next_shown = 0
         self._is_complete = False
         self._tokenizer: PreTrainedTokenizerBase | None = None
         try:
@@ -122,7 +124,8 @@ class PeerHandle:
 
     def invite(self, name: str | None = None, *, uses: int = 1, days: float = 7) -> str:
         """The line for `uses` friends, valid for `days`, like `swarm invite`."""
-        home, until = self._open_home(), time.time() + days * DURATIONS["d"]
+        home = self._open_home()
+        until = time.time() + days * DURATIONS["d"]
         line = invite_line(home, saved_run(home, self.run_id), until=until, uses=uses, name=name or "")
         return with_name(line.command, name)
 

@@ -75,7 +75,8 @@ def lora_arguments(lora: Any) -> list[str]:
         given = dict(lora)
     elif type(lora).__name__ == "LoraConfig":
         # the defaults of the two classes differ, so rank and alpha always count
-        defaults, kept = vars(type(lora)()), ("r", "lora_alpha", "rank", "alpha")
+        defaults = vars(type(lora)())
+        kept = ("r", "lora_alpha", "rank", "alpha")
         given = {key: value for key, value in vars(lora).items() if key in kept or value != defaults.get(key)}
     else:
         raise ConfigError(f"lora cannot be of type {type(lora).__name__}", do="pass True, a LoraConfig, or rank=8")

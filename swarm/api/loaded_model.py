@@ -82,7 +82,8 @@ def _saved_before(new: Path, models: Path, name: str) -> Path | None:
 def _has_same_weights(one: Path, other: Path) -> bool:
     """Versions of transformers differ in how they divide the tensors into files."""
     try:
-        ours, theirs = _tensors(one), _tensors(other)
+        ours = _tensors(one)
+        theirs = _tensors(other)
         return ours.keys() == theirs.keys() and all(_read(*ours[key]) == _read(*theirs[key]) for key in ours)
     except OSError, ValueError:
         return False

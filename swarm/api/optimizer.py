@@ -86,7 +86,8 @@ class Optimizer(torch.optim.Optimizer):
     ) -> None:
         # the base class is not initialized, since parameter groups, state and hooks are the wrapped optimizer's
         self.optimizer: torch.optim.Optimizer = optimizer.optimizer if isinstance(optimizer, Optimizer) else optimizer
-        config, tensors = peer_config(join, options), SharedTensors(model, self.optimizer)
+        config = peer_config(join, options)
+        tensors = SharedTensors(model, self.optimizer)
         averaging = {
             "mode": method,
             "method_options": method_options or {},

@@ -44,7 +44,9 @@ class PeerProcess:
         self.ready: Ready | None = None
         """The newest `Ready` event"""
         self._events: collections.deque[Event] = collections.deque(maxlen=KEPT_EVENTS)
-        self._num_events, self._has_ended, self._changed = 0, False, threading.Condition()
+        self._num_events = 0
+        self._has_ended = False
+        self._changed = threading.Condition()
         self.has_raised = False
         self._failed: Failed | None = None
         self._is_asked_to_finish = False
@@ -75,7 +77,8 @@ class PeerProcess:
             with self._changed:
                 if start == self._num_events and not self._has_ended:
                     self._changed.wait(left_s)
-                oldest, has_ended = self._num_events - len(self._events), self._has_ended
+                oldest = self._num_events - len(self._events)
+                has_ended = self._has_ended
                 numbers = range(max(start, oldest), self._num_events)
                 new = [(number, self._events[number - oldest]) for number in numbers]
                 start = self._num_events

@@ -30,8 +30,10 @@ def store_reward(function: Any, home: str) -> str:
     functions = list(function) if isinstance(function, (list, tuple)) and function else [function]
     if not all(isinstance(one, FunctionType) and one.__name__.isidentifier() for one in functions):
         raise ConfigError("reward must be a function that is defined with def, or a list of them", do=_ADVICE)
-    function, defined = functions[0], dict[str, Any]()
-    name, module = function.__name__, sys.modules.get(function.__module__)
+    function = functions[0]
+    defined = dict[str, Any]()
+    name = function.__name__
+    module = sys.modules.get(function.__module__)
     file = str(getattr(module, "__file__", ""))
     is_plain_module = function.__module__ != "__main__" and "." not in function.__module__ and file.endswith(".py")
     if len(functions) == 1 and is_plain_module and getattr(module, name, None) is function:

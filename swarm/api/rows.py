@@ -34,7 +34,8 @@ def store_rows(rows: Rows, home: str) -> Path:
     """Write the rows into the home folder. The file is named by its content, so the same rows resume the same run.
 
     Raises ConfigError for rows that cannot be stored, and HomeError."""
-    folder, digest = Path(home).expanduser().absolute() / ROWS_FOLDER, hashlib.sha256()
+    folder = Path(home).expanduser().absolute() / ROWS_FOLDER
+    digest = hashlib.sha256()
     try:
         folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         folder.mkdir(exist_ok=True)

@@ -51,7 +51,8 @@ class Autosave:
         store: StateStore | None = None,
         tokens: int = 0,
     ) -> None:
-        self._emit, self._clock = emit, clock
+        self._emit = emit
+        self._clock = clock
         self._lock = threading.Lock()
         self._written: list[str] = []
         """The digests of the states in the newest checkpoint"""
@@ -125,7 +126,8 @@ class Autosave:
             if states is None:
                 states = common.due if is_regular and common.due else averager.states()
             common.on_saved(0.0)
-            newest, problem = [state.digest for state in states], None
+            newest = [state.digest for state in states]
+            problem = None
             self._next_at, self._tokens = began + AUTOSAVE_S, min((state.tokens for state in states), default=0)
             if not states or newest == self._written:
                 self._latest_at = self._next_at

@@ -95,7 +95,8 @@ class PausedState:
         except OSError, ValidationError:
             self._warn(f"{self._folder / MANIFEST} is damaged and was ignored; this peer continues without its drift")
             return None
-        saved, self._manifest.fragments = self._manifest.fragments, {}
+        saved = self._manifest.fragments
+        self._manifest.fragments = {}
         for index, entry in operations.each("reading the last stop's drift", saved.items(), "fragments"):
             ledger = ledgers.get(index)
             if ledger is None or ledger.state.digest not in (entry.base, *entry.later):
@@ -214,7 +215,8 @@ class PausedState:
         with self._lock:
             entry = _Fragment(base=work.base, drift_sha256=sha256, **dict(self._pending(index, work)))
             if earlier is not None:
-                entry.sha256, entry.steps = earlier.sha256, earlier.steps
+                entry.sha256 = earlier.sha256
+                entry.steps = earlier.steps
             self._manifest.fragments[index] = entry
             if self.is_stored:
                 self._write_manifest()
@@ -226,7 +228,8 @@ class PausedState:
         sha256 = tensor_file.write_hashed(self._optimizer_path(index), tensors)
         with self._lock:
             entry = self._manifest.fragments[index]
-            entry.sha256, entry.steps = sha256, optimizer.steps
+            entry.sha256 = sha256
+            entry.steps = optimizer.steps
             self._write_manifest()
 
     def _write_manifest(self) -> None:
@@ -273,7 +276,8 @@ def _verified_tensors(path: Path, sha256: str) -> dict[str, tensor_file.TensorIn
 
 def _copy_state(file: Mapping[str, tensor_file.TensorInFile], state: list[torch.Tensor]) -> bool:
     """Copy an optimizer's tensors from an open file. False: they have other shapes or types, and nothing was copied."""
-    names, found = [f"optimizer-{number}" for number in range(len(state))], file.keys()
+    names = [f"optimizer-{number}" for number in range(len(state))]
+    found = file.keys()
     if set(names) != {name for name in found if name.startswith("optimizer-")}:
         return False
     saved = [file[name] for name in names]

@@ -120,7 +120,10 @@ def print_answer(
     conversation: Conversation, asked: OpenedModel, options: argparse.Namespace, line: str, *, goes_on: bool = False
 ) -> None:
     """Print the answer as it is generated, or as one JSON object. A thought goes to stderr."""
-    began, text, screen, aside = time.monotonic(), "", AnswerPrinter(), AnswerPrinter(sys.stderr)
+    began = time.monotonic()
+    text = ""
+    screen = AnswerPrinter()
+    aside = AnswerPrinter(sys.stderr)
     for text in conversation.reply(line, goes_on=goes_on):
         if not options.json:
             aside.show(conversation.thought and f"(thinking: {conversation.thought}" + (")\n" if text else ""))
@@ -156,7 +159,8 @@ class AnswerPrinter:
     model and it could write anything."""
 
     def __init__(self, file: TextIO | None = None) -> None:
-        self._shown, self._file = 0, file
+        self._shown = 0
+        self._file = file
 
     def show(self, text: str, *, is_all: bool = False) -> None:
         """Print the new part of an answer. `text`: the whole answer so far. A trailing incomplete character is held

@@ -337,7 +337,8 @@ def progress(swarm: LocalSwarm, until: int, left_s: float) -> str:
 
 def sent(peer: LocalPeer) -> str:
     """The peer's traffic beside that of data parallelism, if there is any."""
-    bytes_sent, otherwise = peer.last("progress", "bytes_sent"), peer.last("progress", "data_parallel_bytes")
+    bytes_sent = peer.last("progress", "bytes_sent")
+    otherwise = peer.last("progress", "data_parallel_bytes")
     if not 0 < bytes_sent < otherwise:
         return ""
     return f"peer-1 sent {format_bytes(bytes_sent)}; data parallelism: {otherwise / bytes_sent:.0f} times as much"

@@ -51,7 +51,8 @@ def _machine(home: Path) -> Iterator[tuple[str, str]]:
     disk = shutil.disk_usage(next(p for p in (home, *home.parents) if p.exists()))
     yield "memory", f"{format_bytes(container.available_bytes())} free of {format_bytes(container.total_bytes())}"
     yield "disk", f"{format_bytes(disk.free)} free of {format_bytes(disk.total)}"
-    celsius, power = sensors.hottest_celsius(), "on battery" if sensors.is_on_battery() else "plugged in"
+    celsius = sensors.hottest_celsius()
+    power = "on battery" if sensors.is_on_battery() else "plugged in"
     yield (
         "processor",
         f"{container.usable_cores()} threads, {power}, {f'{celsius:.0f} C' if celsius else 'no heat sensor'}",
@@ -68,7 +69,8 @@ def _network(home: Path) -> Iterator[tuple[str, str]]:
         status = ask_peer(home, "status")
     except SwarmError:
         status = {"activity": {"state": "not running"}}
-    others, skew_s = (status.get("progress") or {}).get("peers", 1) - 1, status.get("clock_skew_s")
+    others = (status.get("progress") or {}).get("peers", 1) - 1
+    skew_s = status.get("clock_skew_s")
     yield "peer", status["activity"]["state"] + (f", with {others} more" if others else "")
     yield "port", "none remembered" if port is None else f"{port}, {'free' if _is_free(port) else 'in use'}"
     unknown = "unknown: no other peer is connected"

@@ -139,7 +139,8 @@ def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfi
 
 def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     """The results, as --json prints them. Raises SwarmError."""
-    began, report = time.monotonic(), progress_printer(options.interval)
+    began = time.monotonic()
+    report = progress_printer(options.interval)
     warnings: list[str] = []
     found: dict[str, Any] = dict(asked.metadata)
     has_text = asked.run is not None or options.data is not None or options.eval_data is not None
@@ -261,7 +262,9 @@ def choose_rows(
     asked: OpenedModel, options: argparse.Namespace, warn: Callable[[str], None]
 ) -> tuple[str | None, ChosenRows]:
     """The name of the file that is scored whole, or None for the run's held-out text; and the rows of either."""
-    run, data, is_compared = asked.run, options.eval_data or options.data, options.compare is not None
+    run = asked.run
+    data = options.eval_data or options.data
+    is_compared = options.compare is not None
     if run is not None and options.eval_data is None and (data is None or is_run_text(run, asked.files, data)):
         if data is not None:
             print_stderr(f"{data} has the run's text, so only its held-out part is used; --eval-data scores all of it")
@@ -329,7 +332,8 @@ def open_compared(asked: OpenedModel, options: argparse.Namespace) -> Iterator[t
             why="it is neither on the hub, nor the frozen base of a run in the home folder",
             do="name its folder: --compare FOLDER",
         )
-    other, labels = Path(options.compare or str(original)), ["original", "trained"]
+    other = Path(options.compare or str(original))
+    labels = ["original", "trained"]
     if options.labels:
         labels = list(options.labels)
     elif options.compare:

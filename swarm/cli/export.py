@@ -192,7 +192,8 @@ def evaluate_export(config: RunConfig, out: Path, prompt: str, files: LocalFiles
     """Loads the export as `swarm chat` does, and writes its held-out loss into its card."""
     with open_model(out, device="cpu", say=say) as opened:
         assert isinstance(opened.model, LocalModel)
-        model, tokenizer = opened.model.module, opened.tokenizer
+        model = opened.model.module
+        tokenizer = opened.tokenizer
     report = evaluate_held_out(config, model, tokenizer, files)
     evaluation_report.write_into_card(out, report)
     return {
@@ -219,7 +220,8 @@ def evaluate_held_out(
 
 
 def sample(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, prompt: str) -> str:
-    ids, prompt_format = text_to_ids(tokenizer, prompt), usual_format(model, tokenizer)
+    ids = text_to_ids(tokenizer, prompt)
+    prompt_format = usual_format(model, tokenizer)
     choose = make_token_sampler(prompt_format, temperature=0.8)
     with evaluating(model):
         tokens = generate_tokens(LocalModel(model), ids, prompt_format, choose=choose, max_tokens=SAMPLE_TOKENS)

@@ -71,13 +71,16 @@ class GgufTargets:
     def __init__(self, options: argparse.Namespace) -> None:
         if options.adapter:
             raise ConfigError("--gguf and --ollama are for a whole model", do="leave out --adapter")
-        self._options, self._bits = options, options.quantize
+        self._options = options
+        self._bits = options.quantize
         self._ollama = None if options.ollama is None else OllamaModel(options.ollama)
         self.is_wrong = False
         """Whether `write` has found that another program does not run the model correctly"""
 
     def prepare(self, found: GlobalWeights, dtype: torch.dtype | None) -> None:
-        options, self._found, self._file = self._options, found, None
+        options = self._options
+        self._found = found
+        self._file = None
         if options.gguf is not None:
             path = Path(options.gguf or options.out or found.run.name).expanduser().resolve()
             self._file = path if path.suffix == ".gguf" else Path(f"{path}.gguf")
@@ -117,7 +120,9 @@ class GgufTargets:
         return result | {"comparisons": self._compare()}
 
     def _compare(self) -> dict[str, list[dict[str, str]]]:
-        file, count, compared = self._file, self._options.compare, {}
+        file = self._file
+        count = self._options.compare
+        compared = {}
         if file is not None and count:
             try:
                 find_llama_program()

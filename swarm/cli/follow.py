@@ -98,7 +98,8 @@ def prepare(invitation: list[str], options: list[str], *, once: bool = False) ->
 
 def _accept(invited: PeerConfig, home: Home, stored: GroupMembership | None) -> GroupMembership:
     """What was allowed to one owner is not allowed to another."""
-    me, now = Keypair(home.key_bytes()).peer_id, time.time()
+    me = Keypair(home.key_bytes()).peer_id
+    now = time.time()
     try:
         ticket, secret = decode(invited.ticket) if invited.ticket else (None, b"")
         if ticket is None or ticket.run_id != GROUP_ID or not secret:

@@ -77,7 +77,8 @@ def read_identity(file: Path) -> tuple[str, bytes, str, list[Ticket]]:
     try:
         with file.expanduser().open("rb") as opened:
             document = json.loads(opened.read(MAX_IDENTITY_BYTES))
-        key, tickets = bytes.fromhex(document["key"]), [decode(word)[0] for word in document["tickets"]]
+        key = bytes.fromhex(document["key"])
+        tickets = [decode(word)[0] for word in document["tickets"]]
         if document["swarm_identity"] != IDENTITY_VERSION or Keypair(key).peer_id != document["peer_id"]:
             raise ValueError("it has another version, or was modified")
         return document["peer_id"], key, str(document["last_run_id"]), tickets

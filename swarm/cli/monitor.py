@@ -118,7 +118,9 @@ def show(
     history: CountHistory | None = None,
     overview: RunOverview | None = None,
 ) -> dict[str, Any]:
-    size, seen, run = observer.size(), observer.seen(), observer.run
+    size = observer.size()
+    seen = observer.seen()
+    run = observer.run
     blocks = observer.blocks()
     credit = observer.credit()
     view = summary(
@@ -280,7 +282,8 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
         lines.append(bottleneck)
     lines += ["", "fragment  version  holders  at this version  digest"]
     for fragment in view["fragments"]:
-        index, digest = fragment["fragment"], fragment["digest"]
+        index = fragment["fragment"]
+        digest = fragment["digest"]
         layers = format_stage([index], blocks) if blocks else ""
         if digest is None:
             lines.append(f"{index:>8}  no peer holds {layers or 'it'}")

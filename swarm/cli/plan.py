@@ -85,7 +85,8 @@ def run(options: argparse.Namespace) -> int:
 def plan(options: argparse.Namespace) -> dict[str, Any]:
     """Compute all figures of the plan, as plain data. Raises ConfigError."""
     check_plan_options(options)
-    machines, found = machines_of(options), topology_of(options)
+    machines = machines_of(options)
+    found = topology_of(options)
     replicas = options.replicas or min(REPLICAS, len(found) if found and len(found) > 1 else REPLICAS)
     found = found and found.first(replicas)
     run = with_known_shape(load_run(run_file(options.run)))
@@ -97,8 +98,10 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
             why="a `sync` run waits for every round",
             do="leave out --line and --topology, or plan with averaging.mode: local",
         )
-    as_written, run = run, scaled_to(run, replicas)
-    costs, planner = costs_of(run), planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
+    as_written = run
+    run = scaled_to(run, replicas)
+    costs = costs_of(run)
+    planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     planner = dataclasses.replace(planner, least_in_flight=options.microbatches)
     needs = [fewest_machines(planner, machine) for machine, _ in machines]
 
@@ -182,7 +185,8 @@ def flops_of(text: str) -> float:
     try:
         return float(parse_count(text))
     except ValueError as error:
-        why, do = str(error), "write 20T for 20 TFLOP/s, for example"
+        why = str(error)
+        do = "write 20T for 20 TFLOP/s, for example"
         raise ConfigError(f"--flops {text} is not valid", why=why, do=do) from None
 
 
@@ -328,7 +332,8 @@ def compare_traffic(
 ) -> list[dict[str, Any]]:
     """Bytes sent and what data parallelism would send: of GPT-JT as published, of this run, and of this run with the
     fewest rounds and bits that are known to cost no quality."""
-    ddp, whole = ddp_bytes(costs, replicas=replicas), (0, run.fragments)
+    ddp = ddp_bytes(costs, replicas=replicas)
+    whole = (0, run.fragments)
     rows = [("GPT-JT, as published", PUBLISHED_BYTES, PUBLISHED_DDP_BYTES)] if run.name.startswith("gpt-jt") else []
     rows.append(("this run: rounds of all fragments", traffic_of(costs, whole, replicas=replicas).averaging_bytes, ddp))
     if not run.averaging.method.is_exact and run.averaging.bits > THIN_BITS:

@@ -125,7 +125,10 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
             return 0
         rollback = _find_version(kept, options.to)
     before = load_amendment(store)
-    changes, added_text, length, texts = before.changes if before else NO_CHANGES, None, options.total_tokens, None
+    changes = before.changes if before else NO_CHANGES
+    added_text = None
+    length = options.total_tokens
+    texts = None
     plan = TextPlan(before.texts if before else [], total_tokens(config, changes))
     tokens = survey.furthest_tokens(store, config)
     is_stopped = False if length or options.action == "add-text" else None
@@ -242,7 +245,8 @@ def _add_text(
     """Read the files of `add-text` and print what will happen. Returns the text, the run's new plan and the records
     of the files, or None with --check. `tokens`: the run's progress."""
     warn = functools.cache(lambda text: print(f"warning: {text}", file=sys.stderr))
-    earlier, share = before.added_text, next((text.share for text in listed.texts if text.is_shared), 1.0)
+    earlier = before.added_text
+    share = next((text.share for text in listed.texts if text.is_shared), 1.0)
     if options.total_tokens is not None and options.total_tokens <= tokens:
         raise ConfigError(
             "the run would end before it has read the new text",
@@ -285,7 +289,8 @@ def _left_out(found: NewText) -> str:
 
 
 def _check_may_amend(config: RunConfig, peer_id: str) -> None:
-    what, owner = f"you cannot change {config.run_id}", config.access.owner if config.access is not None else None
+    what = f"you cannot change {config.run_id}"
+    owner = config.access.owner if config.access is not None else None
     if owner is None:
         raise ConfigError(
             what,

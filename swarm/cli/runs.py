@@ -91,7 +91,8 @@ def run(options: argparse.Namespace) -> int:
 
 def list_runs(home: Path, chosen: Sequence[str] = ()) -> list[dict[str, Any]]:
     """A row for each run, or each `chosen` one, the most recently used one first. Unreadable ones come last."""
-    runs, status = [run for run in saved_runs(home) if not chosen or run.run_id in chosen], _peer_status(home)
+    runs = [run for run in saved_runs(home) if not chosen or run.run_id in chosen]
+    status = _peer_status(home)
     rows = [_describe_run(run, home, status) for run in runs]
     versions = [_data_version(run, RunStore.of(home, run.run_id)) for run in runs]
     for row, settings, version in zip(rows, differing_settings(runs), versions, strict=True):
@@ -111,7 +112,8 @@ def list_runs(home: Path, chosen: Sequence[str] = ()) -> list[dict[str, Any]]:
 
 
 def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
-    store, based = RunStore.of(home, run_id), _run_whose_base_stays(home, run_id)
+    store = RunStore.of(home, run_id)
+    based = _run_whose_base_stays(home, run_id)
     plain_base = home / PLAIN_BASES / run_id
     kept = base_paths(store, based) if based else []
     deleted = [*_run_folders(home, run_id), plain_base, *freed_with_run(home, run_id)[0]]
@@ -175,7 +177,8 @@ def _choose_last_run(home: Home) -> None:
 def _withdraw(home: Home, run_id: str, agrees: Callable[[str], bool]) -> bool:
     """Return whether the user `agrees`, given a note about other copies. If so, a run of theirs is withdrawn."""
     try:
-        run, me = saved_run(home, run_id), Keypair(home.key_bytes()).peer_id
+        run = saved_run(home, run_id)
+        me = Keypair(home.key_bytes()).peer_id
         if run.access is None or run.access.owner != me:
             result = load_result(home.run_store(run_id), run) if run.access else None
             return agrees(" Its owner may lack this finished model." if result and not result.signature else "")
@@ -219,7 +222,8 @@ def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[st
     state = "complete" if stored.is_complete else "stopped"
     percent = stored.percent
     if status.get("run_id") == run.run_id and not status["complete"]:
-        state, now = status["activity"]["state"], status["progress"]
+        state = status["activity"]["state"]
+        now = status["progress"]
         percent = min(100, 100 * now["swarm_tokens"] // max(1, now["total_tokens"])) if now else percent
     return {
         "run_id": run.run_id,

@@ -62,7 +62,8 @@ def to_wire(data: bytes, num_blocks: int, num_fine: int, bits: int) -> bytes:
     fine = quantise.UNIT_BYTES + num_blocks * quantise.SCALE_BYTES
     coarse = fine + num_fine * BLOCK_VALUES
     compressor = zstandard.ZstdCompressor(level=1).compressobj(size=len(data))
-    compressed, view = [], memoryview(data)
+    compressed = []
+    view = memoryview(data)
     for section in (_split_scale_bytes(data[:fine], num_blocks), view[fine:coarse], view[coarse:]):
         if section:
             compressed += [compressor.compress(section), compressor.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)]

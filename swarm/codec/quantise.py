@@ -273,7 +273,8 @@ def _strides(
 ) -> Iterator[tuple[slice, slice, Rounding]]:
     """(blocks, their bytes in the body, their rounding) for consecutive blocks that are processed together, fine blocks
     first."""
-    at, stride = 0, _stride_blocks(device)
+    at = 0
+    stride = _stride_blocks(device)
     for first, last, rounding in ((0, num_fine, FINE[bits]), (num_fine, num_blocks, COARSE[bits])):
         for start in range(first, last, stride):
             end = min(start + stride, last)

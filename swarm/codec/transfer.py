@@ -28,7 +28,8 @@ def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
     """Copy a flat CPU tensor to `device`, for the current stream. Does not wait for that stream's kernels."""
     if not _has_streams(device):
         return values.to(device)
-    compute, copies = current_stream(device), _stream(device, "to device")
+    compute = current_stream(device)
+    copies = _stream(device, "to device")
     with on_stream(copies, device):
         moved = torch.empty_like(values, device=device)
         for source, target in _pieces(values, moved):

@@ -188,7 +188,8 @@ CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_
 
 def check_averaging(averaging: AveragingConfig) -> None:
     """Validate the `averaging` section. Raises ConfigError that names the key."""
-    mode, bits = averaging.mode, averaging.bits
+    mode = averaging.mode
+    bits = averaging.bits
     plugins.check_choice("method", mode, averaging.method_options)
     is_built_in = mode in plugins.built_in("method")
     need(not (is_built_in and averaging.method_options), f"averaging.mode {mode} has no method_options")
@@ -201,10 +202,12 @@ def check_averaging(averaging: AveragingConfig) -> None:
     need(bits in (1, 2, 3, 4, 8, 32), "averaging.bits must be 1, 2, 3, 4, 8 or 32", f"got {short_repr(bits)}")
     need(averaging.tokens_per_round > 0, "averaging.tokens_per_round must be positive")
     need(0.1 <= averaging.max_round_s <= 86_400, "averaging.max_round_s must be 0.1 to 86400")
-    rate, momentum = averaging.outer_learning_rate, averaging.outer_momentum
+    rate = averaging.outer_learning_rate
+    momentum = averaging.outer_momentum
     need(rate is None or 0 < rate <= 10, "averaging.outer_learning_rate must be over 0 and at most 10")
     need(momentum is None or 0 <= momentum < 1, "averaging.outer_momentum must be 0 to below 1")
-    first, full = averaging.first_round_tokens, averaging.tokens_per_round
+    first = averaging.first_round_tokens
+    full = averaging.tokens_per_round
     need(first >= 0 and averaging.ramp_tokens >= 0, "averaging.first_round_tokens or ramp_tokens is negative")
     why = f"got {first} and {averaging.ramp_tokens}"
     need((first > 0) == (averaging.ramp_tokens > 0), "averaging.first_round_tokens and ramp_tokens go together", why)

@@ -15,7 +15,8 @@ class NeedsConsent(ConfigError):
 
     def __init__(self, what: str, *, why: str, do: str, option: str, question: str) -> None:
         super().__init__(what, why=why, do=do)
-        self.option, self.question = option, question
+        self.option = option
+        self.question = question
 
 
 class TextWithheld(ConfigError):

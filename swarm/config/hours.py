@@ -37,7 +37,8 @@ def parse_hours(text: str) -> Hours:
     for part in text.split(","):
         match = re.fullmatch(r"\s*(\d{1,2})(?::(\d\d))?\s*-\s*(\d{1,2})(?::(\d\d))?\s*", part)
         times = [int(number or 0) for number in match.groups()] if match else [99] * 4
-        begin, end = 60 * times[0] + times[1], 60 * times[2] + times[3]
+        begin = 60 * times[0] + times[1]
+        end = 60 * times[2] + times[3]
         if max(begin, end) > DAY_MINUTES or max(times[1], times[3]) > 59:
             raise ValueError(f"{part.strip()!r} is not of the form 22:00-07:00")
         if begin == end:

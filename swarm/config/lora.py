@@ -53,5 +53,6 @@ class LoraConfig:
         tokens = self.tokens or []
         are_ids = len(set(tokens)) == len(tokens) and all(token >= 0 for token in tokens)
         need(are_ids, "model.lora.tokens must be token ids, each once", f"got {short_repr(tokens)}")
-        edges = [0, *(edge for pair in self.token_ranges or () for edge in pair), MAX_VOCABULARY]
+        ranges = self.token_ranges or ()
+        edges = [0, *(edge for pair in ranges for edge in pair), MAX_VOCABULARY]
         need(edges == sorted(edges), f"model.lora.token_ranges must ascend from 0 to at most {MAX_VOCABULARY}")

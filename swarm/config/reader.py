@@ -120,7 +120,8 @@ def _check_keys(top: yaml.Node) -> None:
             for key, value in node.value:
                 if not isinstance(key, yaml.ScalarNode):  # the constructor refuses it
                     continue
-                name, line = f"{at}.{key.value}".lstrip("."), key.start_mark.line + 1
+                name = f"{at}.{key.value}".lstrip(".")
+                line = key.start_mark.line + 1
                 if name in lines:
                     why = f"in lines {lines[name]} and {line}"
                     raise ConfigError(f"the key {name!r} appears twice", why=why, do="join them, or rename one")
@@ -171,7 +172,8 @@ def convert(hint: Any, value: Any, *, origin: str, at: str) -> Any:
     Raises ConfigError."""
     if dataclasses.is_dataclass(hint):
         return dataclass_from_dict(hint, value, origin=origin, at=f"{at}.")
-    kind, arguments = typing.get_origin(hint), typing.get_args(hint)
+    kind = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
     if kind in (types.UnionType, typing.Union):
         if value is None:
             return None

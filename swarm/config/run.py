@@ -288,7 +288,8 @@ class RunConfig:
     def all_phases(self) -> list[PhaseConfig]:
         """The run's phases, at least one, each with the share of every source in it; the shares of a phase add up to
         1."""
-        names, phases = self.named_sources(), self.phases or [PhaseConfig()]
+        names = self.named_sources()
+        phases = self.phases or [PhaseConfig()]
         mixtures = [phase.mixture or dict.fromkeys(names, 1.0) for phase in phases]
         return [
             dataclasses.replace(phase, mixture={name: share / sum(of.values()) for name, share in of.items()})
@@ -307,7 +308,8 @@ class RunConfig:
 
     def phase_at(self, swarm_tokens: int) -> int:
         """Number of the phase that the swarm is in, from 0; after the end of the run, the last."""
-        end, last = 0, max(0, len(self.phases) - 1)
+        end = 0
+        last = max(0, len(self.phases) - 1)
         for number, phase in enumerate(self.phases[:last]):
             end += phase.tokens or 0
             if swarm_tokens < end:
@@ -356,7 +358,8 @@ def _document(value: Any, *, is_brief: bool = False) -> Any:
         return [_document(item, is_brief=is_brief) for item in value]
     if not dataclasses.is_dataclass(value):
         return value
-    document, is_brief = {}, is_brief or isinstance(value, (SourceConfig, PhaseConfig))
+    document = {}
+    is_brief = is_brief or isinstance(value, (SourceConfig, PhaseConfig))
     for one in dataclasses.fields(value):
         item = getattr(value, one.name)
         is_empty = not item and type(item) not in (int, float)
@@ -367,7 +370,8 @@ def _document(value: Any, *, is_brief: bool = False) -> Any:
 
 def load_run(path: str | Path) -> RunConfig:
     """Read a run config from YAML. Raises ConfigError naming the file and the key."""
-    document, folder = load_yaml(Path(path)), Path(path).expanduser().absolute().parent
+    document = load_yaml(Path(path))
+    folder = Path(path).expanduser().absolute().parent
     return run_from_dict(in_home(document, folder.parent) if folder.name == RUN_FILES else document, origin=str(path))
 
 
@@ -431,7 +435,8 @@ def check_plugin_names(run: RunConfig) -> None:
     A stored run is read without this check, so that a missing plug-in does not make it unreadable."""
     for kind, name in plugin_names(run).items():
         plugins.find(kind, name)
-    mode, train = run.averaging.mode, run.train
+    mode = run.averaging.mode
+    train = run.train
     is_method = isinstance(plugins.load("method", mode), AveragingMethod)
     need(is_method, f"the entry point of the method {mode} must be an AveragingMethod", "see docs/extending.md")
     _check_method(run)
@@ -445,7 +450,8 @@ def check_plugin_names(run: RunConfig) -> None:
 
 
 def _check_method(run: RunConfig) -> None:
-    mode, method = run.averaging.mode, run.averaging.method
+    mode = run.averaging.mode
+    method = run.averaging.method
     need(run.averaging.bits == 32 or not method.is_exact, f"averaging.mode {mode} is exact: it needs bits 32")
     for section, key in (name.split(".") for name in method.unsupported_keys):
         part = getattr(run, section)
@@ -463,7 +469,10 @@ def _read(document: Any, *, origin: str) -> RunConfig:
 
 
 def _check_run(run: RunConfig) -> None:
-    model, data, train, averaging = run.model, run.data, run.train, run.averaging
+    model = run.model
+    data = run.data
+    train = run.train
+    averaging = run.averaging
     name_fits = re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", run.name) is not None
     need(name_fits, "name must be 1-40 of a-z, 0-9 and -", f"got {short_repr(run.name)}")
     is_script = run.loop is not None

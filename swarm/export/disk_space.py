@@ -14,7 +14,8 @@ def check_disk_space(*needs: tuple[Path, float], do: str = "free some space, or 
     by_disk = Counter[int]()
     for path, num_bytes in needs:
         folder = existing_folder(path)
-        disk, free = folder.stat().st_dev, shutil.disk_usage(folder).free
+        disk = folder.stat().st_dev
+        free = shutil.disk_usage(folder).free
         by_disk[disk] += int(num_bytes)
         if by_disk[disk] > free:
             why = f"the export needs {format_bytes(by_disk[disk])} on that disk, and {format_bytes(free)} are free"

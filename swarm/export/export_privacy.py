@@ -22,7 +22,8 @@ def is_private_model(found: GlobalWeights) -> bool:
     of."""
     if reads_private_data_set(found.run, found.store):
         return True
-    run, sources = found.run, file_sources(found.run).values()
+    run = found.run
+    sources = file_sources(found.run).values()
     files = found.files.local if isinstance(found.files, SharedFiles) else found.files
     # the folder of the original model, which may be a private export itself
     paths = [Path(run.tokenizer).expanduser()] if is_path(run.tokenizer) else []

@@ -75,7 +75,8 @@ def write_gguf(folder: Path, file: Path, *, name: str, dtype: torch.dtype, conve
                 do="update llama.cpp, or use the model with swarm serve or transformers",
             )
         return
-    config, tokenizer = AutoConfig.from_pretrained(folder), AutoTokenizer.from_pretrained(folder)
+    config = AutoConfig.from_pretrained(folder)
+    tokenizer = AutoTokenizer.from_pretrained(folder)
     stops = json.loads((folder / GENERATION_FILE).read_bytes())["eos_token_id"]
     family = gguf.MODEL_ARCH_NAMES[GGUF_FAMILIES[config.model_type]]
     with contextlib.closing(gguf.GGUFWriter(file, family)) as writer:

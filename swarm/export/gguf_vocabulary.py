@@ -48,7 +48,9 @@ def pre_tokenizer_name(tokenizer: PreTrainedTokenizerBase) -> str | None:
 def add_vocabulary(writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, *, rows: int, stops: Sequence[int]) -> None:
     """Write a tokenizer into a GGUF file. `rows`: the size of the embedding. `stops`: the ids of the tokens that end an
     answer."""
-    model, name, added = _core(tokenizer)["model"], pre_tokenizer_name(tokenizer), tokenizer.added_tokens_decoder
+    model = _core(tokenizer)["model"]
+    name = pre_tokenizer_name(tokenizer)
+    added = tokenizer.added_tokens_decoder
     assert name is not None
     is_sentencepiece = name == "default"
     known = {index: token for token, index in tokenizer.get_vocab().items()}
@@ -73,7 +75,8 @@ def add_vocabulary(writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, *, ro
         writer.add_add_space_prefix(_SPACE in "".join(tokenizer.tokenize(probe)))
     else:
         writer.add_token_merges([" ".join(pair) for pair in model["merges"]])
-    end, start = int(tokenizer.eos_token_id), tokenizer.bos_token_id
+    end = int(tokenizer.eos_token_id)
+    start = tokenizer.bos_token_id
     writer.add_eos_token_id(end)
     writer.add_bos_token_id(end if start is None else start)
     writer.add_add_bos_token(start is not None and tokenizer.encode("")[:1] == [start])

@@ -121,7 +121,8 @@ def check_replaceable(folder: Path) -> None:
     """Raise ConfigError if `folder` holds anything but an earlier export. Call it before a long download."""
     if not folder.exists():
         return
-    what, do = f"{folder} is not an earlier export: not overwritten", "choose another folder, or empty this one first"
+    what = f"{folder} is not an earlier export: not overwritten"
+    do = "choose another folder, or empty this one first"
     if not folder.is_dir():
         raise ConfigError(what, why="it is a file", do=do)
     present = {path.name for path in folder.iterdir()} - FILE_MANAGER_FILES

@@ -250,7 +250,8 @@ def _use(facts: ModelCardFacts) -> str:
 
 
 def _load_adapter(run: RunConfig, auto: str) -> list[str]:
-    base, revision = run.model.source or "FOLDER", run.model.revision
+    base = run.model.source or "FOLDER"
+    revision = run.model.revision
     where = "" if run.model.source else "  # of the model that the run was made from"
     arguments = json.dumps(base) + (f", revision={json.dumps(revision)}" if revision else "")
     resize = f"base.resize_token_embeddings(base.get_input_embeddings().num_embeddings + {run.model.new_rows})"

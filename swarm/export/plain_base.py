@@ -24,7 +24,8 @@ from swarm.train.held_model import build_held_model
 
 def merged_weights(run: RunConfig, build: Callable[[int], CausalModel]) -> PlainWeights:
     """The weights with the adapters merged in. `build` returns a model that has the fragment with this index."""
-    skeleton, last = skeleton_from_config(architecture(run)).model, run.fragments - 1
+    skeleton = skeleton_from_config(architecture(run)).model
+    last = run.fragments - 1
     fragments = fragments_of(run, build_skeleton(run))
     # the headers of the files depend on whether the head is tied, so both ends are read first
     ends = {index: build(index) for index in sorted({0, last})}
@@ -34,10 +35,12 @@ def merged_weights(run: RunConfig, build: Callable[[int], CausalModel]) -> Plain
         for read in (torch.nn.Module.get_parameter, merged_tensor)
     )
 
-    block_of, stored = block_of_each(skeleton), skeleton.state_dict()
+    block_of = block_of_each(skeleton)
+    stored = skeleton.state_dict()
 
     def of_fragment(index: int) -> Iterator[tuple[str, torch.Tensor]]:
-        model, blocks = ends.pop(index) if index in ends else build(index), range(*fragments[index].blocks)
+        model = ends.pop(index) if index in ends else build(index)
+        blocks = range(*fragments[index].blocks)
         held = dict(named_tensors(model))  # buffers outside of the blocks belong to no fragment in particular
         for name in stored:
             if block_of[name] in blocks if name in block_of else name in held:
@@ -54,5 +57,6 @@ def write_plain_base(run: RunConfig, objects: Path, folder: Path) -> None:
     weights = merged_weights(run, lambda index: build_held_model(run, part=(index, index + 1), weights_from=base).model)
     dtype = torch.bfloat16 if run.model.lora.base == "bf16" else torch.float32  # so that nothing is rounded
     check_disk_space((folder, weights.num_parameters * dtype.itemsize))
-    tokenizer, extras = trained_tokenizer(run, base=base), open_extras(run, base)
+    tokenizer = trained_tokenizer(run, base=base)
+    extras = open_extras(run, base)
     export(weights, tokenizer, folder, dtype=dtype, extras=extras, is_private=True)

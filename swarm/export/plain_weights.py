@@ -65,7 +65,8 @@ class PlainWeights(NamedTuple):
         a multimodal checkpoint, which are copied. Raises OSError, and ConfigError if a value is too large for `dtype`.
         """
         model: Any = self.model
-        layout, towers = self._layout(dtype), {name: tensor.to("meta") for name, tensor in extras.tensors()}
+        layout = self._layout(dtype)
+        towers = {name: tensor.to("meta") for name, tensor in extras.tensors()}
         in_files = extras.as_stored(model, layout)
         writer = ShardWriter(folder, in_files | towers, max_shard_bytes=max_shard_bytes)
         unconverted = {like: key for key, like in in_files.items()}

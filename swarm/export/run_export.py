@@ -60,11 +60,14 @@ def export_run(
     `card_samples`: the card also quotes rows of a private text.
     Raises ConfigError if `out` holds anything but an earlier export or the frozen base is not the run's, HomeError if
     it cannot be written."""
-    run, weights = found.run, plain_weights(found, with_adapters=with_adapters)
+    run = found.run
+    weights = plain_weights(found, with_adapters=with_adapters)
     dtype = dtype or default_dtype(found, weights.num_parameters)
     num_bytes = weights.num_parameters * dtype.itemsize
     check_disk_space((out, num_bytes))
-    model, tokenizer, extras = weights.model, trained_tokenizer(run, base=found.base), open_extras(run, found.base)
+    model = weights.model
+    tokenizer = trained_tokenizer(run, base=found.base)
+    extras = open_extras(run, found.base)
     limits = limits_elsewhere(run, model, is_tied=weights.is_tied)
     if extras.warning:
         say(extras.warning)
@@ -108,7 +111,8 @@ def export_adapter(
     found: GlobalWeights, out: Path, *, card_samples: bool = False, say: Say = lambda text: None
 ) -> None:
     """Write the adapters of the run to the folder `out`, for PEFT. Options and errors are those of `export_run`."""
-    run, lora = found.run, found.run.model.lora
+    run = found.run
+    lora = found.run.model.lora
     assert lora is not None
     tokenizer = _tokenizer(found, found.held.model)
     facts = model_card_facts(
@@ -171,7 +175,8 @@ def model_card_facts(
     limits: Sequence[str] = (),
     card_samples: bool = False,
 ) -> model_card.ModelCardFacts:
-    run, prompt_format = found.run, prompt_format_of_run(found.run, tokenizer, embedding_rows(model))
+    run = found.run
+    prompt_format = prompt_format_of_run(found.run, tokenizer, embedding_rows(model))
     card = found.scorecard or Scorecard()
     is_chat = card.samples[0].is_chat if card.samples else prompt_format.is_chat
     if card.samples and not card_samples and (card.own_rows or not may_quote_rows(found)):
@@ -214,7 +219,8 @@ def model_card_facts(
 
 def limits_elsewhere(run: RunConfig, model: CausalModel, *, is_tied: bool) -> list[str]:
     """What programs other than transformers cannot do with this model, or would silently get wrong."""
-    found, family = [], str(model.config.model_type)
+    found = []
+    family = str(model.config.model_type)
     if run.tokenizer == BYTES and not exported_tokenizer.is_gguf_byte_model(
         run, model_type=family, rows=embedding_rows(model)
     ):

@@ -56,7 +56,8 @@ class ControlSocket(socketserver.ThreadingTCPServer):
     daemon_threads = True
 
     def __init__(self, home: Path, handle: CommandHandler) -> None:
-        self.handle, self._file = handle, home / SOCKET_FILE
+        self.handle = handle
+        self._file = home / SOCKET_FILE
         self.request_secret = b""
         self.answer_secret = b""
         try:

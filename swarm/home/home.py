@@ -223,7 +223,8 @@ class Home:
         if not isinstance(found, dict):
             self.notes.append(f"{path} is damaged and was ignored: it is not a JSON object")
             found = {}
-        run_id, books = found.get("last_run_id"), {}
+        run_id = found.get("last_run_id")
+        books = {}
         for key in ("address_book", "join_maddrs"):
             book = found.get(key, [])
             good = [maddr for maddr in book if _is_address(maddr)] if isinstance(book, list) else []

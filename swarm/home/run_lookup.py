@@ -85,7 +85,8 @@ def _has_settings(stored: RunConfig, written: RunConfig, file: Path) -> bool:
             return bool(value == "text")
         return bool(_SET_AT_START.fullmatch(key) or (not value and _SET_IF_LEFT_OUT.fullmatch(key)))
 
-    ours, theirs = _settings(written), _settings(stored)
+    ours = _settings(written)
+    theirs = _settings(stored)
     differing = (key for key in ours if ours[key] != theirs[key])
     return ours.keys() == theirs.keys() and all(may_differ(key, ours[key], theirs[key]) for key in differing)
 

@@ -19,7 +19,8 @@ the mark"""
 
 def save_run(run: RunConfig, home: Home) -> Path:
     """Keep the run in the home folder, so that a start without arguments resumes it. Returns the run's folder."""
-    store, public = RunStore(home.run_folder(run.run_id)), run_from_json(canonical_json(run))
+    store = RunStore(home.run_folder(run.run_id))
+    public = run_from_json(canonical_json(run))
     if (run.tokenizer, run.data, run.sources) != (public.tokenizer, public.data, public.sources):
         store.local_config.write(canonical_json(dataclasses.replace(run)))  # `replace` drops the published JSON
     if run.shares_base and not store.config.exists():

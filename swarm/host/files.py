@@ -191,7 +191,8 @@ def explain_os_error(error: OSError, what: str) -> HomeError:
         why = "another program has the file open, or its permissions forbid it"
         return HomeError(what, why=why, do="close that program, or choose another folder: --home DIR")
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-        why, do = "permission denied", "change its permissions, or choose another folder: --home DIR"
+        why = "permission denied"
+        do = "change its permissions, or choose another folder: --home DIR"
         return HomeError(what, why=f"{error.strerror}: {why}", do=do)
     if error.errno in (errno.ENOTDIR, errno.EEXIST):
         return HomeError(what, why=f"{error.filename} is not a folder", do="choose another folder: --home DIR")

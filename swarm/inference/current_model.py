@@ -44,7 +44,8 @@ def load_current_model(
     found = global_weights.from_folder(home, run_id=run_id, base=base, with_base=not as_peft, say=say, which=which)
     # Windows cannot delete files that the loaded model maps
     with tempfile.TemporaryDirectory(prefix="swarm-", ignore_cleanup_errors=True) as temporary:
-        folder, adapters = Path(temporary, "model"), Path(temporary, "adapters")
+        folder = Path(temporary, "model")
+        adapters = Path(temporary, "adapters")
         run_export.export_run(found, folder, dtype=dtype or original_dtype(found), with_adapters=not as_peft, say=say)
         model: Any
         model, tokenizer = load_export(folder)

@@ -70,7 +70,8 @@ def generate_tokens(
     With an empty prompt a new text begins. If the text gets longer than `sequence_length`, the model sees its end.
     """
     prompt = list(ids) or [prompt_format.end]
-    text, room = list(prompt), prompt_format.sequence_length - len(prompt_format.leading_ids)
+    text = list(prompt)
+    room = prompt_format.sequence_length - len(prompt_format.leading_ids)
     for _ in range(max_tokens):
         seen = text[-room:]
         prompted = len(prompt_format.leading_ids) + max(0, len(prompt) - (len(text) - len(seen)))

@@ -388,7 +388,8 @@ def _saved(
     progress = _progress_of(run, store, states)
     is_best = which == "best"
     if which == "auto" and (best := _better_model(run, store, states, wanted, say)):
-        states, is_best = reader.states(best), True
+        states = reader.states(best)
+        is_best = True
     if not isinstance(which, Path) and which != "best":
         advice = ". Start your peer to continue, or to fetch what others have trained"
         _say_if_incomplete(progress, say, ". Your peer is still running" if is_running else advice)
@@ -471,7 +472,8 @@ def _stored_harm(store: RunStore, run: RunConfig, states: Sequence[GlobalState])
 
 
 def _validated_harm(record: ValidationRecord | None, run: RunConfig, states: Sequence[GlobalState]) -> str:
-    tokens, control = min(state.tokens for state in states), states[0].control
+    tokens = min(state.tokens for state in states)
+    control = states[0].control
     if record is None or not is_baseline(record.first, total_tokens(run, control.changes)):
         return ""
     result = record.best if record.best.swarm_tokens == tokens else record.newest

@@ -56,7 +56,9 @@ class LocalModel:
         """Compute the loss, as `InferenceModel.loss` describes. If the GPU runs out of memory, it continues with
         smaller batches."""
         at_once = max(1, min(SEQUENCES_AT_ONCE, LOGITS_AT_ONCE // (batch.tokens.shape[1] * self._vocabulary)))
-        waiting, parts, done = list(batch.split(at_once)), [], 0
+        waiting = list(batch.split(at_once))
+        parts = []
+        done = 0
         while waiting:
             try:
                 parts.append((self._mean_loss(waiting[0]), waiting[0].num_targets))
@@ -80,7 +82,8 @@ class LocalModel:
     def next_logits(self, ids: Sequence[int], *, prefix: int = 0) -> torch.Tensor:
         """The logits of the token after `ids`. If `ids` continue those of the last call, only the new ones are
         computed."""
-        ids, known = list(ids), len(self._asked)
+        ids = list(ids)
+        known = len(self._asked)
         is_continued = 0 < known < len(ids) and self._prefix == prefix <= known and ids[:known] == self._asked
         is_continued = is_continued and self._cache is not None
         inputs = torch.tensor([ids[known:] if is_continued else ids], device=self._model.device)

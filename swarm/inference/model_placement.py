@@ -73,7 +73,8 @@ def place_model(build: ModelBuilder, placement: Placement, *, may_use_cpu: bool)
 
 def checkpoint_model(found: GlobalWeights, placement: Placement) -> PreTrainedModel:
     """The model of a checkpoint. Adapters run on their compact base, unless the model is small and on a CPU."""
-    lora, device = found.run.model.lora, placement.device
+    lora = found.run.model.lora
+    device = placement.device
     if lora is None:
         return found.load(device).model
     if device == CPU and _is_small(sum(frozen_counts(found.held.model).values())):
@@ -189,7 +190,8 @@ def _layers_to_stream(model: Any, device: torch.device, say: Say) -> int:
     """The fewest with which a model or skeleton fits. Raises torch.OutOfMemoryError, where a driver might swap."""
     lm_head = getattr(model.get_output_embeddings(), "weight", None)
     sizes = BaseSizes.of(model, is_tied=lm_head is model.get_input_embeddings().weight)
-    size, room = _weight_bytes(model), _room_for_weights(device)
+    size = _weight_bytes(model)
+    room = _room_for_weights(device)
     for layers in range(sizes.streamable_layers + 1 if has_own_memory(device) else 1):
         streamed = sizes.streamed(layers)
         if size - streamed.moved + streamed.slots <= room:

@@ -159,7 +159,8 @@ def open_model(
             yield _live(observer, say)
         return
     assert path is not None
-    folder, home = model_folder(path), home or default_home()
+    folder = model_folder(path)
+    home = home or default_home()
     is_on_hub = is_hub_id(path)
     check_target(path)
     place = _placer(device, say, folder if (folder / "runs").is_dir() else None)
@@ -206,9 +207,11 @@ def _is_model_folder(folder: Path) -> bool:
 
 
 def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
-    run, model = observer.run, SwarmModel(observer)
+    run = observer.run
+    model = SwarmModel(observer)
     base = fetch_model(observer, None, with_base=False, say=say)
-    tokenizer, vocabulary = trained_tokenizer(run, base=base), architecture(run).get_text_config().vocab_size
+    tokenizer = trained_tokenizer(run, base=base)
+    vocabulary = architecture(run).get_text_config().vocab_size
     return OpenedModel(
         f"the live swarm of {run.run_id}",
         model,
@@ -223,8 +226,10 @@ def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
 
 
 def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
-    run, model = found.run, place(partial(checkpoint_model, found))
-    tokenizer, vocabulary = with_trained_template(trained_tokenizer(run, base=found.base), found), embedding_rows(model)
+    run = found.run
+    model = place(partial(checkpoint_model, found))
+    tokenizer = with_trained_template(trained_tokenizer(run, base=found.base), found)
+    vocabulary = embedding_rows(model)
     return OpenedModel(
         f"{'the best' if found.is_best else 'a'} checkpoint of {run.run_id} after {found.tokens:,} tokens",
         LocalModel(model),

@@ -37,7 +37,8 @@ def make_prompt_format(
     end: Any = tokenizer.eos_token_id
     spec = PhaseConfig(objective=objective).spec
     special = special_tokens_of(tokenizer, vocabulary)
-    taken, num_tokens = {*special.modes, *special.sentinels}, min(len(tokenizer), vocabulary)
+    taken = {*special.modes, *special.sentinels}
+    num_tokens = min(len(tokenizer), vocabulary)
     while num_tokens - 1 in taken:  # some tokenizers name these tokens, but they decode to nothing
         num_tokens -= 1
     return PromptFormat(

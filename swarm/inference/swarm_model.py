@@ -34,7 +34,8 @@ class SwarmModel:
     run's architecture."""
 
     def __init__(self, observer: Observer) -> None:
-        self._run, self._network = observer.run, observer.network
+        self._run = observer.run
+        self._network = observer.network
         config = architecture(self._run).get_text_config()
         self._shape = ModelShape.of(
             self._run, hidden=config.hidden_size, vocabulary=config.vocab_size, positions=max_positions(config)
@@ -57,7 +58,8 @@ class SwarmModel:
         return logits[0, -1]
 
     async def _start(self) -> InferenceClient:
-        network, (bits, back_bits) = self._network, self._run.wire_bits
+        network = self._network
+        bits, back_bits = self._run.wire_bits
         client = InferenceClient(
             network.peer_id,
             transport.LinkTransport(network.endpoint),

@@ -25,7 +25,8 @@ INSPECTED_CHATS = 100_000
 def system_prompt_of(run: RunConfig, files: LocalFiles | None = None) -> str:
     """The run's system prompt: that of the largest source in the last phase that has one, or else the system message
     with which all chats in `files` begin. Empty if there is neither."""
-    sources, mixture = run.named_sources(), run.all_phases()[-1].mixture
+    sources = run.named_sources()
+    mixture = run.all_phases()[-1].mixture
     prompts = (sources[name].system_prompt for name in sorted(mixture, key=mixture.__getitem__, reverse=True))
     if (prompt := next(filter(None, prompts), "")) or files is None:
         return prompt

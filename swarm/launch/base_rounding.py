@@ -63,7 +63,8 @@ def is_rounded(run: RunConfig) -> bool:
 def with_needed_correction(run: RunConfig, folder: str | None) -> RunConfig:
     """The run with a correction if its model was trained on such a base. `folder` is as in `with_training_kept`."""
     assert run.model.lora is not None
-    exact, layers = _with_lora(run, base=_exact_base(run)), find_blocks(build_skeleton(run))[1]
+    exact = _with_lora(run, base=_exact_base(run))
+    layers = find_blocks(build_skeleton(run))[1]
     for block in {layers // 3, 2 * layers // 3}:  # some programs keep a few layers in 16 bits
         stage = build_stage(exact, (block, block + 1), weights_from=folder)
         matrices = [layer.base for layer in stage.modules() if isinstance(layer, FrozenLayer)]
@@ -87,8 +88,10 @@ def with_training_kept(
     if not is_rounded(run) or (folder or run.model.source) is None:
         return run
     assert run.model.lora is not None
-    asked, exact = run.model.lora.base, _with_lora(run, base=_exact_base(run))
-    chosen, skeleton = with_needed_correction(run, folder), build_skeleton(exact)
+    asked = run.model.lora.base
+    exact = _with_lora(run, base=_exact_base(run))
+    chosen = with_needed_correction(run, folder)
+    skeleton = build_skeleton(exact)
     if chosen != run:
         emit(Check("model", f"it was trained on a base in {asked}, so its base gets a correction that keeps that", 0.0))
     if not structure_of(skeleton).has_stages:  # it has to be in memory as a whole
@@ -96,7 +99,8 @@ def with_training_kept(
         if 2 * sum(tensor.nbytes for _, tensor in frozen_tensors(skeleton)) > available_bytes():
             return chosen
     comparison = _Comparison(_compared_rows(run, files), folder, device, cache)
-    exact_loss, loss = comparison.loss(_with_small_fragments(exact)), comparison.loss(chosen)
+    exact_loss = comparison.loss(_with_small_fragments(exact))
+    loss = comparison.loss(chosen)
     limit = exact_loss * (1 + TOLERATED_SHARE) + TOLERATED_NATS
     losses = f"the loss on the first rows is {exact_loss:.3f} as stored, and {loss:.3f} in {asked}"
     emit(Check("model", losses, 0.0))

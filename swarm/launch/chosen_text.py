@@ -109,7 +109,8 @@ def _can_be_read(hub: str, home: Path) -> bool:
 def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -> ChosenText:
     """Find the text that a path or pattern names. `option` names `data` in errors. Raises ConfigError for a path that
     does not exist or has no text."""
-    path, files = Path(data).expanduser().absolute(), LocalFiles()
+    path = Path(data).expanduser().absolute()
+    files = LocalFiles()
     try:
         found = files.find([str(path)], all_files=all_files)
     except NoFileMatches as error:
@@ -122,7 +123,8 @@ def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -
     if not num_bytes:
         raise ConfigError(f"there is no text in {data}", why="its files are empty", do="name another folder or file")
     fixed, _ = split_pattern(str(path))
-    name, paths = run_name(fixed.name.partition(".")[0]), tuple(file for _, file in found)
+    name = run_name(fixed.name.partition(".")[0])
+    paths = tuple(file for _, file in found)
     return ChosenText(name, with_tilde(str(path)), files.summary(), num_bytes, paths, all_files)
 
 

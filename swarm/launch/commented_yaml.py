@@ -117,7 +117,8 @@ def _entries(section: Any, at: str) -> Iterator[tuple[str, Any]]:
 
 
 def _lines(key: str, value: Any, at: str, comments: dict[str, str]) -> Iterator[str]:
-    indent, comment = "  " * at.count("."), comments.get(_table_key(at + key), "")
+    indent = "  " * at.count(".")
+    comment = comments.get(_table_key(at + key), "")
     inner: list[tuple[str, Any]] = []
     if dataclasses.is_dataclass(value):
         inner = list(_entries(value, f"{at}{key}."))

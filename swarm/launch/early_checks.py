@@ -42,7 +42,8 @@ def check_run_file(config: PeerConfig) -> int:
     """The size of the files that the run reads on this machine; 0 if it reads none. Raises ConfigError for a run file
     that cannot be used, or that names text which is not there."""
     file = run_file(config.run)
-    run, span = load_run(file), config.fragment_span
+    run = load_run(file)
+    span = config.fragment_span
     check_sharing_options(config, run, str(file))
     if config.role != "trainer" or (span is not None and span[0] > 0):
         return 0  # only peers with the first fragment read text

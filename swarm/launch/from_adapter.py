@@ -91,7 +91,8 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
     folder = home.expanduser().absolute() / MERGED_MODELS / f"adapted-{_files_digest(adapter.folder)}"
     if not (folder / MARKER).is_file():
         say(f"merging the adapter into {adapter.base}")
-        base, tokenizer = adapter.load_base(), adapter_tokenizer(adapter)
+        base = adapter.load_base()
+        tokenizer = adapter_tokenizer(adapter)
         if not (fits_fp32 := 4 * base.num_parameters() < available_bytes()):
             say("there is too little free memory to merge in fp32, so the adapter's smallest changes may be lost")
         model = adapter.merge_into(base.float() if fits_fp32 else base)  # type: ignore[no-untyped-call]

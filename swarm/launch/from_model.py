@@ -60,7 +60,9 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
     if file is None or (config.new_data and file.has_other_text(text)):
         edited = file if file is not None and file.is_edited else None
         if edited is not None:
-            run, tokens, remark = load_run(edited.path), 0, "with your edits"
+            run = load_run(edited.path)
+            tokens = 0
+            remark = "with your edits"
             run = with_commits(run, current_commits(run, renew=True)) if text.hub else run
         else:
             run, size = run_from_model(config, lambda text: emit(Check("model", text, 0.0)))
@@ -83,7 +85,8 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
             is_edited=edited is not None,
         )
     else:
-        run, remark = load_run(file.path), "with your edits" if file.is_edited else "from an earlier start"
+        run = load_run(file.path)
+        remark = "with your edits" if file.is_edited else "from an earlier start"
     said = f"{file}: {format_count(run.train.total_tokens)} tokens, {remark}"
     emit(Check("run file", said, round(time.monotonic() - began, 1)))
     for warning in warnings:
@@ -102,7 +105,8 @@ def _describe_recipe(run: RunConfig, emit: Callable[[Check | Warning], object]) 
 def find_run_file(config: PeerConfig, home: Path, text: ChosenText) -> tuple[RunFile | None, list[str]]:
     """The file that this command has written before, if there is one, and warnings about it. Raises ConfigError where
     the file contradicts the command, or where a new file would replace one that the user has edited."""
-    options, files = options_of(config, text), list_run_files(home, text.name)
+    options = options_of(config, text)
+    files = list_run_files(home, text.name)
     file = file_for(files, options, home)
     if file is None:
         _refuse_to_pass_over_edits(files, options)

@@ -22,7 +22,9 @@ def with_hub_revisions(run: RunConfig) -> RunConfig:
 
 def with_model_commits(run: RunConfig) -> RunConfig:
     """A copy of `run` with the commits of its model and its tokenizer."""
-    source, revision, tokenizer_revision = run.model.source, run.model.revision, run.tokenizer_revision
+    source = run.model.source
+    revision = run.model.revision
+    tokenizer_revision = run.tokenizer_revision
     if _is_on_hub(source):
         revision = _commit("model", str(source), revision, ["config.json"])
     if run.tokenizer == source and _is_on_hub(source) and not tokenizer_revision:

@@ -16,7 +16,8 @@ def run_of_moved_text(config: PeerConfig) -> str | None:
     """The id of that run; None if the files exist, or if this command has not started a run that shares them."""
     if config.model is None or config.data is None or config.check or config.new_data:
         return None
-    path, home = Path(config.data).expanduser().absolute(), Path(config.home).expanduser()
+    path = Path(config.data).expanduser().absolute()
+    home = Path(config.home).expanduser()
     fixed, _ = split_pattern(str(path))
     with contextlib.suppress(SwarmError, OSError):
         if path.exists() or fixed.exists():

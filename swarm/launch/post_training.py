@@ -58,7 +58,9 @@ def with_prompt_rows(
 
     `longest_row(tokens)`: the longest row that is allowed if one of that length is needed. Raises SwarmError if the
     prompts or the reward cannot be used."""
-    (source,), (phase,), encoder = run.sources.values(), run.phases, AnswerEncoder(tokenizer)
+    (source,) = run.sources.values()
+    (phase,) = run.phases
+    encoder = AnswerEncoder(tokenizer)
     samples = (sample for sample in typical_samples(source, LocalFiles())[0] if sample.text)
     records = [json.loads(sample.text) for sample in spread_sample(samples, PROMPTS_MEASURED)]
     records = [record for record in records if record["answer"] or reward.path is not None]
@@ -117,7 +119,8 @@ def format_pairs(batch: Batch, tokenizer: Any, *, width: int) -> Iterator[str]:
 def format_groups(groups: list[list[Rollout]], tokenizer: Any, *, width: int) -> Iterator[str]:
     """Lines with each prompt and its different answers, the best first."""
     for number, group in enumerate(groups, 1):
-        prompt, texts = group[0].prompt, [rollout.text for rollout in group]
+        prompt = group[0].prompt
+        texts = [rollout.text for rollout in group]
         rewards = {rollout.text: rollout.reward for rollout in sorted(group, key=lambda one: -(one.reward or 0.0))}
         answers = [("wanted", prompt.record["answer"])] if prompt.record["answer"] else []
         for text, reward in rewards.items():

@@ -90,7 +90,8 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
             yield from _item("run file", f"{file}, {'with your edits' if file.is_edited else 'from an earlier start'}")
         for warning in warnings:
             yield from _item("warning", runnable(warning))
-    run, files = with_found_formats(run), LocalFiles()
+    run = with_found_formats(run)
+    files = LocalFiles()
     if config.model is None and config.data is not None:
         files = FilesBelow(run, Path(config.data))
     events: list[Check | Warning] = []
@@ -157,7 +158,8 @@ def _text(
     run: RunConfig, files: LocalFiles, config: PeerConfig, sizes: dict[str, TextSize]
 ) -> Generator[str, None, Batch]:
     """Returns the sample that it has shown."""
-    tokenizer, reward = trained_tokenizer(run), find_reward(run, config.reward)
+    tokenizer = trained_tokenizer(run)
+    reward = find_reward(run, config.reward)
     for source in run.named_sources().values():
         if source.hub is not None:
             yield from _item("data", describe_hub_source(source))
@@ -236,7 +238,8 @@ def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: 
         model = mode.build_model(run, device, weights_from=config.base, with_states=False).model
         torch.nn.Module.to(model, mode.weights_device(device))
         mode.prepare_model(model)
-        prompts, generator = sampler.read_prompts(batch.records or ()), torch.Generator(device).manual_seed(run.seed)
+        prompts = sampler.read_prompts(batch.records or ())
+        generator = torch.Generator(device).manual_seed(run.seed)
         return sampler.sample(model, prompts, generator=generator, at_once=plan.prompts_at_once)
 
 
@@ -358,7 +361,8 @@ def _larger_friends(run: RunConfig) -> Iterator[str]:
 
 def _plan_with_text(run: RunConfig, config: PeerConfig, device: torch.device) -> tuple[HoldingPlan, list[str]]:
     """The plan of the start, and a warning if that would ask first. Raises DoesNotFit."""
-    text, warnings = starter_text_needs(run, config, None), []
+    text = starter_text_needs(run, config, None)
+    warnings = []
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="", text=replace(text, has_consent=True))
     try:
         if plan.fragment_span != (0, run.fragments):
@@ -380,7 +384,8 @@ def _memory_with_long_rows(
 
 def _memory(plan: HoldingPlan) -> Iterator[str]:
     """What this peer needs for its own training, and what it may take beyond that to serve others."""
-    most, needed = plan.memory_plan, plan.needed
+    most = plan.memory_plan
+    needed = plan.needed
     gpu = f" and {format_bytes(most.gpu_limit_bytes)} on the GPU" if most.gpu_bytes else ""
     available = f"{format_bytes(most.main_limit_bytes)}{gpu} available"
     yield from _item("memory", f"needs {needed.summary} ({available}) for {plan.description}")

@@ -207,7 +207,8 @@ def _as_of_today(stored: RunOptions, home: Path) -> RunOptions:
     def moved(path: str) -> str:
         return _normalized(in_home(path, home))
 
-    model, eval_data = moved(with_todays_digest(stored.model)), stored.eval_data and moved(stored.eval_data)
+    model = moved(with_todays_digest(stored.model))
+    eval_data = stored.eval_data and moved(stored.eval_data)
     return dataclasses.replace(stored, model=model, data=moved(stored.data), eval_data=eval_data)
 
 

@@ -148,7 +148,8 @@ def choose_settings(
     given = given or {}
     source = None if reward is None else RewardSource.read(reward)
     may_use_pairs = lora and not chat and text_field is None
-    chat, field = chat or bool(prompt_field or columns or system_prompt), text_field or DataConfig.text_field
+    chat = chat or bool(prompt_field or columns or system_prompt)
+    field = text_field or DataConfig.text_field
     data = DataConfig(
         files=[text.pattern],
         text_field=field,
@@ -336,7 +337,8 @@ def _steps_for(
     if "train.total_tokens" in given:
         epochs = given["train.total_tokens"] / max(1, size.tokens)
     if run.objective.samples_answers:  # the length of its rows is chosen already
-        length, epochs = run.train.sequence_length, epochs or choose_passes(size.documents / PROMPTS_PER_STEP)
+        length = run.train.sequence_length
+        epochs = epochs or choose_passes(size.documents / PROMPTS_PER_STEP)
         return _train_config(length, PROMPTS_PER_STEP, rounded(max(epochs * size.tokens, PROMPTS_PER_STEP * length)))
     if run.objective.compares_pairs:
         epochs = epochs or choose_passes(size.documents / PAIRS_PER_STEP)
@@ -348,7 +350,8 @@ def _steps_for(
 
 def choose_steps(tokens: int, *, most: int, longest_chat: int = 0, epochs: float | None = None) -> TrainConfig:
     """Choose the row length, batch size and run length for `tokens` of text. `most` is the model's longest row."""
-    total, length = (epochs or DEFAULT_EPOCHS) * tokens, most
+    total = (epochs or DEFAULT_EPOCHS) * tokens
+    length = most
     while length // 2 >= max(SHORTEST_SEQUENCE, CHATS_PER_SEQUENCE * longest_chat) and (
         tokens < FEWEST_SEQUENCES * length or (length > USUAL_SEQUENCE and total < USUAL_STEPS * length)
     ):
@@ -443,7 +446,8 @@ def with_exact_base(run: RunConfig, config: PeerConfig) -> RunConfig:
 def with_rows_for_stages(run: RunConfig, config: PeerConfig, say: Callable[[str], object]) -> RunConfig:
     """Divides a step of plain text into more and shorter rows if the model is trained in stages, which can work only on
     different rows at the same time."""
-    length, rows = run.train.sequence_length, run.train.batch_sequences
+    length = run.train.sequence_length
+    rows = run.train.batch_sequences
     while rows < STAGE_IN_FLIGHT and length // 2 >= SHORTEST_SEQUENCE:
         length, rows = length // 2, 2 * rows
     is_plain_fine_tune = not run.is_mixture and run.averaging.method is FINE_TUNE

@@ -64,7 +64,8 @@ def checkpoint_config(run: RunConfig, *, dequantizes: str = "") -> PreTrainedCon
     """
     if run.loop is not None:
         raise own_loop_error(run.run_id)
-    values, source = run.model.config, local_copy_or(str(run.model.source))
+    values = run.model.config
+    source = local_copy_or(str(run.model.source))
     try:
         if values is None and is_folder(source):
             values = read_config(Path(source).expanduser())

@@ -109,7 +109,8 @@ def lm_head_log_probs(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> to
         return _log_probs(capped(lm_head(hidden), cap), chunk_ids)
 
     *chunks, last = zip(torch.split(hidden, CHUNK_TARGETS), torch.split(ids, CHUNK_TARGETS), strict=True)
-    return torch.cat([*(checkpoint(of_chunk, *chunk, use_reentrant=False) for chunk in chunks), of_chunk(*last)])
+    recomputed = [checkpoint(of_chunk, *chunk, use_reentrant=False) for chunk in chunks]
+    return torch.cat([*recomputed, of_chunk(*last)])
 
 
 def capped(logits: torch.Tensor, cap: float | None) -> torch.Tensor:
@@ -158,7 +159,8 @@ class _LmHeadLoss(torch.autograd.Function):
         cap: float | None,
         of_chunk: Callable[..., tuple[torch.Tensor, torch.Tensor]],
     ) -> torch.Tensor:
-        dtype, needed = product_dtype(hidden), [learns and is_needed for is_needed in ctx.needs_input_grad[:4]]
+        dtype = product_dtype(hidden)
+        needed = [learns and is_needed for is_needed in ctx.needs_input_grad[:4]]
         # The head's gradient from a single chunk is computed in the backward pass, from scaled inputs. That saves
         # clearing it and scaling it, which take half as long as the product. Scaled inputs could overflow in 16 bits.
         is_deferred = needed[1] and 0 < len(ids) <= chunk and dtype == weight.dtype == torch.float32

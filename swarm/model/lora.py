@@ -122,7 +122,8 @@ def largest_matrix(model: nn.Module) -> int:
 def cast_frozen_parameters(model: nn.Module, dtype: torch.dtype) -> None:
     """Convert the frozen parameters, except compact tables, to the type that this peer computes with. A head that
     shares the memory of the embedding continues to do so."""
-    compact, converted = compact_weights(model), dict[int, torch.Tensor]()
+    compact = compact_weights(model)
+    converted = dict[int, torch.Tensor]()
     floats = [one for one in _frozen_parameters(model) if one.is_floating_point() and one not in compact]
     for parameter, address in [(one, one.data_ptr() or id(one)) for one in floats]:
         if address not in converted:

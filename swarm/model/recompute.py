@@ -108,7 +108,8 @@ class _Unhooked(nn.Module):
 
     def __init__(self, block: nn.Module, forward: BlockForward) -> None:
         super().__init__()
-        self.block, self._forward = block, forward
+        self.block = block
+        self._forward = forward
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         return self._forward(self.block, *args, **kwargs)

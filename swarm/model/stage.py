@@ -39,7 +39,9 @@ class Stage(nn.Module):
         prefix, num_blocks = find_blocks(model)
         if not 0 <= start < end <= num_blocks:
             raise ConfigError(f"there are no blocks {start} to {end}", why=f"the model has {num_blocks}")
-        self.start, self.end, self.num_blocks = start, end, num_blocks
+        self.start = start
+        self.end = end
+        self.num_blocks = num_blocks
         blocks: Any = model.get_submodule(prefix)
         before, after = _around(model, prefix)
         self._skipped = [_Swap(blocks, str(index), _Skipped(blocks[index])) for index in range(num_blocks)]
@@ -90,7 +92,8 @@ class Stage(nn.Module):
         length], ignored by models that accept none. Both must be the same in all stages.
         Raises ValueError for blocks that the stage does not hold.
         """
-        start, end = self.start if start is None else start, self.end if end is None else end
+        start = self.start if start is None else start
+        end = self.end if end is None else end
         if not self.start <= start < end <= self.end:
             raise ValueError(f"blocks {start} to {end} are not all held: this stage has {self.start} to {self.end}")
         inputs = {"input_ids" if start == 0 else "inputs_embeds": values}
@@ -134,7 +137,9 @@ class _Swap:
     """A module or parameter, by its parent and key, and its replacement in a stage that does not hold it."""
 
     def __init__(self, parent: nn.Module, key: str, replacement: nn.Module | None) -> None:
-        self.parent, self.key, self.replacement = parent, key, replacement
+        self.parent = parent
+        self.key = key
+        self.replacement = replacement
 
     @property
     def table(self) -> dict[str, Any]:

@@ -77,7 +77,8 @@ def build_stage_on_base(run: RunConfig, blocks: tuple[int, int], base: Mapping[s
 def read_buffers(run: RunConfig, stage: Stage, *, weights_from: str | None = None) -> None:
     """Set the persistent buffers of a stage from the run's checkpoint, if it has one. Errors are those of
     `build_stage`."""
-    source, buffers = weights_from or run.model.source, persistent_buffers(stage.model)
+    source = weights_from or run.model.source
+    buffers = persistent_buffers(stage.model)
     if source is not None and buffers:
         checkpoint = SafetensorsCheckpoint(source, revision=None if weights_from else run.model.revision)
         for name, values in read_tensors(checkpoint, skeleton_from_config(architecture(run)).model, buffers).items():

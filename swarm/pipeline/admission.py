@@ -68,7 +68,9 @@ class Admission:
         clock: Callable[[], float],
         is_caught: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
-        self._encodings, self._first_held, self._clock = encodings, first_held, clock
+        self._encodings = encodings
+        self._first_held = first_held
+        self._clock = clock
         self._is_caught = is_caught
         self._refused_at: dict[str, float] = {}
         """The time at which each origin found no free slot"""
@@ -105,7 +107,8 @@ class Admission:
             if places.total() >= max(1, max_in_flight // TRAINING_PER_INFERENCE):
                 raise PeerRefused(BUSY)
             return
-        origin, now = request.origin, self._clock()
+        origin = request.origin
+        now = self._clock()
         self._refused_at = {
             other: at for other, at in self._refused_at.items() if other != origin and now - at < WAITING_S
         }

@@ -61,12 +61,18 @@ class AnswerChecks:
         spawn: Callable[[Coroutine[Any, Any, None]], object],
         rng: random.Random,
     ) -> None:
-        self._me, self._handler, self._transport, self._router = me, handler, transport, router
-        self._reputation, self._numbers, self._spawn, self._rng = reputation, numbers, spawn, rng
+        self._me = me
+        self._handler = handler
+        self._transport = transport
+        self._router = router
+        self._reputation = reputation
+        self._numbers = numbers
+        self._spawn = spawn
+        self._rng = rng
         self._allowance = SAVINGS
         """The requests that may be sent for checks now"""
         self._under_check: set[str] = set()
-        """Peers, each with one answer at a time"""
+        """The peers that are being checked, each with one answer at a time"""
         self._own: set[int] = set()
         """The numbers of the requests under way that this object has sent"""
         handler.downstream.subscribe(self._on_answer)

@@ -108,7 +108,8 @@ class ModelShape:
     def of(cls, run: RunConfig, *, hidden: int, vocabulary: int, positions: int | None) -> ModelShape:
         """The sizes of a run's microbatches. `positions`: how long a row the model can compute; None: as long as memory
         allows."""
-        length, max_tokens = run.train.sequence_length, run.train.batch_sequences * run.train.sequence_length
+        length = run.train.sequence_length
+        max_tokens = run.train.batch_sequences * run.train.sequence_length
         return cls(run.fragments, hidden, vocabulary, max_tokens, length, max(length, positions or max_tokens))
 
     def transfer_allowance_s(self, request: MicrobatchRequest) -> float:
@@ -149,9 +150,13 @@ class DownstreamClient:
         continue_here: ContinueHere | None = None,
         is_held_here: Callable[[int], bool] = lambda fragment: False,
     ) -> None:
-        self._me, self._transport, self._router, self._holders = me, transport, router, holders
+        self._me = me
+        self._transport = transport
+        self._router = router
+        self._holders = holders
         self._shape = shape
-        self._continue_here, self._is_held_here = continue_here, is_held_here
+        self._continue_here = continue_here
+        self._is_held_here = is_held_here
         self._pending: dict[tuple[str, tuple[str, int, int]], _PendingCall] = {}
         self._silent_s: dict[str, float] = {}
         """The limits of the peers that need more than `SILENT_S`"""
@@ -184,7 +189,8 @@ class DownstreamClient:
         failed: set[str] = set()
         given_up: set[str] = set()
         began = failing_since = clock()
-        last_error, again = "", request.again
+        last_error = ""
+        again = request.again
         was_full = False
         while True:
             holders = [one for one in self._holders() if one.peer_id != self._me and request.may_reach(one.peer_id)]
@@ -246,7 +252,8 @@ class DownstreamClient:
         self, peer: StagePeer, request: MicrobatchRequest, body: bytes, path: list[Hop]
     ) -> tuple[MicrobatchAnswer, bytes]:
         """Ask one peer, once. Returns the answer and its body, and keeps `path` up to date. Raises NetworkError."""
-        clock, peer_id = asyncio.get_running_loop().time, peer.peer_id
+        clock = asyncio.get_running_loop().time
+        peer_id = peer.peer_id
         if not request.may_reach(peer_id):
             raise PeerRefused("that peer may not see this text")
         path[:] = request.known or [Hop(peer_id=peer_id, start=request.start, end=peer.end)]

@@ -160,5 +160,6 @@ class MicrobatchGradients:
         """Return the fragment's gradients and its confirmed tokens, and begin the next sum. The gradients are of the
         mean over all targets, by name, in fp32; those of a single microbatch are in their original type."""
         self._summed_tokens.pop(fragment, None)
-        targets, sums = self._targets.pop(fragment, 0), self._sums.pop(fragment, {})
+        targets = self._targets.pop(fragment, 0)
+        sums = self._sums.pop(fragment, {})
         return {name: total.mean(max(1, targets)) for name, total in sums.items()}, self._tokens.pop(fragment, 0)

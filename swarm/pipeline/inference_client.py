@@ -45,7 +45,8 @@ class InferenceClient:
         self.shape = shape
         self._bits = bits
         self._back_bits = back_bits
-        self._me, self._holders = me, holders
+        self._me = me
+        self._holders = holders
         self._numbers = itertools.count()
 
     async def loss(self, batch: Batch) -> float:

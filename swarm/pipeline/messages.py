@@ -193,7 +193,8 @@ class MicrobatchAnswer(Strict):
         for, or those that were done of a microbatch that is not finite."""
         edges = [(hop.start, hop.end) for hop in self.path]
         joined = all(one[1] == other[0] for one, other in pairwise(edges))
-        first, last = edges[0][0], edges[-1][1]
+        first = edges[0][0]
+        last = edges[-1][1]
         complete = first == microbatch.start and (last == num_fragments if self.finite else last <= num_fragments)
         if self.path[0].peer_id != peer_id or not joined or not complete or any(a >= b for a, b in edges):
             raise BadMessage("an answer with an impossible path")

@@ -128,10 +128,20 @@ class MicrobatchHandler:
         is_caught: Callable[[str], bool] = lambda peer_id: False,
         max_in_flight: int = 64,
     ) -> None:
-        self._me, self._transport, self._work, self._compute, self._router = me, transport, work, compute, router
-        self.shape, self.first, self.end = shape, first, end
-        self._holders, self._is_caught, self._bits, self._back_bits = holders, is_caught, bits, back_bits
-        self._is_alive, self.max_in_flight = is_alive, max_in_flight
+        self._me = me
+        self._transport = transport
+        self._work = work
+        self._compute = compute
+        self._router = router
+        self.shape = shape
+        self.first = first
+        self.end = end
+        self._holders = holders
+        self._is_caught = is_caught
+        self._bits = bits
+        self._back_bits = back_bits
+        self._is_alive = is_alive
+        self.max_in_flight = max_in_flight
         self.overflow = 0
         """Those of `max_in_flight` for which only the memory of their messages is planned, with the run's bits"""
         self.piece_limits: records.PieceLimits | None = None
@@ -370,7 +380,9 @@ class MicrobatchHandler:
             fewer = self.overflow - self.overflow * max(self._bits, self._back_bits) // request.bits
             slots = self.max_in_flight - max(0, fewer)
             self._admission.check_room(request, here, max_in_flight=slots, pieces=self.piece_limits)
-        end, path, askers = self._choose_end(request), list[Hop](), set[str]()
+        end = self._choose_end(request)
+        path = list[Hop]()
+        askers = set[str]()
         task = asyncio.ensure_future(self.stage_runner.run(request, read, end=end, path=path, askers=askers))
         entry = _HeldMicrobatch(request, end, path, askers, task, last_activity_at=asyncio.get_running_loop().time())
         self._entries[request.key] = entry
@@ -408,7 +420,8 @@ class MicrobatchHandler:
 
     def _on_task_done(self, entry: _HeldMicrobatch) -> None:
         entry.last_activity_at = asyncio.get_running_loop().time()
-        key, task = entry.request.key, entry.task
+        key = entry.request.key
+        task = entry.task
         if task.cancelled() or task.exception() is not None or not entry.request.train:  # it can be asked for again
             if self._entries.get(key) is entry:
                 del self._entries[key]

@@ -108,7 +108,8 @@ class InFlightLimit:
 
     def __init__(self, *, largest: int) -> None:
         self.current = min(FIRST_IN_FLIGHT, largest)
-        self.largest, self._is_doubling = largest, True
+        self.largest = largest
+        self._is_doubling = True
         self._seen: list[float] = []
         self._first_number = 0
         """The first microbatch that began after the last change; earlier ones do not show its effect"""
@@ -156,16 +157,23 @@ class Origin:
         on_done: Callable[[float, int], None] = lambda loss, tokens: None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self._me, self._handler, self._transport, self._draw, self._on_done = me, handler, transport, draw, on_done
+        self._me = me
+        self._handler = handler
+        self._transport = transport
+        self._draw = draw
+        self._on_done = on_done
         self.in_flight_limit = InFlightLimit(largest=max_in_flight)
-        self._numbers, self._last_number = numbers, 0
+        self._numbers = numbers
+        self._last_number = 0
         self._running: dict[asyncio.Task[float | None], int] = {}
         """Each microbatch or piece under way, with its size in tokens"""
         self._steps: deque[asyncio.Task[None]] = deque()
         self._telling: set[asyncio.Task[None]] = set()
         self._unjudged: set[int] = set()
         """The numbers of the microbatches under way"""
-        self._tuner, self._step, self._stages = PieceTuner(), 0, 1
+        self._tuner = PieceTuner()
+        self._step = 0
+        self._stages = 1
         self._paths: deque[tuple[str, ...]] = deque(maxlen=KEPT_PATHS)
         self._timings: list[float] = []
         self._ended_at = -math.inf
@@ -175,7 +183,8 @@ class Origin:
         self.codec_check = CodecCheck(self._probe, handler.bit_tuner.encodings) if handler.bit_tuner.adapts else None
         self.on_skipped: Callable[[], None] = lambda: None
         """This function is called for a microbatch of `run`, or a whole `send_step`, that is not finite"""
-        self._left_out, self._warned_at = 0, float("-inf")
+        self._left_out = 0
+        self._warned_at = float("-inf")
 
     async def run(self, *, until: Callable[[], bool]) -> None:
         """Keep as many microbatches under way as the limit allows, until `until()` is true; then wait for the rest."""
@@ -248,13 +257,15 @@ class Origin:
         """The seconds that a step has added to the run. The tuner gets them unless the step has shared the pipeline
         with one that was cut differently."""
         now = asyncio.get_running_loop().time()
-        seconds, has_overlapped = now - max(began, self._ended_at), began < self._ended_at
+        seconds = now - max(began, self._ended_at)
+        has_overlapped = began < self._ended_at
         if count == self._tuner.count and (count == self._ended_count or not has_overlapped):
             self._timings.append(seconds)
             if len(self._timings) == AVERAGED_STEPS or not has_overlapped:
                 self._tuner.record(statistics.fmean(self._timings), stages=self._stages - ahead)
                 self._timings.clear()
-        self._ended_at, self._ended_count = now, count
+        self._ended_at = now
+        self._ended_count = count
         return seconds
 
     def _start(self, batch: Batch) -> None:
@@ -275,7 +286,8 @@ class Origin:
 
     def _padded(self, batch: Batch) -> Batch:
         """With rows of a length that all stages accept now."""
-        length, full = batch.tokens.shape[1], self._handler.shape.sequence_length
+        length = batch.tokens.shape[1]
+        full = self._handler.shape.sequence_length
         limits = self._handler.common_piece_limits()
         return padded(batch, min(full, length + -length % limits.multiple) if limits else full)
 
@@ -299,7 +311,8 @@ class Origin:
                 log.info("microbatch %d: %s; trying again", number, error)
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
         if answer.finite:
-            self._stages, self._needs_rounding = len(answer.path), answer.needs_rounding
+            self._stages = len(answer.path)
+            self._needs_rounding = answer.needs_rounding
             self._paths.append(tuple(hop.peer_id for hop in answer.path))
             if self.codec_check:
                 self.codec_check.record_path(answer.path)
@@ -307,7 +320,8 @@ class Origin:
         else:
             self._leave_out()
         self._unjudged.discard(number)
-        verdicts, tokens = self._verdicts(number, answer), piece.counted_tokens if answer.finite else 0
+        verdicts = self._verdicts(number, answer)
+        tokens = piece.counted_tokens if answer.finite else 0
         own = verdicts.pop(self._me, [])
         telling = [
             asyncio.ensure_future(self._send_verdicts(peer, theirs, tokens)) for peer, theirs in verdicts.items()

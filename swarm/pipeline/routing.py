@@ -86,7 +86,8 @@ class Router:
     """Chooses the holder of the next stage. It runs on the network's event loop, and `clock` is in seconds."""
 
     def __init__(self, *, clock: Callable[[], float], rng: random.Random) -> None:
-        self._clock, self._rng = clock, rng
+        self._clock = clock
+        self._rng = rng
         self._estimates: dict[str, Estimate] = {}
         self._since_trial = TRY_ONE_IN
         self._recent: deque[str] = deque(maxlen=RECENT_REQUESTS)
@@ -173,7 +174,8 @@ class Router:
         that has to wait for what it does not hand over."""
         if start + 1 >= end:
             return end
-        usual_s, recent = self._usual_s(), Counter(self._handed_over)
+        usual_s = self._usual_s()
+        recent = Counter(self._handed_over)
         is_busy = has_own_work or (1 + queue) * self.own_service_s > FASTEST * usual_s
         after = {boundary: self.choose(holders, boundary) for boundary in range(start + 1, min(end + 1, num_fragments))}
 

@@ -68,7 +68,10 @@ class StageRunner:
         shape: ModelShape,
         is_ready: Callable[[int, int, int], bool],
     ) -> None:
-        self._me, self._work, self._compute, self._downstream = me, work, compute, downstream_client
+        self._me = me
+        self._work = work
+        self._compute = compute
+        self._downstream = downstream_client
         self._bit_tuner = bit_tuner
         self._shape = shape
         self._is_ready = is_ready
@@ -90,7 +93,8 @@ class StageRunner:
         with who these are. `askers`: the peers that the answer will be sent to. Raises PeerRefused if no peer can
         continue."""
         clock = asyncio.get_running_loop().time
-        began, queue = clock(), self._work.num_waiting
+        began = clock()
+        queue = self._work.num_waiting
         while request.version and not self._is_ready(request.start, end, request.version):
             if clock() > began + downstream.HOLDER_WAIT_S:
                 raise PeerRefused(f"version {request.version} did not arrive within {downstream.HOLDER_WAIT_S:.0f} s")
@@ -196,7 +200,8 @@ class StageRunner:
 
         back = await self._work(backward, urgency=BACKWARD, origin=request.origin)
         result.body = await _encoded(back.value)
-        result.service_s, result.waited_s = there.service_s + back.service_s, there.waited_s + back.waited_s
+        result.service_s = there.service_s + back.service_s
+        result.waited_s = there.waited_s + back.waited_s
         computing_s = max(result.service_s, answer.service_s)
         self._bit_tuner.record_transfer(end, encoding, transfer_s=answer.transfer_s, computing_s=computing_s)
         result.needs_rounding = answer.needs_rounding or self._bit_tuner.needs_rounding()
@@ -234,7 +239,8 @@ class StageRunner:
             if not answer.finite:
                 raise MicrobatchNotFinite("further down")
             result.path = answer.path
-            result.squared_error, result.squared_norm = answer.squared_error, answer.squared_norm
+            result.squared_error = answer.squared_error
+            result.squared_norm = answer.squared_norm
             received = await asyncio.to_thread(
                 microbatch_codec.decode_gradient, body, request, hidden=self._shape.hidden
             )

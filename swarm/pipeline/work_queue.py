@@ -103,7 +103,8 @@ class WorkQueue:
         self._clock = clock
         self._waiting: list[_Item] = []
         self._inference: deque[_Item] = deque()
-        self._for_inference, self._for_others = _Allowance(INFERENCE_SHARE), _Allowance(OTHERS_SHARE)
+        self._for_inference = _Allowance(INFERENCE_SHARE)
+        self._for_others = _Allowance(OTHERS_SHARE)
         self._used_time = _UsedTime()
         self._away_since: float | None = None
         """When `run_pending` last ended: since then the thread has done work of its own"""

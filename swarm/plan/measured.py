@@ -60,11 +60,14 @@ def measure_tokens_per_s(
 ) -> float:
     """The speed of a whole peer, or of a pipeline whose machines all equal this one."""
     planner = plans[0].planner
-    run, width, model = planner.run, planner.work.hidden_size, build_skeleton(planner.run)
+    run = planner.run
+    width = planner.work.hidden_size
+    model = build_skeleton(planner.run)
     rows = min(planner.memory_mode.forward_sequences or run.train.batch_sequences, run.train.batch_sequences)
     pass_tokens = min(rows * run.train.sequence_length, costs.microbatch_tokens if plans[1:] else costs.step_tokens)
     product_share = width / (width + CPU_BREAK_EVEN_WIDTH) if device.type == "cpu" else GPU_PRODUCT_SHARE
-    matrix, buffers = _sample_matrix(plans[0], device), outer_step.num_buffers(run)
+    matrix = _sample_matrix(plans[0], device)
+    buffers = outer_step.num_buffers(run)
 
     def speed(pieces: int) -> float:
         parts = cut(sample, len(sample) * max(1, pieces // run.train.batch_sequences), loss_of(run))
@@ -80,7 +83,8 @@ def measure_tokens_per_s(
             flop[-1] += share * head
         if has_chunked_loss(model) and sample.num_targets:  # the LM head computes only the targets
             flop[-1] -= (share - sample.num_targets / sample.numel()) * head
-        work, hardware = replace(costs, forward_flop=tuple(flop)), hardware_spec(None, gpu_bytes=0, flops=flops)
+        work = replace(costs, forward_flop=tuple(flop))
+        hardware = hardware_spec(None, gpu_bytes=0, flops=flops)
         return forecast_run(work, plans, hardware, line, run.averaging, buffers=buffers, pieces=pieces).tokens_per_s
 
     most = min(plan.planner.concurrency(plan.fragment_span) for plan in plans) if plans[1:] and sample.segments else 1
@@ -137,7 +141,8 @@ def _dtype_of(plan: HoldingPlan, device: torch.device) -> torch.dtype:
 
 def _sample_matrix(plan: HoldingPlan, device: torch.device) -> frozen_matrix.Matrix:
     """A matrix of the model's width, in the plan's format."""
-    width, lora = min(plan.planner.work.hidden_size, MAX_WIDTH), plan.planner.run.model.lora
+    width = min(plan.planner.work.hidden_size, MAX_WIDTH)
+    lora = plan.planner.run.model.lora
     weight = torch.full((MLP_RATIO * width, width), 0.01, dtype=_dtype_of(plan, device))
     stored = frozen_matrix.freeze_matrix(weight, lora.base) if lora else frozen_matrix.plain_matrix(weight)
     scales = None if stored.scales is None else stored.scales.to(device)
@@ -149,7 +154,8 @@ def _sample_matrix(plan: HoldingPlan, device: torch.device) -> frozen_matrix.Mat
 
 def _product_flops(matrix: frozen_matrix.Matrix, dtype: torch.dtype, *, tokens: int) -> float:
     """FLOP/s of the forward and the backward pass through the matrix."""
-    width, device = matrix.shape[1], matrix.values.device
+    width = matrix.shape[1]
+    device = matrix.values.device
     inputs = torch.full((min(tokens, MAX_TOKENS), width), 0.01, dtype=dtype, device=device)
 
     def multiply() -> None:

@@ -35,7 +35,7 @@ BLOCK_LAUNCHES = 58
 MATRIX_LAUNCHES = 8
 """The launches for each matrix: its products, and either those of its adapter or its casts"""
 DECODING_LAUNCHES = 4
-"""More for a matrix in NF4"""
+"""The further launches for a matrix in NF4"""
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class FewestMachines:
 
     machine: MachineMemory
     holding_plans: tuple[HoldingPlan, ...]
-    """One per machine, in layer order"""
+    """The plan of each machine, in the order of the layers"""
     too_large: tuple[int, ...] = ()
     """The fragments that do not fit into such a machine even alone. Larger machines must hold them"""
     too_large_table: str = ""

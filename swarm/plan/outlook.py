@@ -140,7 +140,8 @@ def forecast_run(
     stages = [forecast_stage(costs, plan, computer) for plan in plans]
     line_s = max(sum(one.line_s for one in rounds[slice(*stage.fragment_span)]) for stage in stages)
 
-    step_tokens, microbatch_tokens = 0, costs.microbatch_tokens
+    step_tokens = 0
+    microbatch_tokens = costs.microbatch_tokens
     if averaging.pace.needs_fresh_gradients:
         step_tokens = costs.step_tokens
         microbatch_tokens = min(microbatch_tokens, step_tokens // (pieces or min(one.in_flight for one in stages)))
@@ -172,7 +173,8 @@ def forecast_run(
         return tuple(chain_on(line, free) for line in lines.lines)
 
     speed = _fixed_point(lambda rate: sum(chain.tokens_per_s for chain in chains_at(rate)))
-    chains, due = chains_at(speed), due_s(speed)
+    chains = chains_at(speed)
+    due = due_s(speed)
     seconds, wanted_s = costs.total_tokens / speed, min(due, averaging.max_round_s)
     rested_s = line_s if averaging.method.is_lockstep else shortest_interval_s(line_s, seconds)
     period_s = max(wanted_s, rested_s, *(_shortest_period_s(plan, rounds) for plan in plans))
@@ -226,7 +228,8 @@ def forecast_stage(
     `piece_tokens`: their size; 0: a whole microbatch."""
     first, end = plan.fragment_span
     settings = plan.planner.memory_mode
-    on, back = end < len(costs.round_bytes), first > 0
+    on = end < len(costs.round_bytes)
+    back = first > 0
     pieces = plan.planner.concurrency(plan.fragment_span) if plan.planner.work.masked else 1
     whole = max(1, pieces, plan.max_in_flight)
     repeated = 0.0  # the share of forward passes whose graph is not kept; the last stage needs to keep none
@@ -298,13 +301,15 @@ def describe_peers(
     buffers: int,
 ) -> dict[str, Any]:
     """How many peers a run can use, and what limits their number. `round_bytes`, `round_values`: per fragment."""
-    averaging, step_tokens = run.averaging, run.train.step_tokens
+    averaging = run.averaging
+    step_tokens = run.train.step_tokens
     has_seats = averaging.method.has_inner_steps
     limits = {"seats": averaging.seats} if has_seats else {}
     if not averaging.pace.follows_peers:  # a round has a fixed number of tokens, and each peer needs a step in it
         limits["tokens_per_round"] = max(1, averaging.tokens_per_round // step_tokens)
     limited_by = min(limits, key=limits.__getitem__)
-    useful, least_s = limits[limited_by], None
+    useful = limits[limited_by]
+    least_s = None
     if lines is not None and has_seats:
         slowest = min(lines.lines, key=lambda line: line.up_bits_per_s or float("inf"))
         size, values = max(zip(round_bytes, round_values, strict=True))

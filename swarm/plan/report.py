@@ -58,7 +58,8 @@ def _disk(peers: list[dict[str, Any]]) -> str:
 
 def _useful_peers(result: dict[str, Any]) -> list[str]:
     peers = result["peers"]
-    useful, seats = peers["useful"], peers["seats"]
+    useful = peers["useful"]
+    seats = peers["seats"]
     is_seats = peers["limited_by"] == "seats"
     why = "more stand by" if is_seats else "with more, a round has no step for each"
     found = [f"This run can use {_count(useful, 'peer')} for each fragment ({why}):"]

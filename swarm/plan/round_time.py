@@ -106,7 +106,8 @@ def send_s(size: float, rate: float, *, rtt_s: float, connections: int = 1) -> f
     if rtt_s <= 0:
         return size / rate
     limit = min(rate * rtt_s, connections * MAX_WINDOW_BYTES)
-    window, seconds = min(float(connections * INITIAL_WINDOW_BYTES), limit), 0.0
+    window = min(float(connections * INITIAL_WINDOW_BYTES), limit)
+    seconds = 0.0
     while window < min(size, limit):
         size -= window
         seconds += rtt_s

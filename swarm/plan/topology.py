@@ -149,7 +149,8 @@ def read_topology_file(name_or_file: str) -> tuple[Path, Any]:
         do = f"name a YAML file or one of: {', '.join(ready_made())}"
         raise ConfigError(f"there is no topology {name_or_file!r}", do=do) from None
     except (OSError, ValueError, yaml.YAMLError, RecursionError) as error:
-        why, do = " ".join(str(error).split())[:300], "scripts/wanlab/README.md has the format"
+        why = " ".join(str(error).split())[:300]
+        do = "scripts/wanlab/README.md has the format"
         raise ConfigError(f"{path} cannot be read as a topology", why=why, do=do) from None
 
 
@@ -163,7 +164,8 @@ def parse_topology(document: Any) -> LineTopology:
 def parse_hosts(document: Any, settings: Settings) -> dict[Any, dict[str, Any]]:
     """Map each host's name to its fields, with the file's defaults filled in. Raises ValueError."""
     top = _check_keys(document, "a topology", TOPOLOGY_KEYS)
-    defaults, hosts = _parse_fields(top.get("defaults"), "defaults", settings), top.get("hosts")
+    defaults = _parse_fields(top.get("defaults"), "defaults", settings)
+    hosts = top.get("hosts")
     if not isinstance(hosts, dict) or not 1 <= len(hosts) <= MAX_LINES:
         raise ValueError(f"a topology needs 1 to {MAX_LINES} hosts, below `hosts:`, one `name:` each")
     return {name: {**defaults, **_parse_fields(own, f"host {name}", settings)} for name, own in hosts.items()}

@@ -92,7 +92,8 @@ class RunObjects(Objects):
             raise OSError("the newest checkpoint is damaged, so no state is deleted until another one is written")
         folders = filter(Path.is_dir, reference_folders(store))
         paths = [path for folder in folders for path in folder.iterdir() if path.is_dir() and path.name[0] != "."]
-        return {digest for path in {*paths, *checkpoints}.difference(without) for digest in _digests_in(path)}
+        kept = {*paths, *checkpoints}.difference(without)
+        return {digest for path in kept for digest in _digests_in(path)}
 
     def locked(self) -> FileLock:
         return FileLock(self.store.objects_lock.path, mode=0o600, timeout=LOCK_TIMEOUT_S)

@@ -73,5 +73,6 @@ def object_names(run: RunConfig) -> dict[Path, str]:
 
 def _find(objects: Path, run: RunConfig, earlier: Path) -> Path:
     """A run that has not been migrated has the object at its `earlier` path."""
-    old, new = objects.parent / earlier, objects / object_names(run)[earlier]
+    old = objects.parent / earlier
+    new = objects / object_names(run)[earlier]
     return old if old.exists() and not new.exists() else new

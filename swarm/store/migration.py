@@ -86,7 +86,8 @@ def _migrate_inputs(store: RunStore) -> None:
         store.base_from_peers.path.touch(mode=0o600)
         remove_folder(store.received / ".partial")  # it has the tensors of one fragment, in another order
     for earlier, name in object_names(run).items():
-        old, new = store.folder / earlier, store.objects / name
+        old = store.folder / earlier
+        new = store.objects / name
         with contextlib.suppress(OSError):
             old.rmdir()
         if old.exists() and not new.exists() and not old.is_symlink():

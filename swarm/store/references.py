@@ -142,7 +142,8 @@ class Reference:
         """The files that a copy of this reference would have."""
         commits = {entry.fragment: self.commits(entry.fragment) for entry in self.entries}
         num_fragments = self.manifest.get("num_fragments", len(self.entries))
-        stream, at = self.manifest["stream"], self.written_at
+        stream = self.manifest["stream"]
+        at = self.written_at
         return describe(self.entries, num_fragments, stream=stream, notes=self.notes, commits=commits, written_at=at)
 
 

@@ -20,11 +20,15 @@ def join_block(ready: Ready) -> str:
 
 def friend_line(ready: Ready) -> tuple[str, str, list[str]]:
     """Return (title, command, notes)."""
-    title, command, notes = "Send this to a friend:", as_invitation(ready.join), [ready.to_add, ready.note]
+    title = "Send this to a friend:"
+    command = as_invitation(ready.join)
+    notes = [ready.to_add, ready.note]
     if ready.invite:
-        title, command = "Only invited people can join. Invite a friend with:", ready.invite
+        title = "Only invited people can join. Invite a friend with:"
+        command = ready.invite
     elif ready.install.startswith("git clone"):
-        title, command = "Send this to a friend. It installs swarm and joins:", ready.install
+        title = "Send this to a friend. It installs swarm and joins:"
+        command = ready.install
     elif ready.install:
         script = ready.install.partition(" --")[0]
         notes.insert(0, f"In a fresh copy of swarm, {script} with these options also installs it.")

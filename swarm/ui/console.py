@@ -86,7 +86,8 @@ class ViewThread:
 
     def __init__(self, view: View, stream: TextIO, *, clock: Callable[[], float]) -> None:
         self.view = view
-        self._stream, self._clock = stream, clock
+        self._stream = stream
+        self._clock = clock
         self._queue: queue.Queue[tuple[Event, float] | None] = queue.Queue(_MAX_QUEUED)
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="screen", daemon=True)
@@ -159,7 +160,9 @@ class PlainView:
     """Plain lines for terminals, pipes and log files: checklist, join command, then periodic status lines."""
 
     def __init__(self, stream: TextIO, *, verbose: bool, interval_s: float) -> None:
-        self._stream, self._verbose, self._interval_s = stream, verbose, interval_s
+        self._stream = stream
+        self._verbose = verbose
+        self._interval_s = interval_s
         self._status = UiState()
         self._next_status = float("-inf")
         self._shown: str | None = None
@@ -167,7 +170,8 @@ class PlainView:
         self._write_operations = OperationLines(self._write)
 
     def show(self, event: Event, now: float) -> None:
-        before, self._status = self._status, apply_event(self._status, event)
+        before = self._status
+        self._status = apply_event(self._status, event)
         for line in arrival_lines(before.progress, event) if isinstance(event, Progress) else ():
             self._write(line)
         if isinstance(event, Check):

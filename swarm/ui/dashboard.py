@@ -90,8 +90,11 @@ class Dashboard:
     It describes one run. What the events and the watched peer have not told yet comes from that run's folder."""
 
     def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._began, self._lock = clock, clock(), threading.Lock()
-        self._status, self._curve = UiState(), Curve()
+        self._clock = clock
+        self._began = clock()
+        self._lock = threading.Lock()
+        self._status = UiState()
+        self._curve = Curve()
         self._peer: WatchedPeer | None = None
         self._home: Home | None = None
         self._recalled = RecalledRun()
@@ -153,7 +156,8 @@ class Dashboard:
 
     def save_view(self) -> None:
         """Store what the next `recall` cannot derive from the run's other files."""
-        status, peer = self._status, self._peer
+        status = self._status
+        peer = self._peer
         if peer is not None and (ready := status.ready) is not None:
             view = LastView(ready.peer_id, ready.can_invite, peer.blocks, status.warned, status.members)
             view.write(peer.home.run_store(ready.run_id))
@@ -228,7 +232,8 @@ class Curve:
 
     def __init__(self) -> None:
         self.points: list[tuple[float, float]] = []
-        self._every, self._count = 1, 0
+        self._every = 1
+        self._count = 0
 
     def add(self, seconds: float, loss: float) -> None:
         self._count += 1
@@ -248,7 +253,8 @@ def page_data(
     recalled: RecalledRun = RecalledRun(),  # noqa: B008  # it is frozen
 ) -> dict[str, Any]:
     """The data that the page shows. `blocks`: the block range of each fragment, if known. A pure function."""
-    now, ready = status.progress, status.ready
+    now = status.progress
+    ready = status.ready
     held = [set(peer.held()) for peer in statuses.values()]
     fragments = len(blocks) or max((len(peer.tips) for peer in statuses.values()), default=0)
 

@@ -45,7 +45,8 @@ def ending_of(
     """Build the `Complete` event of a run. `swarm`: addresses to fetch the model from, if this peer holds only a part.
     `stays`: it keeps serving. `notes`: further lines of the summary. `ollama_options`: what that export needs, or None
     if it cannot work."""
-    summary, out = [f"The run {run.run_id} is complete: {tokens:,} tokens."], f"{run.name}-model"
+    summary = [f"The run {run.run_id} is complete: {tokens:,} tokens."]
+    out = f"{run.name}-model"
     where = home_option(home)
     source = f" --initial-peers {shlex.join(swarm)}" if swarm else where
     record = read_validations(home.run_store(run.run_id))
@@ -117,7 +118,8 @@ def _member_summary(store: RunStore, record: ValidationRecord | None, tokens: in
 def held_out_summary(record: ValidationRecord) -> list[str]:
     """Summarize the validations of a peer without a scorecard: the first result, the last one, and the best one if it
     is clearly better."""
-    first, chosen = record.first, record.best if record.prefers_best else record.newest
+    first = record.first
+    chosen = record.best if record.prefers_best else record.newest
     is_supervised = chosen.reward is None and not chosen.ranks_pairs
     size = f" ({chosen.targets:,} tokens)" if chosen.targets and is_supervised else ""
     lines = [f"On held-out text{size}:"]
@@ -132,7 +134,10 @@ def held_out_summary(record: ValidationRecord) -> list[str]:
 def time_saved_lines(store: RunStore, *, tokens: int, fragments: int) -> list[str]:
     """Estimates the training time that other peers have saved this machine, from its journal. Empty if this peer has
     never trained the whole model, so that its speed is unknown."""
-    own_tokens, seconds, before, is_training = 0, 0.0, None, False
+    own_tokens = 0
+    seconds = 0.0
+    before = None
+    is_training = False
     with contextlib.suppress(OSError), store.events.path.open("rb") as lines:
         for line in lines:
             with contextlib.suppress(ValueError, TypeError, KeyError):
@@ -148,5 +153,6 @@ def time_saved_lines(store: RunStore, *, tokens: int, fragments: int) -> list[st
     if not (seconds and 0 < own_tokens < tokens):
         return []
     alone_s = seconds * tokens / own_tokens
-    saved, alone = format_time_left(alone_s - seconds), format_time_left(alone_s)
+    saved = format_time_left(alone_s - seconds)
+    alone = format_time_left(alone_s)
     return [f"Friends saved about {saved} of the {alone} that this machine would train alone."]

@@ -30,7 +30,8 @@ class Journal:
 
     def __init__(self, store: RunStore, *, warn: Callable[[str], None], clock: Callable[[], float] = time.time) -> None:
         self.path = store.events.path
-        self._warn, self._clock = warn, clock
+        self._warn = warn
+        self._clock = clock
         self._descriptor: int | None = None
         try:
             self._descriptor = self._open()
@@ -61,7 +62,8 @@ class Journal:
         with self.path.open("rb") as file:
             file.seek(-quarter, os.SEEK_END)
             file.readline()
-            older_bytes, newest = file.tell(), file.read()
+            older_bytes = file.tell()
+            newest = file.read()
             # a stored journal may be of any size, so it is read piece by piece
             file.seek(0)
             older: list[bytes] = []
@@ -103,7 +105,9 @@ def thinned_lines(lines: Sequence[bytes], max_bytes: int) -> list[bytes]:
     for done, kind in enumerate(sorted(by_kind, key=sizes.__getitem__)):
         events, share = by_kind[kind], max_bytes // (len(by_kind) - done)
         chosen = [index for _, index in events]
-        start, span_s, periods = min(events)[0], max(events)[0] - min(events)[0], len(events)
+        start = min(events)[0]
+        span_s = max(events)[0] - min(events)[0]
+        periods = len(events)
         while (size := sum(len(lines[index]) for index in chosen)) > share:
             periods = min(periods, len(chosen)) * share // size
             firsts = {int((at - start) / (span_s + 1) * periods): index for at, index in reversed(events)}

@@ -71,7 +71,8 @@ class LiveView:
     def show(self, event: Event, now: float) -> None:
         if not self._started:
             self._start()
-        before, self._status = self._status, apply_event(self._status, event, now)
+        before = self._status
+        self._status = apply_event(self._status, event, now)
         self._stale = True
         if isinstance(event, Check):
             if self._verbose or not _is_routine(event):
@@ -125,7 +126,8 @@ class LiveView:
         self._console.print(line, soft_wrap=True)
 
     def _draw(self) -> None:
-        self._drawn_at, self._stale = time.monotonic(), False
+        self._drawn_at = time.monotonic()
+        self._stale = False
         self._live.update(panel(self._status, self._console.width - MARGIN, verbose=self._verbose), refresh=True)
 
 

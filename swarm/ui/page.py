@@ -91,7 +91,9 @@ class Page:
         last_port: int | None = None,
         commands: Mapping[str, str] = {},
     ) -> None:
-        self.dashboard, self.on_command, self.key = dashboard, on_command, key
+        self.dashboard = dashboard
+        self.on_command = on_command
+        self.key = key
         self.commands = dict(commands)
         self._last: dict[str, Any] | None = None
         self._waiting: dict[tuple[str, bool], deque[object]] = {}
@@ -133,7 +135,8 @@ class Page:
         await response(scope, receive, send)
 
     def _respond(self, request: Request) -> Response:
-        path, host = request["path"].strip("/"), request.headers.get("Host", "")
+        path = request["path"].strip("/")
+        host = request.headers.get("Host", "")
         first, _, rest = path.partition("/")
         has_key = secrets.compare_digest(first.encode(), self.key.encode())
         is_allowed = has_key or (request.method == "GET" and request["client"][0] == HOST)

@@ -79,7 +79,8 @@ class RecalledRun:
     def unsaved_warning(self) -> str:
         """Why the progress is less than was shown before. Only if there is `unsaved_until`."""
         assert self.progress is not None
-        reached, saved = format_count(self.unsaved_until), format_count(self.progress.swarm_tokens)
+        reached = format_count(self.unsaved_until)
+        saved = format_count(self.progress.swarm_tokens)
         return (
             f"this peer ended at {reached} tokens without saving, and its checkpoint has {saved}. "
             "The rest is trained again, unless another peer has it"

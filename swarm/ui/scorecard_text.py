@@ -51,7 +51,8 @@ def scorecard_lines(
     for warning in card.warnings:
         lines += _wrapped(runnable(f"Warning: {warning}."))
     if card.contributors:
-        shown, others = card.contributors[:SHOWN_CONTRIBUTORS], card.contributors[SHOWN_CONTRIBUTORS:]
+        shown = card.contributors[:SHOWN_CONTRIBUTORS]
+        others = card.contributors[SHOWN_CONTRIBUTORS:]
         shares = [f"{_with_direction_reset(_one_line(one.name, 40))} {_percent(one.share)}" for one in shown]
         shares += [f"others {_percent(sum(one.share for one in others))}"] if others else []
         lines += _wrapped(f"Trained by {', '.join(shares)}.")

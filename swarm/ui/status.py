@@ -125,7 +125,8 @@ def trend_of(results: Sequence[Validation]) -> str:
     """The verdict on the newest held-out result against the original model; empty without the scores of both."""
     if len(results) < 2:
         return ""
-    first, newest = results[0], results[-1]
+    first = results[0]
+    newest = results[-1]
     return printable(newest.verdict) or ("" if first.swarm_tokens else change_of(first, newest))
 
 
@@ -134,11 +135,13 @@ def score_fields(results: Sequence[Validation], complete: Complete | None = None
     the deciding score and the loss of its scorecard."""
     if complete is not None and complete.result and complete.result.get("scores"):
         card = Scorecard.model_validate(complete.result)
-        verdict, losses = verdict_line(card), [f"loss {one.after:.3f}" for one in card.scores if one.name == "loss"]
+        verdict = verdict_line(card)
+        losses = [f"loss {one.after:.3f}" for one in card.scores if one.name == "loss"]
         return [verdict] if verdict.startswith("loss") else [verdict, *losses]
     if len(results) < 2:
         return [f"{validation_line(one)}{'' if one.swarm_tokens else ' at the start'}" for one in results]
-    first, newest = results[0], results[-1]
+    first = results[0]
+    newest = results[-1]
     trend = trend_of(results) or f"since {format_count(first.swarm_tokens)} tokens"
     fields = [trend, f"{newest.score[0]} {first.score[1]:.3f} -> {newest.score[1]:.3f}"]
     if newest.bits_per_byte is not None:
@@ -149,7 +152,8 @@ def score_fields(results: Sequence[Validation], complete: Complete | None = None
 
 def helpers_line(now: Progress) -> str:
     """List who is online, as in `you, ada and 12 more`."""
-    names, more = ["you", *map(printable, now.names)], now.peers - 1 - len(now.names)
+    names = ["you", *map(printable, now.names)]
+    more = now.peers - 1 - len(now.names)
     return "only you" if now.peers == 1 else ", ".join(names) + (f" and {more:,} more" if more > 0 else "")
 
 
@@ -249,7 +253,8 @@ def held_out_lines(status: UiState, wall_time: float | None = None) -> list[str]
     """The newest result with its age, and the first one."""
     if not status.validations:
         return []
-    first, newest = status.validations[0], status.validations[-1]
+    first = status.validations[0]
+    newest = status.validations[-1]
 
     def position(result: Validation) -> str:
         return f"at {format_count(result.swarm_tokens)} tokens" if result.swarm_tokens else "at the start"
@@ -268,7 +273,8 @@ def training_line(status: UiState) -> str:
 
 def detail_lines(status: UiState, wall_time: float | None = None) -> list[str]:
     """The figures of a panel, as fields with two spaces between them. `wall_time`: as in `age_of`."""
-    now, lines = status.progress, list[str]()
+    now = status.progress
+    lines = list[str]()
     if now is not None:
         lines += filter(None, ["  ".join(reward_fields(now))])
         lines += [

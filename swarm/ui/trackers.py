@@ -107,7 +107,10 @@ class TrackerView:
     """A view for `ViewThread`, so that a slow tracker never delays training. Its first error ends the reports."""
 
     def __init__(self, name: str, tracker: Tracker, warn: Callable[[str], None]) -> None:
-        self._name, self._tracker, self._warn, self._has_failed = name, tracker, warn, False
+        self._name = name
+        self._tracker = tracker
+        self._warn = warn
+        self._has_failed = False
 
     def show(self, event: Event, now: float) -> None:
         metrics, tokens = metrics_of(event)
@@ -141,7 +144,8 @@ def metrics_of(event: Event) -> tuple[dict[str, float], int]:
             "train/reward": event.reward,
         }
     elif isinstance(event, Validation):
-        tokens, accuracy = event.swarm_tokens, event.right / event.questions if event.questions else None
+        tokens = event.swarm_tokens
+        accuracy = event.right / event.questions if event.questions else None
         metrics = {"eval/loss": event.loss, "eval/accuracy": accuracy, "eval/reward": event.reward}
         metrics["eval/bits_per_byte"] = event.bits_per_byte
         metrics["eval/general_text_loss"] = event.general_loss

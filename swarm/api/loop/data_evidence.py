@@ -54,7 +54,8 @@ class FirstBatch:
     def __init__(self, module: nn.Module, earlier: Mapping[str, torch.Tensor]) -> None:
         self.noted: dict[str, torch.Tensor] = {}
         self.is_replayed = False
-        self._module, self._earlier = module, earlier
+        self._module = module
+        self._earlier = earlier
         self._is_over = False
         self._is_isolated: bool | None = None
         self._handle: RemovableHandle | None = None
@@ -120,7 +121,8 @@ class GradientSizes:
 
     def note_step(self) -> None:
         if self._backward is not None and self._backward[0].grad is not None:
-            used, unclipped = _gradient_norm(self._backward[0]), self._backward[1]
+            used = _gradient_norm(self._backward[0])
+            unclipped = self._backward[1]
             self.sizes.append(torch.where(unclipped > LEAST_LOSS_SCALE * used, used, unclipped))
         self._backward = None
 
@@ -132,7 +134,8 @@ class DataEvidence:
     """Collects the evidence during a start, and compares it with the stored one. Use it on the training thread."""
 
     def __init__(self, store: RunStore, *, is_resumed: bool) -> None:
-        self._file, self._run_id = store.data_evidence, store.run_id
+        self._file = store.data_evidence
+        self._run_id = store.run_id
         self._stored = (self._file.read(_parse) if is_resumed else None) or {}
         self._is_open = bool(self._stored)
         """Whether the data may still turn out to be other data"""
@@ -179,7 +182,8 @@ class DataEvidence:
         """Compare this step's gradients with those of the stored run. Call it after each step, before the gradients are
         cleared. `has_local_weights`: the script changes frozen parameters, which may compute its targets. Raises
         ConfigError."""
-        first, self._first = self._first, None
+        first = self._first
+        self._first = None
         if first is not None:
             first.close()
             self._random_state = torch.get_rng_state()
@@ -230,7 +234,8 @@ class DataEvidence:
 def are_larger(sizes: torch.Tensor, earlier: torch.Tensor) -> bool:
     """Whether the geometric mean of `sizes` is clearly above that of the last quarter of `earlier`, and above that of
     each stretch in it."""
-    now, before = sizes.log(), earlier[earlier > 0].log()
+    now = sizes.log()
+    before = earlier[earlier > 0].log()
     if len(before) < FEWEST_EARLIER_STEPS:
         return False
     before = before[-max(FEWEST_EARLIER_STEPS, len(before) // 4) :]

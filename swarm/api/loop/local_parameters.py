@@ -31,7 +31,8 @@ class LocalParameters:
 
     def __init__(self, tensors: SharedTensors, store: RunStore, bus: Bus) -> None:
         self.file = store.local_parameters.path
-        self._tensors, self._bus = tensors, bus
+        self._tensors = tensors
+        self._bus = bus
         self._changed: dict[str, nn.Parameter] = {}
         self._trained = ""
         """The name of one of them that was unfrozen, even if it is frozen again"""

@@ -43,7 +43,8 @@ def draft_run(
     for key, value in (("steps", steps), ("steps_per_round", 1 if round_steps is None else round_steps)):
         if type(value) is not int or value < 1:
             raise ConfigError(f"{key} must be a positive integer", why=f"got {value!r}")
-    loop, rate = tensors.config, peak_rate(tensors.optimizer)
+    loop = tensors.config
+    rate = peak_rate(tensors.optimizer)
     class_name = re.sub("[^a-z0-9]", "", loop.model.split()[0].lower())[:40] or "model"
     is_adaptive = averaging.get("outer_learning_rate") is None and averaging.get("outer_momentum") is None
     averaging.update(adaptive=is_adaptive, tokens_per_round=round_steps or usual_round_steps(steps), warm_steps=0)

@@ -18,7 +18,8 @@ class Messages:
     """A listener for `Bus.listen`. Without `progress` it prints only warnings."""
 
     def __init__(self, progress: bool) -> None:
-        self._progress, self._most_contributors = progress, 1
+        self._progress = progress
+        self._most_contributors = 1
         self._warned: set[str] = set()
         self._operations = OperationLines(self._say)
 

@@ -43,7 +43,8 @@ class SwarmSchedule:
 
     def move_to(self, position: int) -> None:
         """Set the rates of the step with this number, counted from 0. The position never decreases."""
-        scheduler, groups = self._scheduler, self._scheduler.optimizer.param_groups
+        scheduler = self._scheduler
+        groups = self._scheduler.optimizer.param_groups
         if self._saved is None:
             self._position = self.own_position()
             with warnings.catch_warnings():
@@ -58,12 +59,14 @@ class SwarmSchedule:
                 group.update(values)
             self._advance(position)
         rates = [{key: copy.deepcopy(group[key]) for key in SCHEDULED_KEYS if key in group} for group in groups]
-        self._saved, self._swarm_position = (scheduler.state_dict(), rates), position
+        self._saved = (scheduler.state_dict(), rates)
+        self._swarm_position = position
 
     def _advance(self, position: int) -> None:
         while self._position < position:
             self._scheduler.step()
-            self._position, self._follows = self._position + 1, True
+            self._position += 1
+            self._follows = True
 
     def own_position(self) -> int:
         counter: Any = self._scheduler

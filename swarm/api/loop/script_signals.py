@@ -66,7 +66,8 @@ class ScriptSignals:
             yield
         finally:
             self._is_deferring = False
-            error, self._deferred = self._deferred, None
+            error = self._deferred
+            self._deferred = None
         if error is not None:
             raise error
 

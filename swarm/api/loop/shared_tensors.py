@@ -78,7 +78,8 @@ class SharedTensors:
 
     def _name_of(self, parameter: torch.Tensor, what: str = "a parameter of the optimizer") -> str:
         if parameter not in self._names:
-            why, do = "it would be neither shared nor stored", "build the whole model first"
+            why = "it would be neither shared nor stored"
+            do = "build the whole model first"
             raise ConfigError(f"{what} was added or replaced after the optimizer was wrapped", why=why, do=do)
         return self._names[parameter]
 

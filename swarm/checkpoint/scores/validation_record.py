@@ -155,7 +155,8 @@ def _has_better_totals(earlier: Validation, later: Validation, *, margin: float)
         return True
     if earlier.reward is not None and later.reward is not None:
         return earlier.reward > later.reward + margin
-    lead, rate = earlier.right - later.right, (earlier.right + later.right) / max(1, 2 * later.questions)
+    lead = earlier.right - later.right
+    rate = (earlier.right + later.right) / max(1, 2 * later.questions)
     if abs(lead) > 2 * math.sqrt(2 * later.questions * max(0.0, rate * (1 - rate))):
         return lead > 0
     if lead < 0 and 2 * later.right >= later.questions:
@@ -222,7 +223,8 @@ def read_stage_validations(store: RunStore) -> ValidationRecord | None:
 def note_stage_validation(store: RunStore, result: Validation) -> None:
     """Store a result beside the first one on the same rows. A stage may have time for very few rows, so only the totals
     are kept and compared."""
-    record, totals = read_stage_validations(store), result.totals()
+    record = read_stage_validations(store)
+    totals = result.totals()
     first = record.first if record is not None and record.held_out == result.held_out else totals
     store.stage_validation.write_soon(ValidationRecord(result.held_out, first, totals, totals).to_json())
 

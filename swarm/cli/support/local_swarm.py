@@ -78,7 +78,10 @@ class LocalSwarm:
         folder: Path | None = None,
         on_event: Callable[[LocalPeer, dict[str, Any]], None] = lambda peer, event: None,
     ) -> None:
-        self.home, self.threads, self.folder, self.on_event = home, threads, folder, on_event
+        self.home = home
+        self.threads = threads
+        self.folder = folder
+        self.on_event = on_event
         self.peers: list[LocalPeer] = []
         self._variables: dict[str, str] = {}
         self._events: queue.Queue[tuple[LocalPeer, dict[str, Any]]] = queue.Queue()

@@ -100,7 +100,9 @@ def _segments_of(row: Batch) -> tuple[Segment, ...]:
 
 def is_valid_row(row: Sequence[Segment], length: int) -> bool:
     """Whether the segments make a row of `length` tokens. Only a causal text can be forked."""
-    text, is_causal, is_forked = 0, True, False
+    text = 0
+    is_causal = True
+    is_forked = False
     for prefix, size in row:
         if size == 0 and 0 < prefix <= text and is_causal and not is_forked:
             text, is_forked = prefix, True

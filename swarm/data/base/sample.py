@@ -41,7 +41,7 @@ class TrainingExample(NamedTuple):
     tokens: Ids
     """A vector of int32, whose length is from 2 to that of a row"""
     prefix: int
-    """Length of the bidirectional prefix, which has no loss; less than n"""
+    """The length of the bidirectional prefix, which has no loss. It is shorter than `tokens`"""
     answers: tuple[tuple[int, int], ...] = ()
     """Spans [first, last) that have a loss. The rest is a prompt with causal attention"""
 

@@ -51,7 +51,8 @@ def packed_length(group: Sequence[Continuation], *, after: tuple[int, ...] = ())
     """The tokens that these answers take in a row whose last prompt is `after`."""
     total = 0
     for prompt, answer in group:
-        total, after = total + len(prompt) - _shared_tokens(after, prompt) + len(answer), prompt
+        total = total + len(prompt) - _shared_tokens(after, prompt) + len(answer)
+        after = prompt
     return total
 
 
@@ -80,7 +81,8 @@ def weighted_batch(answers: Sequence[Continuation], weights: Sequence[float], *,
             rows[-1].add([answer])
         return rows
 
-    fewest, lengths = len(fill(max_length)), range(max(packed_length([one]) for one in answers), max_length + 1)
+    fewest = len(fill(max_length))
+    lengths = range(max(packed_length([one]) for one in answers), max_length + 1)
     length = lengths[bisect.bisect_left(lengths, True, key=lambda length: len(fill(length)) <= fewest)]
     rows, left = [row.padded(length, pad) for row in fill(length)], iter(weights)
     batch = Batch(torch.from_numpy(np.stack([row.tokens for row in rows])).long(), tuple(row.segments for row in rows))

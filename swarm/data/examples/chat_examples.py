@@ -58,9 +58,13 @@ class ChatExamples:
         cut_prompts: bool = True,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self._tokenizer, self._length, self._warn = tokenizer, length, warn
-        self._template, self._completions = ChatTemplate(tokenizer, note=self._warn_once), AnswersObjective(length, end)
-        self._train_on_inputs, self._cut_prompts = train_on_inputs, cut_prompts
+        self._tokenizer = tokenizer
+        self._length = length
+        self._warn = warn
+        self._template = ChatTemplate(tokenizer, note=self._warn_once)
+        self._completions = AnswersObjective(length, end)
+        self._train_on_inputs = train_on_inputs
+        self._cut_prompts = cut_prompts
         self._rendered = RenderedRows(tokenizer, self._template, self._warn_once)
         self._cutter = TextCutter(tokenizer, length)
         self._warned: set[str] = set()
@@ -84,7 +88,8 @@ class ChatExamples:
                 refusals.append(error)
                 continue
             cuts.update(cut)
-            num_long, num_made = num_long + bool(cut), num_made + bool(examples)
+            num_long += bool(cut)
+            num_made += bool(examples)
             yield from examples
         if refusals and len(refusals) == len(groups):
             raise ConfigError(
@@ -122,9 +127,11 @@ class ChatExamples:
     def _encode_completions(self, chats: list[dict[str, Any]]) -> Iterator[_Encoded]:
         pairs = []
         for chat in chats:
-            prompt, completion = chat["prompt"], chat["completion"]
+            prompt = chat["prompt"]
+            completion = chat["completion"]
             if prompt and not self._train_on_inputs:  # otherwise it continues in further rows
-                prompt, completion = self._cutter.cut(prompt), self._cutter.cut(completion)
+                prompt = self._cutter.cut(prompt)
+                completion = self._cutter.cut(completion)
             pairs.append((prompt, completion))
         prompts = tokenize_texts([prompt for prompt, _ in pairs], self._tokenizer)
         return zip(prompts, tokenize_answers(pairs, self._tokenizer), strict=True)
@@ -178,7 +185,8 @@ class ChatExamples:
         self, chat: dict[str, Any], examples: list[TrainingExample] | None, cut: set[str]
     ) -> list[TrainingExample]:
         if examples is None or not self._fit(examples):
-            tools, turns = chat.get("tools"), Turns(chat["messages"])
+            tools = chat.get("tools")
+            turns = Turns(chat["messages"])
             if len(turns) > 1:
                 cut.add(_DIVIDED)
             examples = [one for part in self._divide(turns, tools) for one in self._of_turns(turns, *part, tools, cut)]
@@ -196,7 +204,8 @@ class ChatExamples:
         for number, size in enumerate(sizes):
             if number > first and used + size > self._length:
                 yield first, number
-                first, used = number, shared + sizes[number - 1]
+                first = number
+                used = shared + sizes[number - 1]
             used += size
         yield first, len(turns)
 
@@ -214,8 +223,10 @@ class ChatExamples:
         self, messages: list[Message], examples: list[TrainingExample], tools: Any, cut: set[str]
     ) -> list[TrainingExample]:
         """Shorten `messages`, which have one answer with a loss. `examples` is their current encoding."""
-        tokens, _, ((given, _), *_) = examples[-1]
-        wanted, omitted = max(self._length // 2, self._length - (len(tokens) - given)), 0
+        tokens = examples[-1].tokens
+        given, _ = examples[-1].answers[0]
+        wanted = max(self._length // 2, self._length - (len(tokens) - given))
+        omitted = 0
         if given > wanted and not self._cut_prompts:
             cut.add(_DROPPED)
             return []
@@ -224,7 +235,9 @@ class ChatExamples:
                 break
             omitted += given - wanted
             shorter = self._without_middles(messages, omitted)
-            tokens, _, ((given, _), *_) = self._encode(shorter, tools)[-1]
+            example = self._encode(shorter, tools)[-1]
+            tokens = example.tokens
+            given, _ = example.answers[0]
             if shorter != messages:
                 cut.add(_PROMPT_CUT)
         if given >= self._length:
@@ -238,9 +251,11 @@ class ChatExamples:
         """Remove about `count` tokens from the middle of the longest messages that have no loss."""
         encode = self._template.tokens.encode
         offsets = [[] if is_learned(message) else encode(message["content"]).offsets for message in messages]
-        sizes, gap = sorted(map(len, offsets), reverse=True), len(encode(OMISSION).ids)
+        sizes = sorted(map(len, offsets), reverse=True)
+        gap = len(encode(OMISSION).ids)
         most = max((sum(sizes[:n]) - count) // n - gap for n in range(1, len(sizes) + 1))
-        half, shorter = max(MIN_MESSAGE_TOKENS, most) // 2, []
+        half = max(MIN_MESSAGE_TOKENS, most) // 2
+        shorter = []
         for message, spans in zip(messages, offsets, strict=True):
             text = message["content"]
             if len(spans) > 2 * half + gap:

@@ -58,7 +58,9 @@ class DenoisingObjective:
     `length` is the row length. `special` must have mode tokens and sentinels."""
 
     def __init__(self, denoisers: Sequence[Denoiser], *, length: int, special: SpecialTokens) -> None:
-        self._denoisers, self._length, self._end = denoisers, length, special.end
+        self._denoisers = denoisers
+        self._length = length
+        self._end = special.end
         self._modes = dict(zip(MODES, special.modes, strict=True))
         self._sentinels = np.array(special.sentinels, dtype=np.int32)
         self.windows = [window(one, length, len(special.sentinels)) for one in denoisers]
@@ -71,7 +73,8 @@ class DenoisingObjective:
         first = 0
         while first < len(text):
             index = self._choose(len(text) - first, rng)
-            one, part = self._denoisers[index], text[first : first + self.windows[index]]
+            one = self._denoisers[index]
+            part = text[first : first + self.windows[index]]
             if one.span:
                 first += len(part)
                 found.append(self._hide(one, part, rng))

@@ -39,8 +39,11 @@ class WordedExamples:
         cut_prompts: bool = True,
     ) -> None:
         self._cut_prompts = cut_prompts
-        self._objective, self._tokenizer, self._length = objective, tokenizer, length
-        self._warn, self._has_warned = warn, False
+        self._objective = objective
+        self._tokenizer = tokenizer
+        self._length = length
+        self._warn = warn
+        self._has_warned = False
         self._cutter = TextCutter(tokenizer, length)
         self._end = str(tokenizer.convert_ids_to_tokens(end))
 
@@ -55,7 +58,8 @@ class WordedExamples:
         heads = [asked or answer for asked, answer in texts]
         tails = [(asked, answer if head == asked else "") for (asked, answer), head in zip(texts, heads, strict=True)]
         prompts = tokenize_texts(heads, self._tokenizer)
-        answers, num_long = tokenize_answers(tails, self._tokenizer), 0
+        answers = tokenize_answers(tails, self._tokenizer)
+        num_long = 0
         for group, (asked, _), prompt, answer in zip(groups, texts, prompts, answers, strict=True):
             ids = np.concatenate([prompt, answer])
             # few-shot examples only fill the room that their task leaves, so it is no loss if the first one is cut

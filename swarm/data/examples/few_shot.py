@@ -96,7 +96,8 @@ def group_samples(
         for size in sizes:
             if first == len(members):
                 break
-            taken, chars = [members[order[first]]], sample_chars(members[order[first]])
+            taken = [members[order[first]]]
+            chars = sample_chars(members[order[first]])
             for index in order[first + 1 : first + size]:
                 chars += sample_chars(members[index])
                 if chars > room:

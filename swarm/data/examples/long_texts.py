@@ -53,7 +53,8 @@ class TextCutter:
         return ChatText(text, answers)
 
     def _middle(self, text: str) -> range:
-        half, most_bytes = self._tokens, UNCUT_BYTES_PER_TOKEN * self._tokens
+        half = self._tokens
+        most_bytes = UNCUT_BYTES_PER_TOKEN * self._tokens
         if utf8_size(text[: most_bytes + 1]) <= most_bytes:
             return range(0)
         while 2 * half < len(text):

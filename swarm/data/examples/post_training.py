@@ -39,7 +39,9 @@ class AnswerEncoder:
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.cutter = TextCutter(tokenizer, length)
-        self._tokenizer, self._warn, self._warned = tokenizer, warn, set[str]()
+        self._tokenizer = tokenizer
+        self._warn = warn
+        self._warned = set[str]()
         self.template = ChatTemplate(tokenizer, note=self.warn_once)
         self._rendered = RenderedRows(tokenizer, self.template, self.warn_once)
 
@@ -95,10 +97,12 @@ class AnswerEncoder:
         places = [place for first, _ in written.answers[:1] for place in (first, first + common)]
         text, answers = self.cutter.cut_around(written, places)
         if is_completion:
-            asked, said = text[: answers[0][0]], text[answers[0][0] :]
+            asked = text[: answers[0][0]]
+            said = text[answers[0][0] :]
             (prompt,) = tokenize_texts([asked], self._tokenizer)
             (answer,) = tokenize_answers([(asked, said)], self._tokenizer)
-            ids, start = [*prompt.tolist(), *answer.tolist(), self._tokenizer.eos_token_id], len(prompt)
+            ids = [*prompt.tolist(), *answer.tolist(), self._tokenizer.eos_token_id]
+            start = len(prompt)
         else:
             ids, spans = self.template.tokens.encode_answers(text, answers)
             start = spans[0][0] if spans else 0
@@ -130,7 +134,8 @@ class PairRows:
         self._encoder = AnswerEncoder(tokenizer, length=max(length, longest_row), warn=warn)
         self._usual_length = length
         self._length = max(length, longest_row)
-        self._pad, self._cut_prompts = end, cut_prompts
+        self._pad = end
+        self._cut_prompts = cut_prompts
         self._has_warned = False
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[PackedRow]:
@@ -165,7 +170,9 @@ class PairRows:
             return pair
         (prompt, chosen), (_, rejected) = pair
         shared = len(os.path.commonprefix([chosen[:-1], rejected[:-1]]))  # noqa: RUF071
-        prompt, chosen, rejected = prompt + chosen[:shared], chosen[shared:], rejected[shared:]
+        prompt = prompt + chosen[:shared]
+        chosen = chosen[shared:]
+        rejected = rejected[shared:]
         kept = max(self._length // 2, self._length - 1 - len(chosen) - len(rejected))
         if len(prompt) > kept:
             if not self._cut_prompts:

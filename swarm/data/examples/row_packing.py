@@ -38,7 +38,9 @@ class Packer:
     `pad`: the token id that fills the rest of a row, such as end-of-text."""
 
     def __init__(self, sequence_length: int, pad: int, *, open_rows: int = OPEN_ROWS) -> None:
-        self._length, self._pad, self._open_rows = sequence_length, pad, open_rows
+        self._length = sequence_length
+        self._pad = pad
+        self._open_rows = open_rows
         self._open: list[_OpenRow] = []
         self.padded = 0
         """The tokens of padding in all rows so far"""

@@ -107,7 +107,8 @@ def _has_quoted_cells(path: Path, encoding: str, header_line: int, width: int) -
         return True
     width = width or header.count("\t") + 1
     as_written = [line.rstrip("\r\n").split("\t") for line in sample if line.strip()]
-    misfits, quoted_misfits = sum(len(cells) != width for cells in as_written), _count_misfits(sample, width)
+    misfits = sum(len(cells) != width for cells in as_written)
+    quoted_misfits = _count_misfits(sample, width)
     if misfits != quoted_misfits:
         return quoted_misfits < misfits
     with_quotes = [cell for cells in as_written for cell in cells if '"' in cell]
@@ -120,7 +121,8 @@ def _has_quoted_cells(path: Path, encoding: str, header_line: int, width: int) -
 
 def _count_misfits(lines: list[str], width: int) -> int:
     """The rows that are invalid if quotes enclose cells."""
-    rows, count = csv.reader(lines, delimiter="\t", strict=True), 0
+    rows = csv.reader(lines, delimiter="\t", strict=True)
+    count = 0
     while True:
         try:
             for cells in rows:

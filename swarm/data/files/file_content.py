@@ -91,7 +91,8 @@ class _Blocks(io.RawIOBase):
     """A stream whose content `_next_block` produces from another stream."""
 
     def __init__(self, source: Any) -> None:
-        self._source, self._held = source, b""
+        self._source = source
+        self._held = b""
 
     def _next_block(self) -> bytes:
         raise NotImplementedError

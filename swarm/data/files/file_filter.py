@@ -64,7 +64,9 @@ class FileFilter:
     """Filters the files and folders below `top`, and records those that it excludes."""
 
     def __init__(self, top: Path, *, waived: Collection[Exclusion] = ()) -> None:
-        self._top, self._real_top, self._waived = top.absolute(), top.resolve(), waived
+        self._top = top.absolute()
+        self._real_top = top.resolve()
+        self._waived = waived
         self.excluded: dict[str, Exclusion] = {}
         """Maps a path relative to `top`, with a trailing slash for a folder, to the reason for its exclusion."""
         self._folders = {str(self._top): True}

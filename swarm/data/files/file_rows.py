@@ -114,7 +114,8 @@ def _rows_at_once(group: Any, wanted: Sequence[str], path: Path) -> int:
         for column in map(group.column, range(group.num_columns))
         if any(f"{column.path_in_schema}.".startswith(f"{name}.") for name in wanted)
     ]
-    unpacked, rows = sum(column.total_uncompressed_size for column in columns), max(1, group.num_rows)
+    unpacked = sum(column.total_uncompressed_size for column in columns)
+    rows = max(1, group.num_rows)
     if unpacked > rows * MAX_ROW_BYTES:
         raise too_large(f"a row of {path}", MAX_ROW_BYTES, do=SPLIT_ROW)
     if unpacked > (limit := max(MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO * path.stat().st_size)):

@@ -269,8 +269,11 @@ class _JsonText:
     """A window on a stream of JSON values, which grows only while a value does not fit."""
 
     def __init__(self, stream: io.BufferedReader) -> None:
-        self._stream, self._utf8 = stream, codecs.getincrementaldecoder("utf-8")("surrogateescape")
-        self._text, self._at, self._decoder = "", 0, json.JSONDecoder()
+        self._stream = stream
+        self._utf8 = codecs.getincrementaldecoder("utf-8")("surrogateescape")
+        self._text = ""
+        self._at = 0
+        self._decoder = json.JSONDecoder()
 
     def next_character(self) -> str:
         """The next character after white space, commas and a code fence; empty at the end."""
@@ -302,7 +305,8 @@ class _JsonText:
                 continue
             if end == len(self._text) and self._read_more():  # a number may continue
                 continue
-            source, self._at = self._text[self._at : end], end
+            source = self._text[self._at : end]
+            self._at = end
             try:
                 source.encode()
             except UnicodeEncodeError:
@@ -313,5 +317,6 @@ class _JsonText:
         held = len(self._text) - self._at
         more = self._stream.read(max(CHARS_AT_ONCE, min(held, MAX_ROW_BYTES - held)))
         if more:
-            self._text, self._at = self._text[self._at :] + self._utf8.decode(more), 0
+            self._text = self._text[self._at :] + self._utf8.decode(more)
+            self._at = 0
         return bool(more)

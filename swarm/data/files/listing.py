@@ -132,7 +132,8 @@ def _entries(folder: Path) -> dict[str, Path]:
 
 def _folders_from(top: Path, may_enter: Callable[[Path], bool]) -> Iterator[Path]:
     """`top` and the folders below it, each once, since links can form cycles. Links come last."""
-    starts, seen = [top] if os.path.isdir(top) else [], set()
+    starts = [top] if os.path.isdir(top) else []
+    seen = set()
     for start in starts:  # grows by the links that are found
         waiting = [start]
         while waiting:

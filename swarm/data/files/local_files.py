@@ -120,7 +120,8 @@ class LocalFiles:
         """The number, location and size of the files that were found; empty if there were none."""
         if not self._sizes:
             return ""
-        count, home = len(self._sizes), Path.home().resolve()
+        count = len(self._sizes)
+        home = Path.home().resolve()
         folder = Path(os.path.commonpath({*map(os.path.dirname, self._sizes)}))
         where = Path("~", folder.relative_to(home)) if folder.is_relative_to(home) else folder
         size = format_bytes(sum(self._sizes.values()))
@@ -253,7 +254,8 @@ class FilesBelow(LocalFiles):
         named = None if folder is None else Path(os.path.abspath(folder.expanduser()))
         self._only = named if named is not None and named.is_file() else None
         self._folder = named if named is None or self._only is None else named.parent
-        self._origin, self._all_files = origin, all_files
+        self._origin = origin
+        self._all_files = all_files
         self._patterns = [p for source in run.named_sources().values() if source.hub is None for p in source.files]
         names_by_depth = zip(*map(_folder_names, self._patterns), strict=False)
         self._num_shared = sum(1 for _ in takewhile(lambda names: len(set(names)) == 1, names_by_depth))
@@ -308,7 +310,8 @@ class FilesBelow(LocalFiles):
 
     def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
         top, matches = super()._match(pattern, may_enter)
-        found, ending = list(islice(filter(self.may_read, matches), MAX_FILES + 1)), Path(pattern).suffix
+        found = list(islice(filter(self.may_read, matches), MAX_FILES + 1))
+        ending = Path(pattern).suffix
         if not found and self._only is not None and self._patterns == [pattern]:
             return self._only.parent, [self._only]
         is_one_file = self._patterns == [pattern] and ending and not split_pattern(pattern)[1]
@@ -337,7 +340,8 @@ class FilesBelow(LocalFiles):
         assert self._folder is not None
         if self._leads_inside(pattern):
             return str(self._folder), os.path.relpath(os.path.expanduser(pattern), self._folder)
-        names, shared = names_below_root(pattern), self._num_shared
+        names = names_below_root(pattern)
+        shared = self._num_shared
         is_elsewhere = names[:shared] != names_below_root(self._patterns[0])[:shared] if self._patterns else False
         return str(self._folder), str(Path(*(names[-1:] if is_elsewhere else names[shared:])))
 
@@ -348,7 +352,8 @@ def _named_files(top: Path, paths: Iterable[Path]) -> dict[str, tuple[str, Path]
     real_top = os.path.join(real_folder(str(top)), "")
     found, linked = {}, []
     for path in paths:
-        real, name = real_file(path), str(path)[start:]
+        real = real_file(path)
+        name = str(path)[start:]
         file = name.replace(os.sep, "/"), path.absolute()
         if real == real_top + name:
             found[real] = file

@@ -75,8 +75,12 @@ class SmallFile:
     The constructor raises OSError."""
 
     def __init__(self, path: Path) -> None:
-        self.name, self.stem, self.suffix, self.stat = path.name, path.stem, path.suffix, path.stat
-        self._location, self._content = str(path), path.read_bytes()
+        self.name = path.name
+        self.stem = path.stem
+        self.suffix = path.suffix
+        self.stat = path.stat
+        self._location = str(path)
+        self._content = path.read_bytes()
 
     def __str__(self) -> str:
         return self._location

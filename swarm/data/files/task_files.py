@@ -48,7 +48,8 @@ def task_paths(folder: Path, may_read: Callable[[Path], bool] = os.path.isfile) 
 def read_task(path: Path) -> Iterator[Sample]:
     """The instances of one Natural-Instructions task, each with its first answer. Raises ConfigError and OSError."""
     document = _load(path)
-    definition, instances = document.get("Definition"), document.get("Instances")
+    definition = document.get("Definition")
+    instances = document.get("Instances")
     words = " ".join(definition) if isinstance(definition, list) and all(map(_is_text, definition)) else definition
     if not isinstance(instances, list) or not isinstance(words, str):
         raise ConfigError(

@@ -32,7 +32,8 @@ class TextCache:
     def __init__(self, folder: Path, *, settings: Sequence[object], content: Sequence[str]) -> None:
         self._folder = folder / "text"
         content = [stamp or secrets.token_hex() for stamp in content]
-        self._name, self._content = _digest([CACHE_VERSION, *settings]), _digest(content)
+        self._name = _digest([CACHE_VERSION, *settings])
+        self._content = _digest(content)
 
     def path(self, ending: str) -> Path:
         """The path of the file with this extension, which may not exist yet."""

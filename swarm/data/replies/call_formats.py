@@ -92,7 +92,8 @@ def probed_formats(written: str) -> Iterator[Field]:
             value, end = json.JSONDecoder().raw_decode(written, found.start())
         except ValueError:
             continue
-        before, after = written[: found.start()], written[end:]
+        before = written[: found.start()]
+        after = written[end:]
         start, name, middle = before.partition(str(PROBE_CALL["name"]))
         if name and value == PROBE_CALL["arguments"]:
             yield {**_NAMED, **_between(start, _NAME + _spaced(middle), after)}

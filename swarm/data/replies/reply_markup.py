@@ -19,7 +19,8 @@ class ReplyMarkup:
     """Everything is empty for a tokenizer without a template. `tools`: whether the chats offer any."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, *, tools: bool) -> None:
-        self._tokenizer, self._template = tokenizer, ChatTemplate(tokenizer)
+        self._tokenizer = tokenizer
+        self._template = ChatTemplate(tokenizer)
         self._tools = PROBE_TOOLS if tools else None
         self.traits = self._template.traits.given(self._tools)
 

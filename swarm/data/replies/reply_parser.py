@@ -40,7 +40,8 @@ class ReplyParser:
     """Get one from `reply_parser`, since its probes take longer than reading a reply."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
-        self._tokenizer, self._tokens = tokenizer, ChatTemplate(tokenizer).tokens
+        self._tokenizer = tokenizer
+        self._tokens = ChatTemplate(tokenizer).tokens
         self._plain, self._with_tools = (ReplyMarkup(tokenizer, tools=tools) for tools in (False, True))
         self._stops = stop_ids(tokenizer)
 
@@ -156,7 +157,8 @@ class ReplyParser:
 
     def _read(self, text: str, fields: dict[str, Field], tools: Any, *, is_final: bool) -> ParsedReply | None:
         """None if a field cannot read its text."""
-        texts, calls = dict.fromkeys(("content", _THOUGHT, _MARKUP, _CALL), ""), []
+        texts = dict.fromkeys(("content", _THOUGHT, _MARKUP, _CALL), "")
+        calls = []
         try:
             template = {"start_anchor_pattern": r"\A", "fields": {"content": {}, **fields}}
             parser = ResponseParser(template, prefix="", tools=tools)
@@ -190,7 +192,8 @@ class ReplyParser:
         before = self._decode(end)
         text = self._decode(end + ids)[len(before) :]
         places = [place for place, token in enumerate(ids, 1) if token in self._hidden]
-        control, escape = self._tokens.control, self._tokens.escape
+        control = self._tokens.control
+        escape = self._tokens.escape
         if len(control.findall(text)) > len(places):
             ends = {len(self._decode(end + ids[:place])) - len(before) for place in places}
             text = control.sub(lambda found: found[0] if found.end() in ends else escape(found[0]), text)

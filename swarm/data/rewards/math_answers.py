@@ -104,7 +104,8 @@ def _without_operators(formula: str) -> str:
 
 def is_same_math(found: str, wanted: str) -> bool:
     """Whether two results of `find_math` have the same value. "25%" equals both 25 and 0.25."""
-    first, second = parse_number(found), parse_number(wanted)
+    first = parse_number(found)
+    second = parse_number(wanted)
     if first and second:
         scales = (1,) if first.is_percent == second.is_percent else (1, Fraction(100) ** (-1) ** first.is_percent)
         return any(_is_same_value(first.value * scale, second.value) for scale in scales)

@@ -112,9 +112,11 @@ class Reward:
     """Starts its process at the first use. Only one thread may score; any thread may call `close`."""
 
     def __init__(self, source: RewardSource, *, timeout_s: float = REWARD_TIMEOUT_S) -> None:
-        self.source, self._timeout_s = source, timeout_s
+        self.source = source
+        self._timeout_s = timeout_s
         self._process: subprocess.Popen[bytes] | None = None
-        self._lock, self._is_closed = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_closed = False
 
     def start(self) -> None:
         """Load the function. Raises RewardError."""
@@ -128,7 +130,9 @@ class Reward:
                 start_new_session=True,  # Ctrl+C is for the peer, which finishes its round
                 creationflags=OWN_GROUP,
             )
-        name, path, code = self.source.function, self.source.path, self.source.code.decode("latin-1")
+        name = self.source.function
+        path = self.source.path
+        code = self.source.code.decode("latin-1")
         try:
             self._ask(
                 max(self._timeout_s, REWARD_TIMEOUT_S),
@@ -160,7 +164,8 @@ class Reward:
 
     def _references(self, record: dict[str, Any]) -> list[str]:
         """The usable answers of a row. A cell with a list of texts has several right ones."""
-        name, answers = self.source.function, [record["answer"]]
+        name = self.source.function
+        answers = [record["answer"]]
         with contextlib.suppress(ValueError, RecursionError):
             listed = json.loads(record["answer"]) if name in ("exact", "number") else None
             if listed and isinstance(listed, list) and all(isinstance(one, str) for one in listed):
@@ -168,7 +173,8 @@ class Reward:
         return [answer for answer in answers if not reference_problem(name, answer)]
 
     def _compare(self, completion: Completion) -> float | None:
-        name, answers = self.source.function, self._references(completion.record)
+        name = self.source.function
+        answers = self._references(completion.record)
         if not answers:
             return None
         text = completion.text if completion.reply is None or name == "regex" else completion.reply
@@ -188,7 +194,8 @@ class Reward:
 
     def _end_process(self) -> None:
         with self._lock:
-            process, self._process = self._process, None
+            process = self._process
+            self._process = None
         if process is None:
             return
         with contextlib.suppress(psutil.Error):
@@ -198,7 +205,8 @@ class Reward:
             process.kill()
 
     def _ask(self, timeout_s: float, **request: Any) -> list[float | None]:
-        process, reply = self._process, Future[bytes]()
+        process = self._process
+        reply = Future[bytes]()
         if process is None:
             raise self._failure("was stopped")
         line = json.dumps({**request, "timeout_s": timeout_s}).encode() + b"\n"

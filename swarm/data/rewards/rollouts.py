@@ -51,13 +51,17 @@ class RolloutSampler:
         warn: Callable[[str], None] = lambda text: None,
         swarm_tokens: Callable[[], int] = lambda: 0,
     ) -> None:
-        self._phase, self._tokenizer, self.reward = run.all_phases()[0], tokenizer, Reward(source)
+        self._phase = run.all_phases()[0]
+        self._tokenizer = tokenizer
+        self.reward = Reward(source)
         self._encoder = AnswerEncoder(tokenizer, length=max(LONGEST_ROW, run.train.sequence_length), warn=warn)
         self.longest_row = run.train.sequence_length
         """Most tokens of a prompt and its answer"""
-        self._train, self._swarm_tokens = run.train, swarm_tokens
+        self._train = run.train
+        self._swarm_tokens = swarm_tokens
         self._left_out: set[str] = set()
-        self._failures, self._max_failures = 0, FAILURES_AT_FIRST
+        self._failures = 0
+        self._max_failures = FAILURES_AT_FIRST
         self.end: int = tokenizer.eos_token_id
         self._stops = stop_ids(tokenizer)
         self._num_sampled = self._num_cut = 0
@@ -144,7 +148,8 @@ class RolloutSampler:
     def _score(self, completions: list[Completion], size: int) -> list[float | None]:
         """If the function raises, each group of `size` is scored alone, and those for which it raises get None."""
         step_tokens = self._train.sequence_length * self._train.batch_sequences
-        step, steps = self._swarm_tokens() // step_tokens, max(1, self._train.total_tokens // step_tokens)
+        step = self._swarm_tokens() // step_tokens
+        steps = max(1, self._train.total_tokens // step_tokens)
         try:
             with operations.computing(operations.INTERLUDE):  # the reward's process has timeouts of its own
                 rewards = self.reward.score(completions, step=step, steps=steps)
@@ -157,7 +162,8 @@ class RolloutSampler:
                 raise
             self._leave_out(completions[0].record, f"it raised {error.why}")
             return [None] * size
-        self._failures, self._max_failures = 0, FAILURES_LATER
+        self._failures = 0
+        self._max_failures = FAILURES_LATER
         return rewards
 
     def _leave_out(self, record: dict[str, Any], problem: str) -> None:

@@ -64,7 +64,8 @@ def _ignore(*args: object, **kwargs: object) -> None:
 
 def _call(function: Function, arguments: dict[str, Any], loop: asyncio.AbstractEventLoop) -> list[float]:
     """NaN where the function does not apply."""
-    count, parameters = len(arguments["completions"]), inspect.signature(function).parameters
+    count = len(arguments["completions"])
+    parameters = inspect.signature(function).parameters
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         arguments = {name: value for name, value in arguments.items() if name in parameters}
     result = function(**arguments)
@@ -87,7 +88,8 @@ def _describe(error: BaseException, path: str | None) -> str:
 def main() -> None:
     # A signal to the whole job must not fail the peer's last step. Unlike SIG_IGN, a handler is not inherited.
     signal.signal(signal.SIGTERM, lambda number, frame: None)
-    requests, replies = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w")
+    requests = os.fdopen(os.dup(0))
+    replies = os.fdopen(os.dup(1), "w")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)  # what the function prints must not become a reply
     functions: list[Function] = []
@@ -99,7 +101,8 @@ def main() -> None:
         faulthandler.dump_traceback_later(2 * request["timeout_s"], exit=True)
         try:
             if not functions:
-                name, path = request["name"], request["path"]
+                name = request["name"]
+                path = request["path"]
                 if path is None:
                     functions = [_load_builtin(name)]
                 else:

@@ -76,7 +76,8 @@ def plan_addition(
     from forgetting it, so it is then read along at up to half of the rows. `tokens` and `total_tokens`: the run's
     progress and its present length. `shared_share`: the part of the rest that the shared text has beside the members'
     own texts. Raises ConfigError."""
-    name, phases = part.source, run.all_phases()
+    name = part.source
+    phases = run.all_phases()
     if name not in phases[-1].mixture:
         raise ConfigError(
             f"text cannot be added to the source {name!r}",
@@ -94,7 +95,8 @@ def plan_addition(
     left = max(0, total_tokens - tokens)
     shortest = MIN_REMAINING_ROUNDS * run.averaging.tokens_per_round
     earlier = max(left, min(new, MAX_REPLAY_SHARE * tokens), shortest - new)
-    planned, by_size = before.shares(manifest, name, tokens), before.shares(manifest, name, 2**62)
+    planned = before.shares(manifest, name, tokens)
+    by_size = before.shares(manifest, name, 2**62)
     weights = [left * old + (earlier - left) * even for old, even in zip(planned, by_size, strict=True)]
     until = tokens + math.ceil(earlier + new)
     catch_ups = before.catch_ups | {name: CatchUp(weights=[*weights, new / shared_share], until_tokens=until)}

@@ -45,7 +45,8 @@ class PassSplit:
     `reader`: this peer's id; `read` and `next_slot`: from a checkpoint."""
 
     def __init__(self, reader: str, *, pass_slots: int, read: Iterable[Slots] = (), next_slot: int = 0) -> None:
-        self._reader, self._pass_slots = reader, pass_slots
+        self._reader = reader
+        self._pass_slots = pass_slots
         self._read = _merged(read)
         self._others: Mapping[str, ReadingReport] = {}
         self._next = next_slot
@@ -102,7 +103,8 @@ class PassSplit:
         with self._lock:
             claims = [report.claim for report in self._others.values() if report.claim[1] <= LAST_BELIEVED_SLOT]
             taken = _merged([*self._read, *claims, without])
-            rank, peers = sum(peer_id < self._reader for peer_id in self._others), len(self._others) + 1
+            rank = sum(peer_id < self._reader for peer_id in self._others)
+            peers = len(self._others) + 1
         start = 0
         while True:
             number = next(_gaps(taken, (start, 2**62)))[0] // self._pass_slots

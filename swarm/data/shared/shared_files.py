@@ -28,7 +28,8 @@ class SharedFiles(LocalFiles):
         self.local = local
         self.own_folder = own_folder
         self.may_replace_hub = local is not None and local.may_replace_hub
-        self._digest, self._names = run.text_digest, set(file_sources(run))
+        self._digest = run.text_digest
+        self._names = set(file_sources(run))
 
     def is_shared(self, source: str) -> bool:
         return source in self._names

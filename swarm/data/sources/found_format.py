@@ -60,7 +60,8 @@ def with_mixed_files(run: RunConfig) -> RunConfig:
 
 def holds_pairs(source: SourceConfig) -> bool:
     """Whether most of the files of a source of chats are preference pairs."""
-    pairs, votes = replace(source, format="pairs", streaming=True), 0
+    pairs = replace(source, format="pairs", streaming=True)
+    votes = 0
     if source.hub is not None:
         try:
             return _reading_on_hub(pairs) is not None

@@ -357,7 +357,8 @@ def _mark_documents(shards: Sequence[ReadSamples], holds_out: Callable[[Sample],
         last, is_held = None, False
         for sample in read():
             if sample.text:
-                is_first, last = sample.name != last, sample.name
+                is_first = sample.name != last
+                last = sample.name
                 is_held = holds_out(sample) if is_first or sample.prompt else is_held
                 yield SplitSample(sample, is_held, is_first)
 
@@ -398,7 +399,8 @@ def _cut_pieces(text: str, *, start: int, length: int, percent: float) -> Iterat
     document has equal sections, and the middle of each is held out; of one that is too short for two, the end."""
     held = max(1, round(length * percent / 100))
     sections = max(1, min(held // SHORTEST_PIECE_CHARS, HELD_OUT_PIECES))
-    period, piece = max(1, length // sections), held // sections
+    period = max(1, length // sections)
+    piece = held // sections
     before = (period - piece) // 2 if sections > 1 else period - piece
     at = 0
     while at < len(text):

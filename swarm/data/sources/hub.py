@@ -105,7 +105,8 @@ def validation_split(source: SourceConfig, cache: Path | None) -> str | None:
 @contextlib.contextmanager
 def opened(source: SourceConfig, cache: Path | None) -> Iterator[DatasetBuilder]:
     """Open a data set's builder, and explain the library's errors while it is used."""
-    hub, subset = str(source.hub), source.subset
+    hub = str(source.hub)
+    subset = source.subset
     files: list[str] | dict[str, str] | None = source.files or None
     if source.revision == PARQUET and subset is not None and not files:
         files = converted_files(subset, source.split)
@@ -218,7 +219,8 @@ def _read_part(part: Any, source: SourceConfig, name: str, note: Note) -> Iterat
     """Raises ConfigError if a part is damaged or has other columns, and NetworkError if the download is interrupted."""
 
     def rows(pick: Pick) -> Iterator[Row]:
-        table, is_picked = part, isinstance(part, Dataset)
+        table = part
+        is_picked = isinstance(part, Dataset)
         if is_picked:  # on disk: other columns, which may be long, need not be read
             table = part.select_columns(list(pick(part.column_names, f"data set {name}")))
         for number, row in enumerate(table):

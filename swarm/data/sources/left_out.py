@@ -73,7 +73,9 @@ class LeftOut:
         weights: Sequence[Weight],
         may_lose_most: bool = False,
     ) -> None:
-        self._names, self._is_streamed, self._warn = names, is_streamed, warn
+        self._names = names
+        self._is_streamed = is_streamed
+        self._warn = warn
         self._max_tried = len(names) if max_tried is None else min(max_tried, len(names))
         self._lock = threading.Lock()
         self._tallies: dict[int, Tally] = {}
@@ -81,7 +83,8 @@ class LeftOut:
         self._failed: set[int] = set()
         """The files that were skipped when they were last read."""
         self._good: set[int] = set()
-        self._weights, self._may_lose_most = weights, may_lose_most
+        self._weights = weights
+        self._may_lose_most = may_lose_most
         self._num_problems = 0
         self._is_sound = False
         """Whether all files have been read, and the last check has passed."""
@@ -96,7 +99,9 @@ class LeftOut:
         for bad ones. `passed`: number of good samples before the position at which it starts.
 
         Raises ConfigError if no file is good, or if too many rows of a source that is not streamed are bad."""
-        good, bad, chars = passed, 0, 0
+        good = passed
+        bad = 0
+        chars = 0
         error: ConfigError | None = None
         is_cut, count_at = False, 1
         before = self._tallies.get(file)
@@ -129,7 +134,8 @@ class LeftOut:
                 elif not good and bad == ROWS_TRIED:
                     break
         except ConfigError as problem:
-            error, is_cut = error or problem, True
+            error = error or problem
+            is_cut = True
         tally = Tally(good, bad, error, is_cut, chars)
         self._count(file, tally, has_ended=True)
         # A check looks at all files, so a further pass must not repeat it after each one.
@@ -143,7 +149,8 @@ class LeftOut:
     def _count_remarks(self, file: int, remarks: Counter[str]) -> None:
         """Reports the remarks on all files, with their counts, when the last one has been read."""
         with self._lock:
-            is_new, self._remarks[file] = file not in self._remarks, remarks
+            is_new = file not in self._remarks
+            self._remarks[file] = remarks
             if not is_new or len(self._remarks) < len(self._names):
                 return
             total: Counter[str] = Counter()

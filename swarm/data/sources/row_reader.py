@@ -36,7 +36,8 @@ class RowReader:
     `read_again(pick)` yields the rows from the first one on, for what a single row does not show."""
 
     def __init__(self, source: SourceConfig, read_again: Callable[[Pick], Iterable[Row]]) -> None:
-        self._source, self._read_again = source, read_again
+        self._source = source
+        self._read_again = read_again
         self._is_verdict: dict[str, bool] = {}
         self._columns: Columns | None = None
         self._split_column = ""
@@ -56,7 +57,8 @@ class RowReader:
 
     def pick(self, fields: Sequence[str], where: str) -> list[str]:
         """A `Pick`. The rows that follow are read by these columns."""
-        source, named = self._source, self._source.columns
+        source = self._source
+        named = self._source.columns
         self._num_fields = len(fields)
         column = next(filter(is_split_column, fields), "")
         self._split_column = column if column and self.splits else ""

@@ -47,7 +47,8 @@ def _samples(source: SourceConfig, files: LocalFiles) -> Iterator[Sample]:
 
 def _is_validation_trained(source: SourceConfig, files: LocalFiles) -> bool:
     warnings: list[str] = []
-    rule, chars = HeldOutRule.of(source, files=files, warn=warnings.append), 0
+    rule = HeldOutRule.of(source, files=files, warn=warnings.append)
+    chars = 0
     for sample in _samples(source, files) if rule.eval_shards else ():
         rule.pieces(sample)
         chars += len(sample.text)

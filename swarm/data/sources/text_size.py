@@ -120,7 +120,8 @@ def measure_text(
     shares = [_fit(one, limit, cut_prompts).share for one in ordinary]
     kept = [one._replace(tokens=round(one.tokens * share)) for one, share in zip(ordinary, shares, strict=True)]
     weight = num_ordinary / max(1, len(ordinary))  # of one measured text
-    left_out, refused = weight * shares.count(0), weight * sum(not one.tokens for one in ordinary)
+    left_out = weight * shares.count(0)
+    refused = weight * sum(not one.tokens for one in ordinary)
     tokens += total * _tokens_per_byte(kept or measured) + (num_ordinary - left_out - refused) * markers
     ratio = _tokens_per_byte(ordinary or measured) + num_ordinary * markers / max(1, total)
     # A minority of examples, as in a second language, can have many more tokens per byte than the rest
@@ -284,7 +285,8 @@ def _fit(one: _Measured, limit: int, cut_prompts: bool) -> _Fit:
 
 def _fit_turns(turns: Sequence[_TurnSize], density: float, limit: int, cut_prompts: bool) -> _Fit:
     """For an example that is longer than a row, by the rules of chat_examples.py."""
-    room, kept = limit / max(density, 1e-9), [0.0]
+    room = limit / max(density, 1e-9)
+    kept = [0.0]
     for prompt, answer in turns:
         if not prompt:  # it continues in further rows
             return _Fit(1.0, 0)

@@ -94,9 +94,14 @@ class Mixture:
         clock: Callable[[], float] = time.monotonic,
         pause: Pause = threading.Event.wait,
     ) -> None:
-        self._phases, self._sources, self._length = phases, sources, sequence_length
-        self._swarm_tokens, self._phase_at = swarm_tokens, phase_at
-        self._warn, self._clock, self._pause = warn, clock, pause
+        self._phases = phases
+        self._sources = sources
+        self._length = sequence_length
+        self._swarm_tokens = swarm_tokens
+        self._phase_at = phase_at
+        self._warn = warn
+        self._clock = clock
+        self._pause = pause
         self._division = division
         self._changed = threading.Condition()
         self._progress: dict[int, PhaseProgress] = {}
@@ -274,7 +279,8 @@ def open_mixture(
     `longest_row`: as in `make_example_maker`.
     Raises ConfigError for missing files, wrong columns, or an objective that needs a larger vocabulary.
     """
-    phases, special = [_without(phase, without) for phase in run.all_phases()], SpecialTokens.of(tokenizer, vocabulary)
+    phases = [_without(phase, without) for phase in run.all_phases()]
+    special = SpecialTokens.of(tokenizer, vocabulary)
     samples = {
         name: SampleSource(name, source, cache=cache, warn=warn, files=files)
         for name, source in run.named_sources().items()

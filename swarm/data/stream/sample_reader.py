@@ -79,7 +79,8 @@ class ShuffledTexts:
     """The groups that `group_samples` would make of plain text or chats, computed without reading them."""
 
     def __init__(self, samples: SampleFile, rng: np.random.RandomState) -> None:
-        self._samples, self._order = samples, shuffled_numbers(len(samples), rng)
+        self._samples = samples
+        self._order = shuffled_numbers(len(samples), rng)
 
     def __len__(self) -> int:
         return len(self._order)
@@ -94,7 +95,9 @@ class ShuffledReader:
     `samples`: without those that are held out."""
 
     def __init__(self, samples: list[Sample] | SampleFile, *, key: str, settings: ReadSettings) -> None:
-        self._samples, self._key, self._settings = samples, key, settings
+        self._samples = samples
+        self._key = key
+        self._settings = settings
         self._pass = -1
         self._groups: list[SampleGroup] | ShuffledTexts = []
 

@@ -44,7 +44,8 @@ def sign_templates(run: RunConfig, templates: Mapping[str, str], owner: Keypair)
 
 
 def is_signed(run: RunConfig, content: bytes) -> bool:
-    signature, packed = content[:_SIGNATURE_BYTES], content[_SIGNATURE_BYTES:]
+    signature = content[:_SIGNATURE_BYTES]
+    packed = content[_SIGNATURE_BYTES:]
     return run.access is not None and verify(str(run.access.owner), _message(run, packed), signature)
 
 

@@ -99,7 +99,8 @@ class FreeColumns:
     `named`: the column of each part that the user has chosen; "" for none."""
 
     def __init__(self, fields: Sequence[str], named: Mapping[str, str]) -> None:
-        self._free, self._named = [field for field in fields if field not in named.values()], named
+        self._free = [field for field in fields if field not in named.values()]
+        self._named = named
 
     def has(self, *names: str) -> bool:
         return all(find_field(name, self._free) for name in names)
@@ -118,7 +119,8 @@ def find_chat_columns(fields: Sequence[str], format_name: str, named: Mapping[st
     """The columns of rows that have these `fields`; None if they are no chats. Only prompts can lack an answer.
 
     `named`: the field of each part that the run names (`COLUMN_PARTS`, with `chosen` as `answer`)."""
-    free, is_scored = FreeColumns(fields, named), format_name in ("pairs", "prompts")
+    free = FreeColumns(fields, named)
+    is_scored = format_name in ("pairs", "prompts")
     if not named.keys() & {"prompt", "messages", "answer"} and free.has(CHATGPT_TREE, CHATGPT_LEAF):
         return ChatColumns(messages=free.take(CHATGPT_TREE), leaf=free.take(CHATGPT_LEAF))
     prompt, messages = _question_columns(free, named, prefers_prompt=is_scored or bool(named.get("answer")))

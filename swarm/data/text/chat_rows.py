@@ -112,7 +112,8 @@ def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[st
     row = {**row, columns.answer: _best_answer(columns.answer, row.get(columns.answer), note)}
     asked, answer = _prompt_and_answer(columns, row, note)
     if columns.is_completion and asked is None and answer is None:
-        prompt, completion = _lines(row[columns.prompt]), _answer_text(columns, row[columns.answer], note)
+        prompt = _lines(row[columns.prompt])
+        completion = _answer_text(columns, row[columns.answer], note)
         if completion:
             return {"prompt": prompt, "completion": completion}
     messages = _all_messages(columns, row, asked, answer, note)
@@ -132,7 +133,8 @@ def _prompt_and_answer(
     columns: ChatColumns, row: dict[str, Any], note: Note
 ) -> tuple[list[Message] | None, list[Message] | None]:
     """The messages of each; None for plain content or data."""
-    prompt, reply = row.get(columns.prompt), row.get(columns.answer)
+    prompt = row.get(columns.prompt)
+    reply = row.get(columns.answer)
     if "data_values" in columns.ignored_marks:
         return _as_messages(columns, prompt, note), _as_messages(columns, reply, note)
     is_of_pair = bool(columns.rejected) or normalize_key(columns.answer) in CHOSEN
@@ -150,7 +152,8 @@ def _join_segments(segments: list[tuple[str, bool]], note: Note) -> dict[str, An
     """The last learned passage is the completion, and all before it the prompt."""
     text, spans = "", []
     for is_marked, run in groupby(filter(itemgetter(0), segments), key=itemgetter(1)):
-        start, text = len(text), text + "".join(part for part, _ in run)
+        start = len(text)
+        text = text + "".join(part for part, _ in run)
         if is_marked:
             spans.append((start, len(text)))
     if not spans:
@@ -177,7 +180,8 @@ def _all_messages(
         asked[-1]["content"] += f"\n{context}"
     is_complete = bool(columns.messages and asked) and asked[-1]["role"] == "assistant"
     if is_complete and columns.replaces_answer and answer:
-        asked, is_complete = asked[:-1], False
+        asked = asked[:-1]
+        is_complete = False
     if len(answer) > 1 and answer[0]["role"] != "assistant":  # the whole chat, which usually repeats the prompt
         if not {message["content"] for message in asked} <= {message["content"] for message in answer}:
             note(f"the column {columns.prompt or columns.messages!r} is ignored: {columns.answer!r} is a whole chat")
@@ -284,7 +288,8 @@ def _context(columns: ChatColumns, row: dict[str, Any], asked: str) -> str:
 def _choices(choices: object, answer: object) -> str:
     """One choice per line, with the labels by which the answer refers to them."""
     if isinstance(choices, dict):
-        labels, texts = choices.get("label"), choices.get("text")
+        labels = choices.get("label")
+        texts = choices.get("text")
         pairs = zip(labels, texts, strict=False) if isinstance(labels, list) and isinstance(texts, list) else None
         return "\n".join(f"{label}. {cell_text(text)}" for label, text in pairs or choices.items())
     if not isinstance(choices, list) or not choices:
@@ -348,10 +353,12 @@ def _chatgpt_turns(nodes: Any, leaf: Any, note: Note) -> Iterable[_ExportedMessa
     try:
         while leaf is not None and leaf not in seen:
             seen.add(leaf)
-            message, leaf = nodes[leaf].get("message"), nodes[leaf].get("parent")
+            message = nodes[leaf].get("message")
+            leaf = nodes[leaf].get("parent")
             if not message or (message.get("metadata") or {}).get("is_visually_hidden_from_conversation"):
                 continue
-            role, parts = message["author"]["role"], message["content"].get("parts") or [None]
+            role = message["author"]["role"]
+            parts = message["content"].get("parts") or [None]
             is_shown = role in ("user", "assistant", "system") and message.get("recipient", "all") == "all"
             texts = [part for part in parts if isinstance(part, str) and is_shown]
             if len(texts) < len(parts):

@@ -50,7 +50,9 @@ class ChatTemplate:
     `tokenizer`: with a chat template. `note` receives each change that the user should know about."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, *, note: Note = ignore_note) -> None:
-        self._tokenizer, self._note, self.traits = tokenizer, note, TemplateTraits(tokenizer)
+        self._tokenizer = tokenizer
+        self._note = note
+        self.traits = TemplateTraits(tokenizer)
         self.tokens = ChatTokens(tokenizer, self.plain_chats)
 
     def write(self, chat: dict[str, Any]) -> list[ChatText]:
@@ -124,7 +126,8 @@ class ChatTemplate:
     @cached_property
     def _stop(self) -> re.Pattern[str]:
         """Matches the tokens at which generation ends. A tool call may have its own."""
-        added, ends = self._tokenizer.added_tokens_decoder, (self.end_of_turn(), self.end_of_turn(PROBE_TOOLS))
+        added = self._tokenizer.added_tokens_decoder
+        ends = (self.end_of_turn(), self.end_of_turn(PROBE_TOOLS))
         stops = [str(self._tokenizer.eos_token), *(added[end].content for end in ends if end is not None)]
         return re.compile("|".join([*map(re.escape, stops), _END_OF_CALL.pattern]))
 
@@ -143,12 +146,14 @@ class ChatTemplate:
         return found
 
     def _prompt_and_answer(self, before: list[Message], message: Message, tools: Any) -> tuple[str, str]:
-        reasoning, traits = message.get(REASONING, ""), self.traits.given(tools)
+        reasoning = message.get(REASONING, "")
+        traits = self.traits.given(tools)
         if message.get("tool_calls") and message["content"] and traits.writes_text_as_thought:
             return self._with_commentary(before, message, tools)
         options = traits.reasoning_options if reasoning else {}
         if options is None:  # the template would drop it
-            message, options = with_reasoning(message, ""), THINKING_OPTIONS
+            message = with_reasoning(message, "")
+            options = THINKING_OPTIONS
         else:
             reasoning = ""
 
@@ -156,7 +161,8 @@ class ChatTemplate:
             text = traits.render([*before, *last], tools, is_question=not last, **options)
             return text.replace("\\ufdd0", BREAK)  # as JSON in ASCII spells it
 
-        asked, text = render(), render(message)
+        asked = render()
+        text = render(message)
         thought = open_thought(asked, traits.thought_tags)
         if text.startswith(asked) and not reasoning and (not thought or thought.end in text[len(asked) :]):
             answer = text[len(asked) :]

@@ -36,7 +36,8 @@ class ChatTokens:
     `plain_chat()`: an ordinary chat as the tokenizer's template writes it."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, plain_chat: Callable[[], str]) -> None:
-        self._tokenizer, self._plain_chat = tokenizer, plain_chat
+        self._tokenizer = tokenizer
+        self._plain_chat = plain_chat
 
     def escape(self, value: Any) -> Any:
         """A copy of `value` with a `BREAK` in each control token of its texts."""
@@ -89,7 +90,8 @@ class ChatTokens:
     @cached_property
     def control(self) -> re.Pattern[str]:
         """Tokens that mark texts and turns. Other added tokens are left alone: users add them to be learned."""
-        tokenizer, plain = self._tokenizer, self._plain_chat()
+        tokenizer = self._tokenizer
+        plain = self._plain_chat()
         source = all_sources(tokenizer)
         # An exported system prompt may name the user's labels.
         system_prompt = "".join(DEFAULT_SYSTEM.findall("\n".join(templates_of(tokenizer).values())))
@@ -131,7 +133,8 @@ def bounded_batches(texts: Sequence[str]) -> Iterator[list[str]]:
 def encode_continuation(text: str, encode: Callable[[str], EncodedText]) -> EncodedText:
     """The tokens of a text that continues another one: without the space that SentencePiece puts before a text."""
     for anchor in _ANCHORS:
-        before, (ids, offsets) = encode(anchor).ids, encode(anchor + text)
+        before = encode(anchor).ids
+        ids, offsets = encode(anchor + text)
         if before and ids[: len(before)] == before:
             return EncodedText(ids[len(before) :], [(max(0, a - 1), b - 1) for a, b in offsets[len(before) :]])
     return encode(text)

@@ -49,7 +49,8 @@ def is_chat_prompt(value: object) -> bool:
 def is_chat_answer(value: object, *, is_of_pair: bool) -> bool:
     """Whether the cell of an answer consists of messages. Those of a pair, and those that a file stores as a structure,
     may have further keys, which a chat template can use. In any other text, such keys are a part of the answer."""
-    items, whole = _items(value), parse_cell(value)
+    items = _items(value)
+    whole = parse_cell(value)
     if isinstance(whole, dict) and "messages" in whole and _has_other_keys(whole, {"messages", "tools"}):
         return False
     if not any(_follows_convention(item) and _is_answer(item) for item in items):

@@ -131,7 +131,8 @@ def _questions_on_a_story(fields: Sequence[str], format_name: str) -> dict[str, 
         return [item.get("input_text") if isinstance(item, dict) else item for item in items]
 
     def messages(row: Cells, note: Note) -> list[Cells]:
-        questions, answers = texts(row.get("questions")), texts(row.get("answers"))
+        questions = texts(row.get("questions"))
+        answers = texts(row.get("answers"))
         if not questions or len(questions) != len(answers):
             raise ConfigError(f"it has {len(questions)} questions and {len(answers)} answers", do="correct the row")
         questions[0] = f"{cell_text(row.get('story'))}\n\n{cell_text(questions[0])}"
@@ -186,7 +187,8 @@ def _ranked_answers(fields: Sequence[str], format_name: str) -> dict[str, Derive
 def rank_answers(value: object) -> list[tuple[float, Any]] | None:
     """(score, answer) of each item of a list such as [{"response": .., "score": 3}], the best first. None for any other
     value. A `rank` counts as its negative."""
-    items, ranked = parse_cell(value), []
+    items = parse_cell(value)
+    ranked = []
     for item in items if isinstance(items, list) else ():
         keys = {normalize_key(key): cell for key, cell in item.items()} if isinstance(item, dict) else {}
         scores = [_number(keys.get(key), math.nan) for key in _SCORES] + [-_number(keys.get("rank"), math.nan)]

@@ -268,8 +268,10 @@ class Turns:
     def __init__(self, messages: list[Message]) -> None:
         self._messages = messages
         start = next((at for at, message in enumerate(messages) if message["role"] not in SYSTEM_ROLES), len(messages))
-        self._starts, self._questions = [start], [slice(0, 0)]
-        question, has_answer = slice(start, start), False
+        self._starts = [start]
+        self._questions = [slice(0, 0)]
+        question = slice(start, start)
+        has_answer = False
         for at in range(start, len(messages)):
             role = messages[at]["role"]
             if has_answer and role != "tool":
@@ -286,7 +288,8 @@ class Turns:
 
     def excerpt(self, first: int, last: int, *, context: int = 0) -> list[Message]:
         """The system prompt and the turns [first, last), after up to `context` earlier ones that are not learned."""
-        begin, starts = max(0, first - context), self._starts
+        begin = max(0, first - context)
+        starts = self._starts
         given = self._messages[: starts[0]] + self._messages[self._questions[begin]]
         given += [{**message, "weight": 0} for message in self._messages[starts[begin] : starts[first]]]
         return given + self._messages[starts[first] : starts[last]]

@@ -22,7 +22,9 @@ _ANY_TEMPLATE = re.compile(
 
 class RenderedRows:
     def __init__(self, tokenizer: PreTrainedTokenizerBase, template: ChatTemplate, note: Note) -> None:
-        self._tokenizer, self._template, self._note = tokenizer, template, note
+        self._tokenizer = tokenizer
+        self._template = template
+        self._note = note
 
     def restore(self, chat: dict[str, Any]) -> dict[str, Any]:
         """The chat without stop tokens at the end of its answers; or a prompt with its completion, if its question is a

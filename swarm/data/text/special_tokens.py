@@ -53,7 +53,8 @@ class SpecialTokens:
         spare += beyond
         named = tuple(known[mode] for mode in MODES if mode in known)
         if len(named) < len(MODES):
-            named, spare = tuple(spare[: len(MODES)]), spare[len(MODES) :]
+            named = tuple(spare[: len(MODES)])
+            spare = spare[len(MODES) :]
         if len(named) < len(MODES):
             return cls(tokenizer.eos_token_id)
         return cls(tokenizer.eos_token_id, named, tuple(spare))

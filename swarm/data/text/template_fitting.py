@@ -29,7 +29,8 @@ def fit_chat(messages: list[Message], tools: Any, traits: TemplateTraits, note: 
         note("the chat template has no place for tools, so they are in the system prompt: do the same at inference")
         listed = "\n".join([_TOOLS, "<tools>", *map(_json, tools), "</tools>"])
         own = [message["content"] for message in messages[:1] if message["role"] == "system"]
-        messages, tools = [{"role": "system", "content": "\n\n".join([*own, listed])}, *messages[len(own) :]], None
+        messages = [{"role": "system", "content": "\n\n".join([*own, listed])}, *messages[len(own) :]]
+        tools = None
     return _fit_system(messages, traits), tools
 
 
@@ -39,7 +40,8 @@ def calls_as_text(content: str, calls: Sequence[dict[str, Any]]) -> str:
 
 def _fit_reasoning(message: Message, traits: TemplateTraits, note: Note) -> Message:
     """Reasoning goes into the content for templates that know none, and into its own keys for the others."""
-    content, reasoning = message["content"], message.get(REASONING)
+    content = message["content"]
+    reasoning = message.get(REASONING)
     if message["role"] != "assistant" or not (reasoning or THINK.end in content):
         return message
     plain = {key: value for key, value in message.items() if key != REASONING}
@@ -47,7 +49,8 @@ def _fit_reasoning(message: Message, traits: TemplateTraits, note: Note) -> Mess
         return {**plain, "content": think_block(reasoning) + content} if reasoning else plain
     if not reasoning:
         before, _, content = content.partition(THINK.end)
-        reasoning, content = before.strip().removeprefix(THINK.start).strip("\n"), content.lstrip("\n")
+        reasoning = before.strip().removeprefix(THINK.start).strip("\n")
+        content = content.lstrip("\n")
     if reasoning and traits.reasoning_options:
         note("the chat template writes reasoning only with enable_thinking=True: use that option with the model too")
     return with_reasoning({**plain, "content": content}, reasoning) if reasoning else {**plain, "content": content}

@@ -34,7 +34,8 @@ class TemplateTraits:
     """`tools`: whether the probes offer tools. A tokenizer may have another template for such chats."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, *, tools: bool = False) -> None:
-        self._tokenizer, self._tools = tokenizer, PROBE_TOOLS if tools else None
+        self._tokenizer = tokenizer
+        self._tools = PROBE_TOOLS if tools else None
 
     @classmethod
     def of_template(cls, tokenizer: PreTrainedTokenizerBase, name: str) -> TemplateTraits:
@@ -89,7 +90,8 @@ class TemplateTraits:
     @cached_property
     def missing_header(self) -> str:
         """What stands before each answer, if the template has no generation prompt that writes it."""
-        asked, text = self._try([_ASKED]), self._try([_ASKED, _SAID])
+        asked = self._try([_ASKED])
+        text = self._try([_ASKED, _SAID])
         if asked != self._try([_ASKED], is_question=True) or not text.startswith(asked):
             return ""
         header = text[len(asked) :].partition(PROBE_ANSWER)[0]
@@ -182,7 +184,8 @@ class TemplateTraits:
         asked = self._try([_ASKED], is_question=True, **options)
         text = self._try([_ASKED, with_reasoning(_SAID, PROBE_THOUGHT)], **options)
         start, _, rest = text[len(asked) :].partition(PROBE_THOUGHT)
-        header, between = asked.rpartition(PROBE_QUESTION)[2], rest.partition(PROBE_ANSWER)[0]
+        header = asked.rpartition(PROBE_QUESTION)[2]
+        between = rest.partition(PROBE_ANSWER)[0]
         if not start.strip():
             start = header[
                 max((tag.start() for tag in TAG.finditer(header)), default=header.rstrip().rfind("\n") + 1) :

@@ -277,7 +277,8 @@ def _tokenize_in_windows(text: str, tokenizer: PreTrainedTokenizerBase) -> Ids:
         common = np.intersect1d(overlap, next_starts)
         seam = common[len(common) // 2] if len(common) else end
         parts.append(ids[starts < seam])
-        ids, starts = next_ids[next_starts >= seam], next_starts[next_starts >= seam]
+        ids = next_ids[next_starts >= seam]
+        starts = next_starts[next_starts >= seam]
         end += WINDOW_CHARS
     return np.concatenate([*parts, ids])
 

@@ -65,7 +65,8 @@ def read_tokenizer_files(source: str, revision: str = "") -> dict[str, bytes]:
 
 def further_templates(source: str, revision: str = "") -> dict[str, str]:
     """The chat templates that a tokenizer's own files lack. transformers itself gets the named ones of a hub id."""
-    folder, read = Path(source).expanduser(), partial(_read, source, revision)
+    folder = Path(source).expanduser()
+    read = partial(_read, source, revision)
     return folder_templates(folder, read) if folder.is_dir() else processor_templates(read)
 
 

@@ -119,11 +119,14 @@ class GgufExport:
         converter: Path | None = None,
         say: Say,
     ) -> None:
-        self._file, self._place, self._dtype = file, file or scratch / "swarm.gguf", dtype or torch.float16
+        self._file = file
+        self._place = file or scratch / "swarm.gguf"
+        self._dtype = dtype or torch.float16
         self._quantization = None if bits is None else choose_quantization(bits)
         config = checkpoint_config(found.run)
         rows = config.get_text_config().vocab_size
-        self._found, self._say = found, say
+        self._found = found
+        self._say = say
         self._tokenizer = exported_tokenizer(found.run, model_type=config.model_type, rows=rows, base=found.base)
         self._format = prompt_format_of_run(found.run, self._tokenizer, rows, found.files)
         if self._format.has_bidirectional_prompt:
@@ -145,7 +148,9 @@ class GgufExport:
     @contextlib.contextmanager
     def written(self) -> Iterator[Path]:
         """Convert the model, and yield the GGUF file. Raises SwarmError."""
-        file, place, dtype = self._file, self._place, self._dtype
+        file = self._file
+        place = self._place
+        dtype = self._dtype
         self._say("converting the model to GGUF")
         with contextlib.ExitStack() as stack:
             try:
@@ -178,7 +183,8 @@ class GgufExport:
         ids = dict.fromkeys(token for token in (self._format.end, self._format.end_of_turn) if token is not None)
         stops = [str(self._tokenizer.convert_ids_to_tokens(token)) for token in ids]
         self._say("copying the model to Ollama, which lets every user of its machine ask it")
-        system, greedy = self._format.system_prompt, prefers_greedy(self._found.scorecard)
+        system = self._format.system_prompt
+        greedy = prefers_greedy(self._found.scorecard)
         model.create(file, template=template, system=system, stops=stops, greedy=greedy)
 
     def _template_for(self, model: OllamaModel) -> str | None:
@@ -186,10 +192,8 @@ class GgufExport:
         if with_trained_template(self._tokenizer, self._found) is not self._tokenizer:
             return GO_TEMPLATE
         messages = (one for row in chat_rows(self._found.run, self._found.files) for one in row.get("messages", ()))
-        thinks, runs_jinja = (
-            any(one.get(REASONING) or THINK.end in one["content"] for one in messages),
-            model.runs_jinja(),
-        )
+        thinks = any(one.get(REASONING) or THINK.end in one["content"] for one in messages)
+        runs_jinja = model.runs_jinja()
         try:
             template, is_exact = go_template(self._tokenizer, thinks=thinks)
         except ConfigError:

@@ -75,7 +75,8 @@ def running_llama_server(file: Path, program: str = SERVER_PROGRAM) -> Iterator[
     the file, or fails to answer."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    server, deadline = LlamaServer(f"http://127.0.0.1:{port}"), time.monotonic() + SERVER_TIMEOUT_S
+    server = LlamaServer(f"http://127.0.0.1:{port}")
+    deadline = time.monotonic() + SERVER_TIMEOUT_S
     command = [
         find_llama_program(program),
         "-m",

@@ -49,14 +49,16 @@ def go_template(tokenizer: PreTrainedTokenizerBase, *, thinks: bool = False) -> 
     if not tokenizer.chat_template:
         return "{{ .Prompt }}", True
     probe = _TemplateProbe(tokenizer)
-    alone, with_system = probe.between("user"), probe.between("system", "user")
+    alone = probe.between("user")
+    with_system = probe.between("system", "user")
     if not alone or not with_system:
         raise ConfigError(
             "the chat template cannot be translated for Ollama",
             do="update Ollama to 0.30 or later, or use --gguf with llama.cpp, or swarm serve",
             why="it repeats or reorders the messages",
         )
-    (opening, ask), turns = alone, probe.between("user", "assistant", "user")
+    opening, ask = alone
+    turns = probe.between("user", "assistant", "user")
     answer, follow_up = turns[1:3] if turns else (ask, f"{tokenizer.eos_token}{opening}")
     longer = probe.between("system", *["user", "assistant"] * 2, "user")
     is_exact = longer == [*with_system[:2], *[answer, follow_up] * 2, ask] and turns == [
@@ -136,7 +138,8 @@ class _TemplateProbe:
         """All that follows the last message. Nothing follows the assistant's, which the model then continues."""
         found = {}
         for roles in [("user",), ("user", "call", "tool")][: 1 + has_tools]:
-            is_last, usual = f'(eq $last "{roles[-1]}")', "".join(self.between(*roles)[-1:])
+            is_last = f'(eq $last "{roles[-1]}")'
+            usual = "".join(self.between(*roles)[-1:])
             if (gaps := self.between(*roles, enable_thinking=False)) and gaps[-1] != usual:
                 found[f"and {is_last} .IsThinkSet (not .Think)"] = _literal(gaps[-1])
             found[is_last] = _literal(usual)

@@ -132,7 +132,8 @@ def limit_device_memory(device: torch.device, max_bytes: int | None) -> None:
             free_device_bytes(device, max_bytes) / torch.mps.recommended_max_memory()
         )
     elif has_own_memory(device):
-        (free, total), reserved = _memory_info(device), torch.accelerator.memory_reserved(device.index)
+        free, total = _memory_info(device)
+        reserved = torch.accelerator.memory_reserved(device.index)
         allowed = min(reserved + max(free - DRIVER_BYTES, free // 2), max_bytes or total, total)
         torch.get_device_module(device).set_per_process_memory_fraction(allowed / total, device.index)
 
@@ -185,7 +186,8 @@ def _gpu_problem(name: str) -> tuple[str, str]:
             reason = str(caught[0].message).split(". ")[0] if caught else "it finds no CUDA device"
             return f"{card} is not used by torch for CUDA {torch.version.cuda}: {reason}. See docs/gpus.md", do
         return f"torch finds no {build} device", do
-    count, index = torch.accelerator.device_count(), int(number or 0)
+    count = torch.accelerator.device_count()
+    index = int(number or 0)
     if index >= count:
         return f"the available devices are {kind}:0 to {kind}:{count - 1}", "use one of these, or --device auto"
     if crash := rehearse_on_rocm(f"x = torch.ones(8, 8, device='{kind}:{index}'); (x @ x).sum().item()"):

@@ -253,7 +253,8 @@ def activations(size: StageSize, work: Workload) -> int:
 
 def temporaries(size: StageSize, work: Workload) -> int:
     """Bytes of the largest of the computations that follow each other: a block, the loss, and the optimizer's step."""
-    at_once, block = _graphs(work)[0], work.block_bytes
+    at_once = _graphs(work)[0]
+    block = work.block_bytes
     in_block = at_once * (block.peak if work.recompute else block.peak - block.kept) + _decoding(size, work)
     in_pass = max(in_block, _logits(size, work, sequences=at_once)) + _new_gradient(size, work)
     return max(in_pass, _optimizer_step(size, work))
@@ -303,7 +304,8 @@ def _logits(size: StageSize, work: Workload, *, sequences: int) -> int:
 
 def _graphs(work: Workload) -> tuple[int, int]:
     """(sequences in one forward, sequences whose graphs are in memory at the same time)."""
-    k, sequences = work.microbatches_in_flight, work.microbatch_sequences
+    k = work.microbatches_in_flight
+    sequences = work.microbatch_sequences
     largest = max(sequences if k else 1, work.batch_sequences)
     at_once = min(work.forward_sequences or largest, largest)
     # a microbatch that is computed in slices keeps its inputs, and the graph of one slice at a time, or those of all

@@ -29,7 +29,9 @@ def redirect_download_progress(listener: Callable[[str], object]) -> Iterator[No
 def download_progress(what: str, total_bytes: int, received_bytes: Callable[[], int]) -> Iterator[None]:
     """Poll `received_bytes` on a thread, so that reports continue while the connection stalls, or while another
     process downloads the same files. The computer stays awake meanwhile."""
-    began, initial, is_over = time.monotonic(), received_bytes(), threading.Event()
+    began = time.monotonic()
+    initial = received_bytes()
+    is_over = threading.Event()
 
     def describe() -> str:
         received = min(received_bytes(), total_bytes)

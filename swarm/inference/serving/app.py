@@ -97,11 +97,16 @@ class _Api:
         page: ResultPage,
         page_key: str,
     ) -> None:
-        self._name, self._context_length = name, context_length
-        self._encoder, self._sampling = PromptEncoder(target, context_length), default_sampling(target)
-        self._api_key, self._is_local, self._created = api_key, is_local, int(time.time())
+        self._name = name
+        self._context_length = context_length
+        self._encoder = PromptEncoder(target, context_length)
+        self._sampling = default_sampling(target)
+        self._api_key = api_key
+        self._is_local = is_local
+        self._created = int(time.time())
         self._worker = ThreadPoolExecutor(1, thread_name_prefix="serve")
-        self._document, self._page_key = cache(page.document), page_key
+        self._document = cache(page.document)
+        self._page_key = page_key
         # loaded at the first question, since it doubles the memory
         self._original = cache(lambda: PromptEncoder(page.open_original(), context_length))
 
@@ -131,7 +136,8 @@ class _Api:
         asked = parse_request(ChatRequest, body) if is_chat else parse_request(CompletionRequest, body)
         encoder = await self._load_original(request) if original else self._encoder
         completion = await asyncio.to_thread(ServedAnswer, encoder, asked, self._sampling)
-        reply, pieces = _Reply(self._name, is_chat), self._generate(completion, request)
+        reply = _Reply(self._name, is_chat)
+        pieces = self._generate(completion, request)
         if asked.stream:
             events = reply.events(pieces, completion, with_usage=asked.stream_options.include_usage)
             return StreamingResponse(events, media_type="text/event-stream", headers={"Cache-Control": "no-cache"})
@@ -161,7 +167,9 @@ class _Api:
             raise RequestError("use the host name localhost, or start swarm serve with --api-key", status=403)
 
     async def _generate(self, completion: ServedAnswer, request: Request) -> AsyncGenerator[Delta]:
-        loop, abandoned, pieces = asyncio.get_running_loop(), threading.Event(), asyncio.Queue[Delta | None]()
+        loop = asyncio.get_running_loop()
+        abandoned = threading.Event()
+        pieces = asyncio.Queue[Delta | None]()
 
         def work() -> None:
             with explained_memory_errors("send a shorter prompt, "):
@@ -234,7 +242,8 @@ def _event(data: dict[str, Any]) -> str:
 
 
 async def _read_body(request: Request) -> bytes:
-    body, declared = bytearray(), int(request.headers.get("Content-Length", 0))
+    body = bytearray()
+    declared = int(request.headers.get("Content-Length", 0))
     if declared <= MAX_REQUEST_BYTES:
         async for chunk in request.stream():
             body += chunk

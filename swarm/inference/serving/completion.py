@@ -39,7 +39,9 @@ class ServedAnswer:
     def __init__(
         self, encoder: PromptEncoder, request: ChatRequest | CompletionRequest, defaults: dict[str, Any]
     ) -> None:
-        self._target, self._parser, self._request = encoder.target, encoder.parser, request
+        self._target = encoder.target
+        self._parser = encoder.parser
+        self._request = request
         self._format = dataclasses.replace(self._target.prompt_format, sequence_length=encoder.context_length)
         self._prompt = encoder.encode(request)
         self._structure = None
@@ -55,7 +57,8 @@ class ServedAnswer:
 
     @property
     def usage(self) -> dict[str, int]:
-        prompt, answer = len(self._prompt), len(self._ids)
+        prompt = len(self._prompt)
+        answer = len(self._ids)
         return {"prompt_tokens": prompt, "completion_tokens": answer, "total_tokens": prompt + answer}
 
     def pieces(self) -> Iterator[Delta]:
@@ -72,7 +75,8 @@ class ServedAnswer:
 
     def _replies(self) -> Iterator[ParsedReply]:
         """The part of the reply that is final after each token, and then all of it."""
-        final, stops = 0, self._request.stop
+        final = 0
+        stops = self._request.stop
         for token in generate_tokens(
             self._target.model, self._prompt, self._format, choose=self._choose, max_tokens=self._max_tokens
         ):
@@ -97,7 +101,8 @@ class ServedAnswer:
     def _parse(self, *, is_final: bool) -> ParsedReply:
         if self._structure is not None:
             return self._structure.parse(self._ids, is_final=is_final)
-        tokenizer, request = self._target.tokenizer, self._request
+        tokenizer = self._target.tokenizer
+        request = self._request
         if isinstance(request, CompletionRequest):
             before = self._prompt[-8:]  # SentencePiece drops the space in front of the first token that it decodes
             return ParsedReply(ids_to_text(tokenizer, before + self._ids)[len(ids_to_text(tokenizer, before)) :])

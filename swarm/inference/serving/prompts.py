@@ -21,8 +21,11 @@ from swarm.inference.serving.structured_output import GrammarVocabulary
 
 class PromptEncoder:
     def __init__(self, target: OpenedModel, context_length: int) -> None:
-        self.target, self.context_length, self.parser = target, context_length, reply_parser(target.tokenizer)
-        self._template, self._lock = ChatTemplate(target.tokenizer), threading.Lock()
+        self.target = target
+        self.context_length = context_length
+        self.parser = reply_parser(target.tokenizer)
+        self._template = ChatTemplate(target.tokenizer)
+        self._lock = threading.Lock()
         self.vocabulary = GrammarVocabulary(target)
         self._max_chars = context_length * max(map(len, target.tokenizer.get_vocab()))
 
@@ -64,8 +67,10 @@ class PromptEncoder:
 
     def _options(self, request: ChatRequest) -> dict[str, Any]:
         """The variables that the request sets and the template reads."""
-        tokenizer, effort = self.target.tokenizer, request.reasoning_effort
-        source, options = all_sources(tokenizer), dict[str, Any]()
+        tokenizer = self.target.tokenizer
+        effort = request.reasoning_effort
+        source = all_sources(tokenizer)
+        options = dict[str, Any]()
         reserved = {"self", "messages", "tools", *inspect.signature(tokenizer.apply_chat_template).parameters}
         known = set(re.findall(r"(?<![\w.'\"])\w+", source)) - reserved
         if request.is_structured:

@@ -22,11 +22,17 @@ class ResultPage:
     `home`: the home folder that may have the model's run. `device` and `base` are as in `open_model`."""
 
     def __init__(self, target: OpenedModel, home: Path, *, device: str = "auto", base: str | None = None) -> None:
-        self._target, self._home, self._device, self._base = target, home, device, base
+        self._target = target
+        self._home = home
+        self._device = device
+        self._base = base
 
     def document(self) -> dict[str, Any]:
         """The data that the page shows. An export has its scores, and only the home folder has the rest."""
-        target, run, card, dashboard = self._target, self._target.run, self._target.scorecard, Dashboard()
+        target = self._target
+        run = self._target.run
+        card = self._target.scorecard
+        dashboard = Dashboard()
         if card is not None:
             dashboard(Complete([], {}, card.model_dump()))
         found = dashboard.document() | (
@@ -42,7 +48,8 @@ class ResultPage:
 
     def open_original(self) -> OpenedModel:
         """The model before training, which is prompted like the trained one. Raises SwarmError."""
-        target, run = self._target, self._target.run
+        target = self._target
+        run = self._target.run
         if source := self._base or target.original:
             with open_model(Path(source), device=self._device, say=print_stderr) as original:
                 return replace(target, model=original.model)

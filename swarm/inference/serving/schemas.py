@@ -227,7 +227,8 @@ def parse_request[Request: GenerationRequest](kind: type[Request], body: bytes) 
         request = kind.model_validate_json(body)
     except ValidationError as error:
         first = error.errors()[0]
-        param, message = ".".join(map(str, first["loc"])), first["msg"].removeprefix("Value error, ")
+        param = ".".join(map(str, first["loc"]))
+        message = first["msg"].removeprefix("Value error, ")
         raise RequestError(f"{param or 'the request body'}: {message}", param=param or None) from None
     for name, value in (request.model_extra or {}).items():
         if name in UNSUPPORTED_FIELDS and value is not None and value not in UNSUPPORTED_FIELDS[name]:

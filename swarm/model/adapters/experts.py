@@ -113,7 +113,10 @@ def _freeze(matrices: torch.Tensor, kind: str, correction_rank: int) -> Matrix:
         return first._replace(values=same.contiguous() if same.stride(0) else same)  # a trial shares one matrix
 
     def tensors_of(matrix: Matrix) -> list[torch.Tensor]:
-        return [matrix.values, *(matrix.correction or ()), *([] if matrix.scales is None else [matrix.scales])]
+        correction = matrix.correction or ()
+        scales = [] if matrix.scales is None else [matrix.scales]
+
+        return [matrix.values, *correction, *scales]
 
     stacks = [like.new_empty(len(matrices), *like.shape) for like in tensors_of(first)]
     for expert, matrix in enumerate([] if matrices.is_meta else matrices):

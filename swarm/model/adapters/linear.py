@@ -54,7 +54,8 @@ class _Product(torch.autograd.Function):
         else:
             outputs, low = _forward(inputs, a, b, bias, scale, matrix)
         ctx.save_for_backward(inputs, low, a, b)
-        ctx.matrix, ctx.scale = matrix, scale
+        ctx.matrix = matrix
+        ctx.scale = scale
         return outputs
 
     @staticmethod
@@ -167,14 +168,18 @@ class FrozenLayer(StreamableModule):
 
     def __init__(self, stored: Matrix, count: int, *, rank: int, scale: float, is_transposed: bool) -> None:
         super().__init__()
-        self.num_matrices, (self.out_features, self.in_features) = count, stored.shape
-        self.scale, self.is_transposed, self.is_enabled = scale if rank else 0.0, is_transposed, True
+        self.num_matrices = count
+        self.out_features, self.in_features = stored.shape
+        self.scale = scale if rank else 0.0
+        self.is_transposed = is_transposed
+        self.is_enabled = True
         up, down = stored.correction or (None, None)
         self.register_buffer("base", stored.values)
         self.register_buffer("base_scales", stored.scales)
         self.register_buffer("base_up", up)
         self.register_buffer("base_down", down)
-        width, device = rank * self.num_matrices, stored.values.device
+        width = rank * self.num_matrices
+        device = stored.values.device
         self.lora_a = nn.Parameter(torch.zeros(width, self.in_features, device=device)) if rank else None
         self.lora_b = nn.Parameter(torch.zeros(self.out_features, width, device=device)) if rank else None
 
@@ -203,12 +208,15 @@ class FrozenLayer(StreamableModule):
     def _matrix(self, expert: int | None = None) -> Matrix:
         def select(values: torch.Tensor, scales: torch.Tensor | None) -> Matrix:
             if expert is not None:
-                values, scales = values[expert], None if scales is None else scales[expert]
+                values = values[expert]
+                scales = None if scales is None else scales[expert]
             return Matrix(values, scales, (self.out_features, self.in_features))
 
-        stored, fetch = select(self.base, self.base_scales), fetcher_of(self.base)
+        stored = select(self.base, self.base_scales)
+        fetch = fetcher_of(self.base)
         if self.base_up is not None and self.base_down is not None:
-            up, down = self.base_up, self.base_down
+            up = self.base_up
+            down = self.base_down
             stored = stored._replace(correction=(up, down) if expert is None else (up[expert], down[expert]))
         return stored if fetch is None else stored._replace(fetch=lambda: select(*fetch()))
 
@@ -244,7 +252,8 @@ class LoraLinear(FrozenLayer):
         """The adapted matrix, for models that read it instead of calling the layer (Mamba). It is computed on every
         access, and gradients reach the adapter through it."""
         like = self.lora_a if self.lora_a is not None else self.bias
-        matrix, dtype = self.matrix, torch.float32 if like is None else like.dtype
+        matrix = self.matrix
+        dtype = torch.float32 if like is None else like.dtype
         if matrix.fetch is None:
             values = frozen_matrix.values_of(matrix, dtype)
         else:  # a graph may keep the values for longer than their slot does

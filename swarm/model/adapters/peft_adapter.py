@@ -35,9 +35,11 @@ def adapter_files(
 ) -> dict[str, bytes]:
     """File name -> content. `parameters`: all trained tensors, by their names in the model.
     `frozen_rows`: the last rows of tables, which the base lacks."""
-    lora, modules = run.model.lora, dict(build_skeleton(run).named_modules())
+    lora = run.model.lora
+    modules = dict(build_skeleton(run).named_modules())
     assert lora is not None
-    prefixes, tensors = composite_prefixes(run), dict[str, torch.Tensor]()
+    prefixes = composite_prefixes(run)
+    tensors = dict[str, torch.Tensor]()
     trained = list(dict.fromkeys(name.rpartition(".")[0] for name in parameters))
     linears = [name for name in trained if isinstance(modules[name], LoraLinear)]
     stacks = [name for name in trained if isinstance(modules[name], LoraStack)]
@@ -62,13 +64,15 @@ def adapter_files(
     if stacks:
         config["target_parameters"] = targets = sorted({".".join(name.split(".")[-2:]) for name in stacks})
         if lora.expert_rank != lora.rank:
-            patterns, alpha = list(map(re.escape, targets)), lora.alpha * (lora.expert_rank or 0) / lora.rank
+            patterns = list(map(re.escape, targets))
+            alpha = lora.alpha * (lora.expert_rank or 0) / lora.rank
             config["rank_pattern"] = dict.fromkeys(patterns, lora.expert_rank)
             config["alpha_pattern"] = dict.fromkeys(patterns, _number(alpha))
     tables = [name for name, module in modules.items() if token_rows.has_token_rows(module)]
     for repeats, table in enumerate(tables):
         # In a model with a tied head, PEFT uses the embedding's rows for both unless their lists of tokens differ.
-        ids, rows = lora.token_ids, parameters[f"{table}.{token_rows.PARAMETER}"]
+        ids = lora.token_ids
+        rows = parameters[f"{table}.{token_rows.PARAMETER}"]
         config.setdefault("trainable_token_indices", {})[table.rpartition(".")[2]] = ids + ids[:repeats]
         tensors[f"{renamed(table, prefixes)}.{PEFT_ROWS}"] = torch.cat([rows, rows[:repeats]])
     for table, rows in frozen_rows.items():

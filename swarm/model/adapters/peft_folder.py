@@ -213,7 +213,8 @@ def _is_merged(source: str, folder: Path, base: str, revision: str | None) -> bo
     try:
         names = checked_header(folder / WEIGHTS_FILE).tensors if (folder / WEIGHTS_FILE).is_file() else {}
         layers = [found[1] for name in names if (found := re.search(r"(\.\d+\..+)\.lora_A", plain_name(name)))]
-        ours, theirs = SafetensorsCheckpoint(source), SafetensorsCheckpoint(base, revision=revision)
+        ours = SafetensorsCheckpoint(source)
+        theirs = SafetensorsCheckpoint(base, revision=revision)
         for layer in layers:
             for key in sorted(ours.groups.keys() & theirs.groups.keys()):
                 if key.endswith(f"{layer}.weight"):

@@ -20,7 +20,8 @@ PARAMETER = "token_rows"
 
 def add_token_rows(layer: Any, tokens: Sequence[int]) -> None:
     """Add trainable rows to an embedding or LM head. Call `reset_token_rows` to initialize them."""
-    layer.token_ids, layer.is_enabled = tuple(tokens), True
+    layer.token_ids = tuple(tokens)
+    layer.is_enabled = True
     layer.token_rows = nn.Parameter(torch.zeros(len(tokens), layer.weight.shape[1], device=layer.weight.device))
     layer.register_forward_hook(_embed if isinstance(layer, nn.Embedding) else _predict)
 

@@ -40,7 +40,8 @@ def corrected_matrix(weight: torch.Tensor, kind: str, rank: int) -> Matrix:
     directions = torch.randint(-1000, 1000, (rank, columns), generator=torch.Generator().manual_seed(0)).double()
     for _ in range(ROUNDS):  # each is also a step of the power method towards the largest directions of W - Q
         down = _orthonormal(directions).to(torch.bfloat16)
-        directions, ups = torch.zeros_like(directions), []
+        directions = torch.zeros_like(directions)
+        ups = []
         for index, stored in enumerate(slices):
             exact = stored.float()
             up = _exact_product(exact - values_of(rounded[index], torch.float32), down.T).to(torch.bfloat16)

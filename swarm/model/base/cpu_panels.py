@@ -66,7 +66,8 @@ def has_panel_kernel() -> bool:
     """Whether this build of torch has the kernel, and it is correct on this CPU."""
     if torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"):
         return False
-    matrix, inputs = torch.arange(35.0).view(5, 7), torch.arange(21.0).view(3, 7)
+    matrix = torch.arange(35.0).view(5, 7)
+    inputs = torch.arange(21.0).view(3, 7)
     try:
         return torch.equal(_panels(matrix).product(inputs), inputs @ matrix.T)
     except AttributeError, RuntimeError:

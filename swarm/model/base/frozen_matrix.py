@@ -252,7 +252,8 @@ def _has_cpu_slices(matrix: Matrix, dtype: torch.dtype) -> bool:
 
 def _row_slices(matrix: Matrix, dtype: torch.dtype) -> Iterator[tuple[slice, torch.Tensor]]:
     """(rows, their values in this type). The values are valid until the next slice is taken."""
-    start, fetchers = 0, streamed_slices(matrix.values)
+    start = 0
+    fetchers = streamed_slices(matrix.values)
     if not fetchers and _has_cpu_slices(matrix, dtype):
         yield from _cpu_slices(matrix)
         return
@@ -269,7 +270,8 @@ def _cpu_slices(matrix: Matrix) -> Iterator[tuple[slice, torch.Tensor]]:
     step = CPU_SLICE_ROWS * max(1, CPU_SLICE_WEIGHTS // (CPU_SLICE_ROWS * columns))
     buffer = torch.empty(step, columns, dtype=torch.float32)
     for start in range(0, rows, step):
-        span, values = slice(start, start + step), buffer[: rows - start]
+        span = slice(start, start + step)
+        values = buffer[: rows - start]
         if matrix.scales is None:
             values.copy_(matrix.values[span])
         else:
@@ -281,7 +283,8 @@ def _decode(matrix: Matrix, offset: int, out: torch.Tensor) -> None:
     """Fill the flat tensor `out` with the NF4 matrix's values from `offset` on."""
     assert matrix.scales is not None
     uses_numpy = out.is_cpu and out.dtype == torch.float32 and not torch.compiler.is_compiling()
-    codes, scales = matrix.values[offset // 2 :], matrix.scales[offset // WEIGHTS_PER_SCALE :]
+    codes = matrix.values[offset // 2 :]
+    scales = matrix.scales[offset // WEIGHTS_PER_SCALE :]
     for start, end in value_ranges(out):
         part = in_stored_layout(codes[start // 2 : end // 2])
         levels = out[start:end]
@@ -299,7 +302,8 @@ def _encode(flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     scales = blocks.abs().amax(dim=1).to(torch.bfloat16)
     divisor = scales.to(torch.float32)
     divisor[divisor == 0] = 1.0
-    scaled, levels = (blocks / divisor[:, None]).view(-1).numpy(), np.array(NF4, dtype=np.float32)
+    scaled = (blocks / divisor[:, None]).view(-1).numpy()
+    levels = np.array(NF4, dtype=np.float32)
     # same result as torch.bucketize, but several times faster: its binary search is not vectorized
     codes = np.full(len(scaled), len(NF4) - 1, dtype=np.uint8)
     for middle in (levels[1:] + levels[:-1]) / 2:

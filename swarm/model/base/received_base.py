@@ -21,7 +21,8 @@ def base_layouts(run: RunConfig) -> list[dict[str, torch.Tensor]]:
     model = build_skeleton(run)
     if not run.extras_digest and persistent_buffers(model):
         return []
-    block_of, frozen = block_of_each(model), dict(frozen_tensors(model))
+    block_of = block_of_each(model)
+    frozen = dict(frozen_tensors(model))
     return [
         {name: tensor for name, tensor in frozen.items() if block_of[name] in range(*fragment.blocks)}
         for fragment in fragments_of(run, model)

@@ -104,7 +104,8 @@ class _Decoder:
 
     def extend(self, parents: list[int], tokens: Sequence[Sequence[int]]) -> torch.Tensor:
         """Row i becomes the earlier row `parents[i]`, followed by `tokens[i]`."""
-        width, cache = max(map(len, tokens)), self._cache
+        width = max(map(len, tokens))
+        cache = self._cache
         ids = self._mask.new_tensor([[0] * (width - len(row)) + list(row) for row in tokens])
         mask = self._mask.new_tensor([[0] * (width - len(row)) + [1] * len(row) for row in tokens])
         if cache is not None and parents != list(range(len(self._mask))):

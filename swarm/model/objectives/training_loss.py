@@ -149,7 +149,8 @@ CROSS_ENTROPY = CrossEntropyLoss()
 
 
 def loss_of(run: RunConfig) -> TrainingLoss:
-    kind, phase = globals()[run.objective.loss], run.all_phases()[-1]
+    kind = globals()[run.objective.loss]
+    phase = run.all_phases()[-1]
     loss: TrainingLoss = kind(**{field.name: getattr(phase, field.name) for field in fields(kind)})
     return loss
 

@@ -103,7 +103,8 @@ def open_extras(run: RunConfig, base: str | None) -> Extras:
         return Extras()
     folder = None if base is None else Path(base).expanduser()
     if folder is not None and (file := extras_file(folder, run)).is_file():
-        towers, stored = _in_file(file, TOWER), _in_file(file, FILE)
+        towers = _in_file(file, TOWER)
+        stored = _in_file(file, FILE)
         files = {name: stored[name]().numpy().tobytes() for name in PROCESSOR_FILES if name in stored}
     elif folder is not None and any(folder.glob("model*.safetensors")):
         towers, files = _of_source(run, str(folder), None)

@@ -112,7 +112,8 @@ def check_structure(run: RunConfig) -> Structure:
 
 def check_wrapper(run: RunConfig) -> None:
     """Raise ConfigError if the run trains the language model of a wrapper that computes other logits from text."""
-    config, published = architecture(run), checkpoint_config(run)
+    config = architecture(run)
+    published = checkpoint_config(run)
     if published.model_type == config.model_type:
         return
     with _plain_torch(), torch.no_grad():

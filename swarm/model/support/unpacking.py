@@ -48,7 +48,9 @@ def _forward(model: Any, decoder: Any, *args: Any, **kwargs: Any) -> Any:
         options["input_ids"] = args[0]
     key = "inputs_embeds" if options.get("input_ids") is None else "input_ids"
     rows, length = options[key].shape[:2]
-    inputs, places, parts = options[key].flatten(0, 1), [], []
+    inputs = options[key].flatten(0, 1)
+    places = []
+    parts = []
     chunk = structure_of(model).chunk_tokens
     room = planned_tokens = rows * _in_chunks(length, chunk)
     for group in _groups(texts_of(segments), chunk, planned_tokens):

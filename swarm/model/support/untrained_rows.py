@@ -27,7 +27,8 @@ The chat markers of SmolLM2-135M-Instruct, which were learned late and do work, 
 def untrained_tokens(checkpoint: SafetensorsCheckpoint, whole: Skeleton, candidates: Collection[int]) -> list[int]:
     """The candidates whose row in the embedding or in the head is untrained. Raises ConfigError and NetworkError."""
     model: Any = whole.model
-    ends, stored = (model.get_input_embeddings(), model.get_output_embeddings()), stored_names(checkpoint, model)
+    ends = (model.get_input_embeddings(), model.get_output_embeddings())
+    stored = stored_names(checkpoint, model)
     found: set[int] = set()
     for name, layer in model.named_modules():
         if layer in ends and (keys := stored.get(f"{name}.weight")):  # the files of a tied model have only one
@@ -60,8 +61,10 @@ def _untrained(
     starts = sorted({token // WINDOW_ROWS * WINDOW_ROWS for token in (*tokens, max(0, rows - WINDOW_ROWS), rows - 1)})
     ids = [token for start in starts for token in range(start, min(rows, start + WINDOW_ROWS))]
     index_of = {token: index for index, token in enumerate(ids)}
-    nearby, ordinary = torch.cat([read(start) for start in starts]), read(rows // 4)
-    usual_distance, usual_norm = _nearest(ordinary, ordinary).median(), ordinary.norm(dim=1).median()
+    nearby = torch.cat([read(start) for start in starts])
+    ordinary = read(rows // 4)
+    usual_distance = _nearest(ordinary, ordinary).median()
+    usual_norm = ordinary.norm(dim=1).median()
     own = nearby[[index_of[token] for token in tokens]]
     is_untrained = _nearest(own, nearby) < CLOSE * usual_distance
     if may_vanish:

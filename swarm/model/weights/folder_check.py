@@ -62,7 +62,8 @@ def _check_tensors(folder: Path, shapes: dict[str, tuple[int, ...]]) -> None:
     if len(model._tied_weights_keys or ()) > 1:  # only transformers knows which of these may be left out
         return
     checkpoint = SafetensorsCheckpoint(str(folder))
-    parameters, parts = dict(model.named_parameters()), checkpoint.parts(model)
+    parameters = dict(model.named_parameters())
+    parts = checkpoint.parts(model)
     may_miss = model._keys_to_ignore_on_load_missing or ()
     _, missing = locate_tensors(checkpoint, model, parameters, tied=tied)
     wrong = [name for name in missing if not any(re.search(pattern, name) for pattern in may_miss)]
@@ -87,5 +88,6 @@ def is_same_weight(one: torch.Tensor, other: torch.Tensor) -> bool:
     """Whether one tensor is the other, possibly saved in another floating-point type."""
     if one.shape != other.shape:
         return False
-    one, other = one.flatten()[:COMPARED_VALUES], other.flatten()[:COMPARED_VALUES]
+    one = one.flatten()[:COMPARED_VALUES]
+    other = other.flatten()[:COMPARED_VALUES]
     return torch.equal(one, other.to(one.dtype)) or torch.equal(one.to(other.dtype), other)

@@ -85,7 +85,8 @@ def download_all(what: str, downloads: Sequence[HubDownload]) -> None:
     def received_bytes() -> int:
         return sum(one.received_bytes() for one in downloads)
 
-    total, folder = sum(one.end - one.start for one in downloads), downloads[0].path.parent
+    total = sum(one.end - one.start for one in downloads)
+    folder = downloads[0].path.parent
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if (needed := total - received_bytes()) > (free := shutil.disk_usage(folder).free):
@@ -103,7 +104,8 @@ def download_all(what: str, downloads: Sequence[HubDownload]) -> None:
 def prefetch_files(source: str, names: Iterable[str], *, revision: str | None) -> None:
     """Download these files of a model, so that `hf_hub_download` only has to link them. Files that the hub does not
     describe are left to that function, which explains the reason. Raises SwarmError."""
-    cache, repository = Path(constants.HF_HUB_CACHE), repo_folder_name(repo_id=source, repo_type="model")
+    cache = Path(constants.HF_HUB_CACHE)
+    repository = repo_folder_name(repo_id=source, repo_type="model")
     downloads = []
     places = {}
     for name in names:

@@ -131,7 +131,8 @@ def _read_tensors(files: list[Path], config: PreTrainedConfig, *, is_read_only: 
     is_mapped = is_read_only and quantization_method(config) is None and _leaves_matrices_alone(config)
     read = _map_file if is_mapped else load_state_dict
     stored = {name: tensor for file in files for name, tensor in read(file).items()}
-    dtype, block = config.dtype or torch.bfloat16, fp8_block(config)
+    dtype = config.dtype or torch.bfloat16
+    block = fp8_block(config)
     assert isinstance(dtype, torch.dtype)
     return {
         plain_name(name): decode([stored[key] for key in keys], dtype, block)

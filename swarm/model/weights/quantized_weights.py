@@ -122,7 +122,8 @@ def _decode_mxfp4(blocks: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
 def _decode_fp8(values: torch.Tensor, scales: torch.Tensor, block: Sequence[int] | None) -> torch.Tensor:
     """The last block of a row or a column may be partial, so the shapes alone do not give the size of the blocks."""
     factors = scales.float().view(scales.shape if scales.ndim >= 2 else (*scales.shape, 1, 1))
-    shape, grid = values.shape[-2:], factors.shape[-2:]
+    shape = values.shape[-2:]
+    grid = factors.shape[-2:]
     if block is None or grid == (1, 1):
         block = [max(1, size // count) for size, count in zip(shape, grid, strict=True)]
     needed = tuple(math.ceil(size / step) for size, step in zip(shape, block, strict=True))

@@ -63,7 +63,8 @@ def checked_header(file: Path) -> Header:
             if opened.read(len(_LFS_POINTER)) == _LFS_POINTER:
                 why = f"{file.name} is only a pointer of Git LFS"
                 raise ConfigError(what, why=why, do="install Git LFS, and run `git lfs pull` in that folder")
-        header, size = read_header(file), file.stat().st_size
+        header = read_header(file)
+        size = file.stat().st_size
     except FileNotFoundError:
         raise ConfigError(what, why=f"{file.name} is in its index, but missing", do=GET_AGAIN) from None
     except OSError as error:

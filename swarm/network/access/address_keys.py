@@ -69,7 +69,8 @@ class AddressKeys:
         kept = merged[:1] + sorted(merged[1:])[: MAX_KEYS - 1]
         if kept == self.known:
             return False
-        self.known, self.has_news = kept, True
+        self.known = kept
+        self.has_news = True
         return True
 
     def ensure_key(self) -> bool:

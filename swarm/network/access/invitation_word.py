@@ -55,7 +55,8 @@ class Invitation:
 
     def arguments(self) -> list[str]:
         """The equivalent options of `swarm peer`."""
-        ticket, name = ["--ticket", self.ticket] if self.ticket else [], [f"--name={self.name}"] if self.name else []
+        ticket = ["--ticket", self.ticket] if self.ticket else []
+        name = [f"--name={self.name}"] if self.name else []
         return ["--initial-peers", *self.maddrs, *ticket, *name]
 
 
@@ -184,7 +185,8 @@ class _Reader:
             elif tag[0] == _Tag.ADDRESS_KEY:
                 key = self._take(KEY_BYTES).hex()
             elif tag[0] == _Tag.NAME:
-                sender, name = name, self._text()
+                sender = name
+                name = self._text()
             else:
                 addresses += self._address_part(tag[0])
         maddrs = re.findall(r"/.+?/p2p/\w+\b(?!/p2p-circuit)", addresses)
@@ -201,7 +203,8 @@ class _Reader:
         return "/p2p-circuit" if tag == _Tag.CIRCUIT else f"/p2p/{self._key(tag)}"
 
     def _ticket(self) -> str:
-        run_id, secret = f"{self._text()}-{self._take(_HASH_BYTES).hex()}", self._take(_KEY_BYTES)
+        run_id = f"{self._text()}-{self._take(_HASH_BYTES).hex()}"
+        secret = self._take(_KEY_BYTES)
         signed = [
             (self._key(self._take(1)[0]), _GRANT.unpack(self._take(_GRANT.size))) for _ in range(self._take(1)[0])
         ]

@@ -79,7 +79,8 @@ class Membership:
     `ticket`: this peer's ticket, if it has one. Until the run is known, every peer is admitted."""
 
     def __init__(self, *, ticket: str = "", clock: Callable[[], float] = time.time) -> None:
-        self.ticket, self._clock = ticket, clock
+        self.ticket = ticket
+        self._clock = clock
         self._run_id = ""
         self.is_open = True
         """Whether peers are admitted without a ticket"""
@@ -89,10 +90,13 @@ class Membership:
         self.notice: Notice | None = None
         self.signed_notice = b""
         """`notice` as signed by the owner, to be passed on; empty if there is none"""
-        self._removed, self._staying = frozenset[str](), frozenset[str]()
+        self._removed = frozenset[str]()
+        self._staying = frozenset[str]()
         self._met: dict[str, list[str]] = {}
         """The content of `AccessMemory.met`, oldest first"""
-        self._uses, self._crowd_invitations, self._num_unsaved = Counter[str](), set[str](), 0
+        self._uses = Counter[str]()
+        self._crowd_invitations = set[str]()
+        self._num_unsaved = 0
         self.has_news = False
         """Whether `memory` has unsaved changes; the caller that saves it resets this"""
         self.removed_by: set[str] = set()
@@ -119,7 +123,9 @@ class Membership:
         self._set_rules(ticket.run_id, ticket.owner, is_open=False)
 
     def _set_rules(self, run_id: str, owner: str, *, is_open: bool) -> None:
-        self._run_id, self.owner, self.is_open = run_id, owner, is_open
+        self._run_id = run_id
+        self.owner = owner
+        self.is_open = is_open
 
     @property
     def memory(self) -> AccessMemory:
@@ -231,7 +237,8 @@ class Membership:
         self._uses[signers[-1]] += 1
         self._num_unsaved += 1
         if self._num_unsaved >= UNSAVED_SHARE * len(self._met):
-            self._num_unsaved, self.has_news = 0, True
+            self._num_unsaved = 0
+            self.has_news = True
 
     def take(self, signed: bytes) -> bool:
         """Keep a notice if it is newer than the one that is known; returns whether it is. Raises BadMessage if
@@ -239,7 +246,9 @@ class Membership:
         notice = self._read(signed)
         if self.notice is not None and notice.number <= self.notice.number:
             return False
-        self.notice, self.signed_notice, self.has_news = notice, signed, True
+        self.notice = notice
+        self.signed_notice = signed
+        self.has_news = True
         self._removed, self._staying = frozenset(notice.removed), frozenset(notice.staying)
         return True
 
@@ -285,7 +294,8 @@ class Membership:
         if len(signed) > MAX_NOTICE_BYTES:
             raise BadMessage("a notice that is too long")
         document = frames.parse_json(signed)
-        payload, signature = document.get("payload"), document.get("sig")
+        payload = document.get("payload")
+        signature = document.get("sig")
         if not (
             isinstance(payload, str)
             and isinstance(signature, str)

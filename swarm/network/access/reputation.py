@@ -52,7 +52,8 @@ class Reputation:
         clock: Callable[[], float] = time.monotonic,
         names: PeerNames = UNKNOWN_NAMES,
     ) -> None:
-        self._emit, self._clock = emit, clock
+        self._emit = emit
+        self._clock = clock
         self._names = names
         self._records: OrderedDict[str, _CheckResults] = OrderedDict()
         self._accusations: OrderedDict[str, frozenset[str] | None] = OrderedDict()
@@ -88,7 +89,8 @@ class Reputation:
         record = self._record(peer_id)
         if record.caught_at is not None:
             return
-        record.passed, record.evasions = record.passed + 1, 0
+        record.passed += 1
+        record.evasions = 0
         if record.passed >= CLEARED:
             self._accusations.update(dict.fromkeys(accusers))
             del self._records[peer_id]
@@ -97,14 +99,16 @@ class Reputation:
         """Record that a peer has failed a check. `what`: for the user, such as "results of rounds". `is_certain`: the
         peer has signed a result that no rounding or local fault explains."""
         record = self._record(peer_id)
-        record.failures, record.passed = record.failures + 1, 0
+        record.failures += 1
+        record.passed = 0
         if is_certain or record.failures >= FAILURES or self._accusers(peer_id):
             self._catch(peer_id, record, f"has sent wrong {what}")
 
     def evaded(self, peer_id: str, what: str) -> None:
         """Record that a live peer did not provide the inputs of its work."""
         record = self._record(peer_id)
-        record.evasions, record.passed = record.evasions + 1, 0
+        record.evasions += 1
+        record.passed = 0
         if record.evasions >= (FAILURES if self._accusers(peer_id) else EVASIONS):
             self._catch(peer_id, record, f"does not show how it makes {what}")
 

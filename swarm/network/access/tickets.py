@@ -139,7 +139,8 @@ def decode(word: str) -> tuple[Ticket, bytes]:
     start = 2 + (data[1] if len(data) > 1 else 0)
     if data[0] != _VERSION or len(data) < start + _KEY_BYTES:
         raise _damaged("it is of another version, or a part is missing")
-    owner, rest = data[start : start + _KEY_BYTES], data[start + _KEY_BYTES :]
+    owner = data[start : start + _KEY_BYTES]
+    rest = data[start + _KEY_BYTES :]
     size = _GRANT.size + _SIGNATURE_BYTES
     num_grants, rest_bytes = divmod(len(rest), size)
     if rest_bytes not in (0, _SECRET_BYTES):

@@ -63,7 +63,8 @@ class CheckedCalls:
     receives a call could repeat it elsewhere. `authorizer`: this peer's membership and id."""
 
     def __init__(self, stub: Any, role: AuthRole, authorizer: tuple[Membership, str], **_: object) -> None:
-        self._stub, self._role = stub, role
+        self._stub = stub
+        self._role = role
         self._membership, self._me = authorizer
 
     def __getattr__(self, name: str) -> Any:
@@ -120,12 +121,14 @@ class SignedRecords(RecordValidatorBase):  # type: ignore[misc]
     only if its signer takes part in the run."""
 
     def __init__(self, clock: Callable[[], float], membership: Membership) -> None:
-        self._clock, self._membership = clock, membership
+        self._clock = clock
+        self._membership = membership
 
     def validate(self, record: DHTRecord) -> bool:
         if record.subkey in (DHTProtocol.IS_REGULAR_VALUE, DHTProtocol.IS_DICTIONARY):
             return False
-        peer_id, value = _plain(record.subkey, str), _plain(record.value, bytes)
+        peer_id = _plain(record.subkey, str)
+        value = _plain(record.value, bytes)
         if peer_id is None or value is None:
             return False
         return (
@@ -178,7 +181,10 @@ class Dht:
         initial_peers: Sequence[str],
         membership: Membership,
     ) -> None:
-        self._node, self._keypair, self._clock, self.initial_peers = node, keypair, clock, initial_peers
+        self._node = node
+        self._keypair = keypair
+        self._clock = clock
+        self.initial_peers = initial_peers
         self._membership = membership
         self.depth_hint: Callable[[], int] = lambda: 0
         """The depth of the run's peer records, as reported by other peers"""

@@ -75,14 +75,16 @@ class Heartbeats:
         """The heartbeat for the peer `to`, as plain data."""
         if self._mine is None or self._mine.status != status:
             self._mine = _hashed(json.loads(status.model_dump_json(exclude_defaults=True)))
-        sent, base = self._sent.setdefault(to, {}), self._have.get(to, "")
+        sent = self._sent.setdefault(to, {})
+        base = self._have.get(to, "")
         old = sent.get(base)
         _keep(sent, self._mine)
         have = next(reversed(self._received.get(to, {})), "")
         if old is None:
             beat = Heartbeat(status=self._mine.document, have=have, contacts=contacts)
         else:
-            new, before = self._mine.document, old.document
+            new = self._mine.document
+            before = old.document
             changed = {key: value for key, value in new.items() if key not in before or before[key] != value}
             gone = [key for key in before if key not in new]
             beat = Heartbeat(base=base, changed=changed, gone=gone, have=have, contacts=contacts)
@@ -111,7 +113,8 @@ class Heartbeats:
 
     def news(self, to: str, contacts: Mapping[str, list[str]]) -> list[str]:
         """The `contacts` (peer id -> addresses) that were not sent to the peer `to` recently."""
-        passed_on, now = self._passed_on.get(to, {}), self._clock()
+        passed_on = self._passed_on.get(to, {})
+        now = self._clock()
         return [
             peer
             for peer, maddrs in contacts.items()

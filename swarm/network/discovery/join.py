@@ -61,7 +61,8 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
     second process with the same identity.
     """
     loop = asyncio.get_running_loop()
-    began, deadline = loop.time(), loop.time() + deadline_s
+    began = loop.time()
+    deadline = loop.time() + deadline_s
     reasons: dict[str, str] = {}
     while True:
         targets: defaultdict[str, list[str]] = defaultdict(list)
@@ -150,7 +151,8 @@ async def _try_each(endpoint: Endpoint, targets: dict[str, list[str]], *, limit_
     }
     results: dict[str, Link | str] = {peer_id: f"no answer within {limit_s:.0f} s" for peer_id in targets}
     began = loop.time()
-    waiting, end = set(tasks), began + limit_s
+    waiting = set(tasks)
+    end = began + limit_s
     while waiting and loop.time() < end:
         done, waiting = await asyncio.wait(
             waiting, timeout=max(end - loop.time(), 0), return_when=asyncio.FIRST_COMPLETED
@@ -215,7 +217,8 @@ async def publish_run(dht: Dht, run: RunConfig, peers: list[str], my_peer_id: st
     tree = dht.peer_records(run.run_id)
     if not tree.is_first_below(0):
         return
-    key, text = f"{run.run_id}/config", pack_config(canonical_json(run))
+    key = f"{run.run_id}/config"
+    text = pack_config(canonical_json(run))
     copies = [(key, text, await dht.entries(key)), (RUNS_KEY, run.run_id, await dht.entries(RUNS_KEY))]
     keepers = [{peer_id for peer_id, kept in stored.items() if kept == payload} for _, payload, stored in copies]
     chosen = tree.depth > 0 or my_peer_id in sorted([my_peer_id, *peers])[:CONFIG_COPIES]
@@ -296,7 +299,8 @@ async def _runs_of_peers(
             continue
         if isinstance(answer, BaseException):
             raise answer
-        name, text = answer.get("run_id"), answer.get("config")
+        name = answer.get("run_id")
+        text = answer.get("config")
         if isinstance(name, str) and isinstance(text, str) and RUN_ID.fullmatch(name) and run_id in (None, name):
             try:
                 runs[name] = run_from_json(text.encode(), run_id=name)

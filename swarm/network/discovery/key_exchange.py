@@ -30,7 +30,8 @@ class KeyExchange:
     only after the links that the run does not admit are closed."""
 
     def __init__(self, endpoint: Endpoint) -> None:
-        self._endpoint, self._keys = endpoint, endpoint.membership.keys
+        self._endpoint = endpoint
+        self._keys = endpoint.membership.keys
         self._background = BackgroundTasks()
         endpoint.register_handler("keys", self._on_keys, rate=EXCHANGES)
         endpoint.subscribe(on_dialed=lambda peer_id: self._background.spawn(self._exchange(peer_id)))

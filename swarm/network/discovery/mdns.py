@@ -50,7 +50,8 @@ def local_hosts(listen: Iterable[str]) -> list[str]:
 
 def write_properties(peer_id: str, keys: Sequence[bytes], hosts: Iterable[str], port: int) -> dict[bytes, bytes]:
     """The TXT record. It is bound to the addresses, so that a copy cannot lead peers elsewhere."""
-    nonce, place = secrets.token_bytes(_NONCE_BYTES), _place(hosts, port)
+    nonce = secrets.token_bytes(_NONCE_BYTES)
+    place = _place(hosts, port)
     sealed = [ChaCha20Poly1305(key).encrypt(nonce, key_of_peer_id(peer_id), place) for key in keys]
     return {field: (nonce + one).hex().encode() for field, one in zip(_FIELDS, sealed, strict=False)}
 
@@ -88,7 +89,8 @@ class Mdns:
         sought: Mapping[bytes, str | None],
         listen: Sequence[str] = ("/ip4/0.0.0.0/tcp/0",),
     ) -> None:
-        self._on_found, self._listen = on_found, listen
+        self._on_found = on_found
+        self._listen = listen
         self.sought = dict(sought)
         self.announced: tuple[str, int, tuple[bytes, ...]] | None = None
         """This peer's id, its port, and up to two secrets, or None if it only listens"""
@@ -120,7 +122,8 @@ class Mdns:
         browser = AsyncServiceBrowser(service.zeroconf, SERVICE_TYPE, handlers=[on_change])
         stack.push_async_callback(browser.async_cancel)
         if self.announced is not None:
-            (peer_id, port, keys), name = self.announced, secrets.token_hex(8)
+            peer_id, port, keys = self.announced
+            name = secrets.token_hex(8)
             info = ServiceInfo(
                 SERVICE_TYPE,
                 f"{name}.{SERVICE_TYPE}",

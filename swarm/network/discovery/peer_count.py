@@ -70,7 +70,8 @@ async def count_records(
 
 class _TreeWalk:
     def __init__(self, key: str, read: ReadPeers) -> None:
-        self._key, self._read = key, read
+        self._key = key
+        self._read = read
         self._found: dict[str, asyncio.Task[set[str] | None]] = {}
         """The look-ups by prefix, because paths share their upper keys"""
         self._slots = asyncio.Semaphore(PARALLEL_LOOK_UPS)

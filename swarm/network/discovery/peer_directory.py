@@ -79,9 +79,12 @@ class FragmentHolders:
     a time."""
 
     def __init__(self, dht: Dht, run_id: str, *, me: str) -> None:
-        self._dht, self._run_id, self._me = dht, run_id, me
+        self._dht = dht
+        self._run_id = run_id
+        self._me = me
         self._trees: dict[int, RecordTree] = {}
-        self._published, self._looked = count(), count()
+        self._published = count()
+        self._looked = count()
 
     async def publish(self, fragments: Sequence[int], *, maddrs: list[str], reach: str) -> None:
         """Leave this peer's addresses under some of the fragments that it holds, others each time."""
@@ -144,7 +147,11 @@ class PeerDirectory(PeerTable):
     ) -> None:
         self._loop = asyncio.get_running_loop()
         super().__init__(endpoint.peer_id, self._loop.time, endpoint.last_heard)
-        self._endpoint, self._dht, self._run_id, self._my_status, self._rng = endpoint, dht, run_id, my_status, rng
+        self._endpoint = endpoint
+        self._dht = dht
+        self._run_id = run_id
+        self._my_status = my_status
+        self._rng = rng
         self._is_guest = is_guest
         self.reach = ""
         """Whether others can dial this peer; see reachability.py"""
@@ -195,7 +202,8 @@ class PeerDirectory(PeerTable):
             return
         known.tried_at = asyncio.get_running_loop().time()
         try:
-            beat, deadline_s = self._my_heartbeat(peer_id), ALIVE_S * self._slowness()
+            beat = self._my_heartbeat(peer_id)
+            deadline_s = ALIVE_S * self._slowness()
             answer, _ = await self._endpoint.call(peer_id, "status", beat, deadline_s=deadline_s, maddrs=known.maddrs)
             self._hear(peer_id, records.parse(Heartbeat, answer))
         except NetworkError as error:
@@ -212,7 +220,9 @@ class PeerDirectory(PeerTable):
         known = self._known.get(peer_id)
         if known is None:
             return maddrs
-        hearsay, own, chosen = self._take_hearsay(peer_id), own_addresses(), list[str]()
+        hearsay = self._take_hearsay(peer_id)
+        own = own_addresses()
+        chosen = list[str]()
         if hearsay is not None:
             chosen = choose_maddrs(await look_up(hearsay.maddrs), seen=hearsay.seen, own=own)
         elif known.status is None and not known.maddrs:
@@ -357,9 +367,11 @@ class PeerDirectory(PeerTable):
         because their links end with the link to them."""
         if self._kept is None:
             return
-        mine, me = self._my_status(), self._endpoint.peer_id
+        mine = self._my_status()
+        me = self._endpoint.peer_id
         wanted = set(fragments_to_look_up(mine.held(), len(mine.tips)))
-        alive, candidates = self.alive(), self._known.keys() - self._kept
+        alive = self.alive()
+        candidates = self._known.keys() - self._kept
 
         def rank(peer_id: str) -> tuple[bool, bytes]:
             known = self._known[peer_id]
@@ -401,7 +413,8 @@ class PeerDirectory(PeerTable):
 
     def _due(self) -> list[str]:
         """The peers that should be sent a heartbeat now."""
-        now, alive = asyncio.get_running_loop().time(), self.alive()
+        now = asyncio.get_running_loop().time()
+        alive = self.alive()
         heartbeat_s = heartbeat_interval_s(self._slowness())
 
         def pause_s(peer_id: str, known: KnownPeer) -> float:

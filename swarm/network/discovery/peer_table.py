@@ -87,7 +87,9 @@ class PeerTable:
     `last_heard(peer_id)`: when anything last arrived from that peer, by the same clock."""
 
     def __init__(self, me: str, clock: Callable[[], float], last_heard: Callable[[str], float]) -> None:
-        self._me, self._clock, self._last_heard = me, clock, last_heard
+        self._me = me
+        self._clock = clock
+        self._last_heard = last_heard
         self._known: dict[str, KnownPeer] = {}
         self._spoken: set[str] = set()
         """Peers that have sent a status"""
@@ -168,7 +170,8 @@ class PeerTable:
         if known.status is None:
             known.reach = reach
         if maddrs and not self._is_alive(peer_id):  # what it says of itself is more reliable
-            known.maddrs, known.seen = maddrs, THIS_MACHINE
+            known.maddrs = maddrs
+            known.seen = THIS_MACHINE
             known.forwarded = list(filter(is_forwarded, maddrs)) or known.forwarded
 
     def add_hearsay(self, peer_id: str, maddrs: list[str], reach: str, *, source: str, seen: str | None) -> None:
@@ -177,7 +180,8 @@ class PeerTable:
         now = self._clock()
         known = self._known.get(peer_id) or KnownPeer([], last_news_at=now)
         if known.status is None:
-            known.reach, known.hearsay_at = reach, now
+            known.reach = reach
+            known.hearsay_at = now
         is_new = peer_id not in self._known
         is_full = len(self._known) >= MAX_PEERS or len(self._known) - len(self._spoken) >= MAX_HEARSAY
         is_kept = self._is_kept(peer_id)
@@ -209,7 +213,8 @@ class PeerTable:
     def _take_hearsay(self, peer_id: str) -> Hearsay | None:
         """Consume the addresses that other peers have reported for this peer."""
         known = self._known[peer_id]
-        hearsay, known.hearsay = known.hearsay, None
+        hearsay = known.hearsay
+        known.hearsay = None
         if hearsay is not None:
             known.hearsay_dialed_at = self._clock()
         return hearsay
@@ -242,10 +247,14 @@ class PeerTable:
         now = self._clock()
         known = self._known.setdefault(peer_id, KnownPeer([], last_news_at=now))
         known.status, known.last_news_at, known.heard_at, known.lost_at = status, now, now, float("-inf")
-        known.reach, known.hearsay, known.has_failed, known.is_direct = status.reach, None, False, seen is not None
+        known.reach = status.reach
+        known.hearsay = None
+        known.has_failed = False
+        known.is_direct = seen is not None
         known.forwarded = list(filter(is_forwarded, status.maddrs))
         if status.maddrs:
-            known.maddrs, known.seen = status.maddrs, seen
+            known.maddrs = status.maddrs
+            known.seen = seen
         self._spoken.add(peer_id)
         return True
 

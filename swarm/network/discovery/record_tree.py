@@ -92,13 +92,18 @@ class RecordTree:
         publish: Publish,
         depth_hint: Callable[[], int] = lambda: 0,
     ) -> None:
-        self._key, self._me, self._entries, self._publish, self._depth_hint = key, me, entries, publish, depth_hint
+        self._key = key
+        self._me = me
+        self._entries = entries
+        self._publish = publish
+        self._depth_hint = depth_hint
         self.depth = depth_hint()
         """The bits in this peer's key, or 0 if the swarm is small, as far as it knows"""
         self.estimated_peers = 1
         """The number of peers on the whole tree, extrapolated from the neighbors at the last look"""
         self._num_looks = self._num_other_depths = 0
-        self._is_small, self._has_published = True, False
+        self._is_small = True
+        self._has_published = False
 
     def key_at(self, depth: int) -> str:
         return key_of_prefix(self._key, hash_bits(self._me)[:depth])

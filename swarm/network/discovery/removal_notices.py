@@ -30,7 +30,9 @@ class RemovalNotices:
     `forget(peer_id)` is called for each peer that does not belong to the run any more."""
 
     def __init__(self, endpoint: Endpoint, *, forget: Callable[[str], None]) -> None:
-        self._endpoint, self._members, self._forget = endpoint, endpoint.membership, forget
+        self._endpoint = endpoint
+        self._members = endpoint.membership
+        self._forget = forget
         self._background = BackgroundTasks()
         endpoint.register_handler("notice", self._on_notice, rate=REMOVALS, max_body=MAX_NOTICE_BYTES)
         endpoint.subscribe(on_dialed=lambda peer_id: self._background.spawn(self._exchange(peer_id)))
@@ -60,7 +62,8 @@ class RemovalNotices:
 
     async def _on_notice(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         self._take(body)
-        notice, number = self._members.notice, header.get("number")
+        notice = self._members.notice
+        number = header.get("number")
         is_newer = notice is not None and isinstance(number, int) and notice.number > number
         return {}, self._members.signed_notice if is_newer else b""
 

@@ -27,7 +27,8 @@ def lacks_network(maddrs: Sequence[str]) -> bool:
 def warn_if_unreachable(maddrs: Sequence[str], emit: Callable[[Warning], None], *, timeout_s: float) -> Iterator[None]:
     """Wraps the join. Warns if no address accepts a connection, and clears the warning if the join succeeds."""
     problems: list[str] = []
-    lock, is_over = threading.Lock(), False
+    lock = threading.Lock()
+    is_over = False
 
     def look(maddr: str) -> None:
         problem = _problem(maddr)

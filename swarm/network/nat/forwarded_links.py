@@ -58,7 +58,9 @@ class ForwardedLinks:
         *,
         find_forwarders: Callable[[str, list[str]], list[str] | None],
     ) -> None:
-        self._endpoint, self._rendezvous, self._identity = endpoint, rendezvous, identity
+        self._endpoint = endpoint
+        self._rendezvous = rendezvous
+        self._identity = identity
         self._find_forwarders = find_forwarders
         self._accepted = Counter[str]()
         """The number of incoming links through each forwarder"""
@@ -107,7 +109,8 @@ class ForwardedLinks:
         return link
 
     async def _on_offer(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        offer, forwarder = parse(ForwardOffer, header), link.peer_id
+        offer = parse(ForwardOffer, header)
+        forwarder = link.peer_id
         if link.is_forwarded:
             raise PeerRefused("a forwarder needs a direct connection")
         if self._accepted[forwarder] >= MAX_ACCEPTED_OF_FORWARDER:

@@ -76,7 +76,8 @@ class Forwarder:
     """The forwarding service of one peer. Use it only on the network's event loop."""
 
     def __init__(self, endpoint: Endpoint, *, capacity: int) -> None:
-        self._endpoint, self._capacity = endpoint, capacity
+        self._endpoint = endpoint
+        self._capacity = capacity
         self._circuits: dict[str, _Circuit] = {}
         """The forwarded links, by their tokens"""
         self._background = BackgroundTasks()
@@ -120,7 +121,8 @@ class Forwarder:
             raise PeerRefused(f"it forwards at most {of_network} links for one network")
 
     async def _on_stream(self, info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer_id, circuit = info.peer_id.to_base58(), None
+        peer_id = info.peer_id.to_base58()
+        circuit = None
         if any(peer_id in one.peer_ids and peer_id not in one.streams for one in self._circuits.values()):
             with contextlib.suppress(OSError, asyncio.IncompleteReadError):
                 circuit = self._circuits.get((await asyncio.wait_for(reader.readexactly(TOKEN_BYTES), ATTACH_S)).hex())
@@ -133,7 +135,8 @@ class Forwarder:
 
     async def _forward(self, token: str, circuit: _Circuit) -> None:
         """Copy bytes until a stream ends, the link is idle, or one of the peers loses its own link to this one."""
-        loop, tasks = asyncio.get_running_loop(), list[asyncio.Task[Any]]()
+        loop = asyncio.get_running_loop()
+        tasks = list[asyncio.Task[Any]]()
         try:
             await asyncio.wait_for(circuit.is_attached.wait(), ATTACH_S)
             circuit.active_at = loop.time()

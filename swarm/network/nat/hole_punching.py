@@ -47,7 +47,8 @@ class HolePuncher:
     peers to each other."""
 
     def __init__(self, endpoint: Endpoint, *, inside: tuple[str, int] | None, willing: bool) -> None:
-        self._endpoint, self._inside = endpoint, inside
+        self._endpoint = endpoint
+        self._inside = inside
         self._busy: set[str] = set()
         self._forwarding = BackgroundTasks()
         if willing:
@@ -148,7 +149,8 @@ def _socket_at(port: int, host: str) -> socket.socket:
 
 def _place(header: dict[str, Any]) -> tuple[str, int]:
     """(IP address, port) from an untrusted header. Raises BadMessage."""
-    host, port = header.get("host"), header.get("port")
+    host = header.get("host")
+    port = header.get("port")
     try:
         ip = ipaddress.ip_address(str(host)[:60])
     except ValueError:

@@ -23,7 +23,9 @@ class OwnRelay:
     `run_id`: of the run that the peer expects, if any. Raises SwarmError."""
 
     def __init__(self, config: PeerConfig, home: Home, run_id: str | None, emit: Callable[[Event], None]) -> None:
-        self._home, self._maddrs, self._emit = home.path, config.initial_peers, emit
+        self._home = home.path
+        self._maddrs = config.initial_peers
+        self._emit = emit
         store_relay(home.path, config.relay)
         stored = stored_relay(home.run_folder(run_id, make=False)) if run_id else ""
         self._invited = relay_in(config.initial_peers) or stored

@@ -23,9 +23,11 @@ class PortMapping:
     def __init__(self, port: int, say: Callable[[str], None]) -> None:
         self.maddrs: list[str] = []
         """The outside address, without a peer id, while the router forwards it"""
-        self._port, self._say = port, say
+        self._port = port
+        self._say = say
         self._router: Any = None
-        self._asked, self._closed = threading.Event(), threading.Event()
+        self._asked = threading.Event()
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._keep_open, name="router", daemon=True)
         self._thread.start()
         self._asked.wait(ROUTER_S)

@@ -94,7 +94,8 @@ def serve(endpoint: Endpoint) -> None:
     probing: set[str] = set()
 
     async def probe(link: Link, header: dict[str, object], body: bytes) -> Answer:
-        port, seen = header.get("port"), host_and_port(link.observed_maddr)
+        port = header.get("port")
+        seen = host_and_port(link.observed_maddr)
         if not isinstance(port, int) or not 1024 <= port <= 65535 or seen is None:
             raise PeerRefused("need a port from 1024 to 65535 and a direct connection")
         if link.peer_id in probing:

@@ -33,10 +33,13 @@ class RelayedLinks:
         self, keypair: Keypair, identity: TlsIdentity, known_maddrs: Callable[[str], list[str]] = lambda peer_id: []
     ) -> None:
         self.relay = ""
-        self._keypair, self._identity, self._known_maddrs = keypair, identity, known_maddrs
+        self._keypair = keypair
+        self._identity = identity
+        self._known_maddrs = known_maddrs
         self._endpoints: dict[str, Endpoint] = {}
         self._tunnel: IrohTunnel | None = None
-        self._starting, self._background = asyncio.Lock(), BackgroundTasks()
+        self._starting = asyncio.Lock()
+        self._background = BackgroundTasks()
 
     def accept_for(self, endpoint: Endpoint) -> None:
         """Accept this endpoint's links through the relay, too."""
@@ -95,7 +98,8 @@ class RelayedLinks:
         return link
 
     async def _accept(self, peer_id: str, protocol: str, stream: Stream) -> None:
-        endpoint, secured = self._endpoints[protocol], await self._identity.secure(*stream, peer_id, is_server=True)
+        endpoint = self._endpoints[protocol]
+        secured = await self._identity.secure(*stream, peer_id, is_server=True)
         if link := endpoint.accept(peer_id, secured, secured, through_relay(peer_id)):
             self._background.spawn(go_direct(endpoint, link))
 

@@ -40,7 +40,8 @@ class BandwidthEstimator:
         self._last = float("-inf")
         self._bytes, self._busy_s = 0, 0.0
         """The bytes and busy time of the current measurement"""
-        self._burst_bytes, self._burst_s = 0, 0.0
+        self._burst_bytes = 0
+        self._burst_s = 0.0
         self._brought: dict[Hashable, tuple[float, float]] = {}
         """For each stream, its bytes weighted by their age, and the time to which that refers"""
 
@@ -48,7 +49,8 @@ class BandwidthEstimator:
         """Count `size` bytes that have arrived. For bytes that this machine sent, the receivers report when they
         arrived, so `now` may go back a little."""
         self._brought[stream] = self._weighed(stream, now) + size, now
-        pause_s, self._last = now - self._last, max(now, self._last)
+        pause_s = now - self._last
+        self._last = max(now, self._last)
         if pause_s > GAP_S:
             self._end_burst()
             return  # it is not known when these bytes began, so the measurement starts with the next ones
@@ -70,8 +72,10 @@ class BandwidthEstimator:
     def _end_burst(self) -> None:
         if self._burst_s >= LEAST_BURST_S:
             self._bytes, self._busy_s = self._bytes + self._burst_bytes, self._busy_s + self._burst_s
-        self._burst_bytes, self._burst_s = 0, 0.0
+        self._burst_bytes = 0
+        self._burst_s = 0.0
         if self._busy_s >= WINDOW_S:
             self._rates.append(self._bytes / self._busy_s)
             self.bytes_per_s = sorted(self._rates)[-1 - int(RARE * len(self._rates))]
-            self._bytes, self._busy_s = 0, 0.0
+            self._bytes = 0
+            self._busy_s = 0.0

@@ -38,7 +38,9 @@ class BodyBudget:
     `limit`: bytes of all bodies together. `is_known(peer_id)`: whether that peer takes part in the run."""
 
     def __init__(self, *, limit: int = MAX_BYTES, is_known: Callable[[str], bool] = lambda peer_id: False) -> None:
-        self.used, self._limit, self._is_known = 0, limit, is_known
+        self.used = 0
+        self._limit = limit
+        self._is_known = is_known
         self._held: Counter[BodySender] = Counter()
         self._unfinished: Counter[str] = Counter()
         """The bytes of each peer's unfinished bodies, on all its links"""
@@ -46,7 +48,8 @@ class BodyBudget:
     def add(self, link: BodySender, size: int, *, body_bytes: int) -> None:
         """Count `size` more bytes of a body that will have `body_bytes`. Raises BadMessage if the sender exceeds its
         limit."""
-        unfinished, limit = self._unfinished[link.peer_id] + size, max(int(self._limit * PEER_SHARE), body_bytes)
+        unfinished = self._unfinished[link.peer_id] + size
+        limit = max(int(self._limit * PEER_SHARE), body_bytes)
         if unfinished > limit:
             raise BadMessage("too many bytes of unfinished requests", why=f"the limit is {limit}")
         if self.used + size > self._limit:

@@ -33,8 +33,13 @@ def reaches_as_far(host: str, *, seen: str | None) -> bool:
 
 
 def allowed_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpAddress]) -> list[str]:
-    """The addresses that may be dialed. `own`: this machine's addresses."""
-    return [maddr for maddr in maddrs if (place := host_and_port(maddr)) is not None and _is_allowed(*place, seen, own)]
+    """Return the addresses that may be dialed. `own` has this machine's addresses."""
+    allowed = []
+    for maddr in maddrs:
+        place = host_and_port(maddr)
+        if place is not None and _is_allowed(*place, seen, own):
+            allowed.append(maddr)
+    return allowed
 
 
 def choose_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpAddress]) -> list[str]:
@@ -43,7 +48,8 @@ def choose_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpAd
     allowed = allowed_maddrs(maddrs, seen=seen, own=own)
     public = [maddr for maddr in allowed if is_public(maddr)]
     local = sorted(set(allowed) - set(public), key=lambda maddr: (-_shared_bits(str(host_of(maddr)), own), maddr))
-    return [*public[:1], *local[:1], *public[1:], *local[1:]][:MAX_HEARSAY_MADDRS]
+    best_first = public[:1] + local[:1] + public[1:] + local[1:]
+    return best_first[:MAX_HEARSAY_MADDRS]
 
 
 def own_addresses() -> list[IpAddress]:

@@ -79,12 +79,15 @@ class Endpoint:
         self.session = secrets.token_hex(8)
         self.skews_s: dict[str, float] = {}
         """Each peer's clock minus the local one, reduced by the uncertainty that message delay causes"""
-        self._find_maddrs, self._is_known = find_maddrs, is_known
+        self._find_maddrs = find_maddrs
+        self._is_known = is_known
         self._on_link_closed: list[Callable[[str], None]] = []
         self._on_dialed: list[Callable[[str], None]] = []
         self.membership = membership
         self.mismatches = mismatches or Mismatches()
-        self.p2p, self._clock, self.protocol = daemon.p2p, clock, protocol
+        self.p2p = daemon.p2p
+        self._clock = clock
+        self.protocol = protocol
         self.hints: dict[str, int] = {}
         """The hints that are sent with each hello"""
         self.dial: Dial = self.dial_directly
@@ -94,8 +97,10 @@ class Endpoint:
         self._backing_off: set[str] = set()
         """Peers that will be dialed again, with no caller waiting for it"""
         self._methods: dict[str, RemoteMethod] = {"hello": RemoteMethod(self._on_hello, HELLOS)}
-        self._budget, self._rates = budget, CallRates()
-        self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
+        self._budget = budget
+        self._rates = CallRates()
+        self._lines = (BandwidthEstimator(), BandwidthEstimator())
+        self._throttle = Throttle(max_upload)
         self._closed_bytes = [0, 0]
         self.forwarded_bytes = 0
         """The bytes received from one peer and sent on to another"""
@@ -383,7 +388,8 @@ class Endpoint:
         machine an answer takes seconds, and clocks cannot be compared more exactly than that."""
         greeting = read_greeting(header)  # after a refusal the dialer closes the link, or this side after `HELLO_S`
         self.mismatches.forget(link.peer_id)
-        link.ticket, link.hints = greeting.ticket, greeting.hints
+        link.ticket = greeting.ticket
+        link.hints = greeting.hints
         if reason := self.membership.admit_caller(link.peer_id, link.ticket):
             raise PeerRefused(f"{NOT_ADMITTED}: {reason}")
         link.session = greeting.session

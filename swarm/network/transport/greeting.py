@@ -52,7 +52,8 @@ def read_greeting(header: dict[str, Any]) -> Greeting:
         ours = f"{NOT_ADMITTED}: the peer that you dialled has swarm {VERSION} (protocol {PROTOCOL_NUMBER})"
         remedy = "Update swarm; your runs are kept" if theirs < PROTOCOL_NUMBER else "Ask its user to update swarm"
         raise PeerRefused(f"{ours}. {remedy}")
-    session, time = header.get("session"), header.get("time")
+    session = header.get("session")
+    time = header.get("time")
     if not (
         header.get("v") == PROTOCOL_NUMBER
         and isinstance(session, str)

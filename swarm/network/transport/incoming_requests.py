@@ -83,8 +83,12 @@ class IncomingRequests:
         budget: BodyBudget,
         rates: CallRates,
     ) -> None:
-        self._link, self._outbox, self._methods, self._membership = link, outbox, methods, membership
-        self._budget, self._rates = budget, rates
+        self._link = link
+        self._outbox = outbox
+        self._methods = methods
+        self._membership = membership
+        self._budget = budget
+        self._rates = rates
         self._requests: dict[int, _IncomingRequest] = {}
         self._answering: dict[int, asyncio.Task[None]] = {}
 
@@ -94,7 +98,10 @@ class IncomingRequests:
 
     def on_request(self, call: int, payload: bytes) -> None:
         envelope = frames.parse_json(payload)
-        name, header, length, quiet = envelope.get("m"), envelope.get("h"), envelope.get("n"), envelope.get("q") is True
+        name = envelope.get("m")
+        header = envelope.get("h")
+        length = envelope.get("n")
+        quiet = envelope.get("q") is True
         if not (isinstance(name, str) and isinstance(header, dict) and isinstance(length, int) and length >= 0):
             raise BadMessage("a request without method, header and length")
         if call in self._requests or call in self._answering:
@@ -155,7 +162,8 @@ class IncomingRequests:
 
     def _watch(self, call: int) -> None:
         """Close the link if the body of this request has stopped arriving, or look again later."""
-        request, loop = self._requests[call], asyncio.get_running_loop()
+        request = self._requests[call]
+        loop = asyncio.get_running_loop()
         pause_ends = max(request.began_at, self._link.last_body_at) + BODY_PAUSE_S
         ends = min(pause_ends, request.began_at + MAX_BODY_S)
         if loop.time() >= ends:

@@ -88,7 +88,8 @@ class Link:
         self.is_silent = False
         """Whether no data has arrived for too long, so that calls fail immediately. The peer may recover, as after a
         freeze"""
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         up, self._down = lines or (BandwidthEstimator(), BandwidthEstimator())
         self._outbox = SendQueue(up, throttle or Throttle())
         self._inbox = IncomingRequests(
@@ -218,7 +219,8 @@ class Link:
             self._writer.transport.abort()  # close() would wait until the peer has taken the rest, perhaps forever
 
     def _new_call(self) -> int:
-        call, self._next_call = self._next_call, (self._next_call + 1) % 2**32
+        call = self._next_call
+        self._next_call = (self._next_call + 1) % 2**32
         return call
 
     def _cancel(self, call: int) -> None:
@@ -243,7 +245,8 @@ class Link:
             while True:
                 kind, call, payload = await frames.read(self._reader)
                 self.bytes_received += len(payload) + frames.HEADER_BYTES
-                self.last_heard, self.is_silent = asyncio.get_running_loop().time(), False
+                self.last_heard = asyncio.get_running_loop().time()
+                self.is_silent = False
                 if kind in (frames.REQUEST_BODY, frames.ANSWER_BODY):
                     self._count_body(len(payload))
                 if kind == frames.REQUEST:
@@ -287,13 +290,15 @@ class Link:
             return
         if kind == frames.ANSWER:
             envelope = frames.parse_json(payload)
-            header, length = envelope.get("h"), envelope.get("n")
+            header = envelope.get("h")
+            length = envelope.get("n")
             if waiting.header is not None:
                 raise BadMessage("a call is answered twice")
             if not (isinstance(header, dict) and isinstance(length, int) and 0 <= length <= waiting.max_answer):
                 why = f"the limit is {waiting.max_answer} bytes"
                 raise BadMessage("an answer that is too long or has no header", why=why)
-            waiting.header, waiting.expected = header, length
+            waiting.header = header
+            waiting.expected = length
             try:
                 waiting.on_header(header)
             except NetworkError as error:

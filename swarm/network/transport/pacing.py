@@ -133,8 +133,11 @@ class Pacing:
         if unknown."""
         # idle until now, so TCP and the measurement both restart. The last bytes of a body are never acknowledged
         if self.sent - self.arrived < ACK_BYTES:
-            self.progress_at, self._there_at = now, None
-            self._flat, self._best, self._reference = 0, 0.0, 0.0
+            self.progress_at = now
+            self._there_at = None
+            self._flat = 0
+            self._best = 0.0
+            self._reference = 0.0
             self._round_trip_ends = self.sent + size
         self.sent += size
         shares = [share for share in (own_share, self.told_share) if share > 0]
@@ -152,8 +155,11 @@ class Pacing:
         zero. An impossible number is ignored."""
         if not self.arrived < total <= self.sent:
             return
-        newly, self.arrived = total - self.arrived, total
-        self.progress_at, self._there_at, self.left_at = now, there_at, now
+        newly = total - self.arrived
+        self.arrived = total
+        self.progress_at = now
+        self._there_at = there_at
+        self.left_at = now
         mark = self._newest_mark(total)
         if mark is None:
             return

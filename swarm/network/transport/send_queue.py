@@ -40,7 +40,8 @@ class SendQueue:
         self.pacing = Pacing()
         self.waiting_bytes = 0
         """The bytes of bodies that are not yet sent"""
-        self._line, self._throttle = line, throttle
+        self._line = line
+        self._throttle = throttle
         self._reserved_at: float | None = None
         self._control_frames: deque[bytes] = deque()
         self._bodies: deque[_BodyFrame] = deque()
@@ -71,7 +72,8 @@ class SendQueue:
     ) -> None:
         """Queue a message, cut into frames. `steady`: such bodies follow each other for hours, and are sent more
         carefully (pacing.py). `left`: done when the whole body is sent."""
-        view, steady = memoryview(body), steady and len(body) >= STEADY_BYTES
+        view = memoryview(body)
+        steady = steady and len(body) >= STEADY_BYTES
         for start in range(0, len(body), frames.FRAME_BYTES):
             part = view[start : start + frames.FRAME_BYTES]
             is_last = start + len(part) == len(body)
@@ -131,7 +133,8 @@ class SendQueue:
 
     def on_ack(self, total: int, there_at: float, share: float, *, now: float) -> None:
         """Record that the other side acknowledges `total` bytes of bodies; see frames.py."""
-        before, self.pacing.told_share = self.pacing.arrived, share
+        before = self.pacing.arrived
+        self.pacing.told_share = share
         self.pacing.on_ack(total, there_at=there_at, now=now)
         if self.pacing.arrived > before:  # otherwise the total was invalid
             self._line.on_bytes(self, self.pacing.arrived - before, now=self.pacing.left_at)
@@ -151,7 +154,8 @@ class SendQueue:
         return self._reserved_at
 
     def _next_body_frame(self, now: float) -> bytes:
-        frame, self._reserved_at = self._bodies.popleft(), None
+        frame = self._bodies.popleft()
+        self._reserved_at = None
         self._count_out(frame)
         self.pacing.is_steady = frame.steady and not self._burst_bytes
         self.pacing.on_sent(len(frame.part), now=now, own_share=self._line.share_bytes_per_s(self, now=now))

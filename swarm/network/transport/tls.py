@@ -35,7 +35,9 @@ class TlsIdentity:
     password that stays in memory."""
 
     def __init__(self, keypair: Keypair, folder: Path) -> None:
-        self._keypair, self._folder, self._password = keypair, folder, secrets.token_hex(32).encode()
+        self._keypair = keypair
+        self._folder = folder
+        self._password = secrets.token_hex(32).encode()
 
     async def secure(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer_id: str, *, is_server: bool
@@ -84,7 +86,8 @@ class TlsIdentity:
 
     @functools.cached_property
     def _key_file(self) -> Path:
-        pem, file = serialization.Encoding.PEM, self._folder / "tls.pem"
+        pem = serialization.Encoding.PEM
+        file = self._folder / "tls.pem"
         encryption = serialization.BestAvailableEncryption(self._password)
         key = self._keypair.private_key.private_bytes(pem, serialization.PrivateFormat.PKCS8, encryption)
         file.write_bytes(key + self._certificate.public_bytes(pem))
@@ -111,8 +114,10 @@ class TlsStream:
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, context: ssl.SSLContext, *, is_server: bool
     ) -> None:
-        self._reader, self._writer = reader, writer
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._reader = reader
+        self._writer = writer
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=is_server)
         self._decrypted = bytearray()
 

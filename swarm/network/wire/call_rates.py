@@ -29,7 +29,9 @@ class CallRate:
 
 class TokenBucket:
     def __init__(self, rate: CallRate, now: float) -> None:
-        self._rate, self._left, self._at = rate, float(rate.burst), now
+        self._rate = rate
+        self._left = float(rate.burst)
+        self._at = now
 
     def take(self, now: float) -> bool:
         """Take one call out of the bucket. False if it is empty."""
@@ -61,7 +63,8 @@ class CallRates:
     """Counts the calls of all peers."""
 
     def __init__(self) -> None:
-        self._allowed, self._refused = TokenBuckets(), TokenBuckets()
+        self._allowed = TokenBuckets()
+        self._refused = TokenBuckets()
 
     def allow(self, peer_id: str, method: str, rate: CallRate, *, now: float) -> bool:
         """Count a call. False if it must be refused. Raises BadMessage if that peer is far over the rate."""

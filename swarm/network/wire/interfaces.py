@@ -41,8 +41,10 @@ def usable_addresses() -> list[IpAddress]:
 def with_usable_addresses(maddrs: Sequence[str], listen: Sequence[str]) -> list[str]:
     """The addresses of a peer that listens on all interfaces. `maddrs` are those that libp2p names: with Docker's, and
     without a VPN's if there is a default route."""
-    usable, own = usable_addresses(), {str(ip) for _, ip in interface_addresses()}
-    found, others = list[str](), list(maddrs)
+    usable = usable_addresses()
+    own = {str(ip) for _, ip in interface_addresses()}
+    found = list[str]()
+    others = list(maddrs)
     for version, everywhere in ((4, "/ip4/0.0.0.0/tcp/"), (6, "/ip6/::/tcp/")):
         local = [one for one in maddrs if one.startswith(f"/ip{version}/") and one.split("/")[2] in own]
         if local and any(one.startswith(everywhere) for one in listen):

@@ -143,7 +143,8 @@ def ranked(maddrs: list[str]) -> list[str]:
 def best_maddrs(maddrs: list[str]) -> list[str]:
     """One address of each network, up to four, the farthest-reaching first. An address that reaches only this machine
     or its containers is used if there is no other."""
-    least_scope, chosen = min(2, max(map(maddr_scope, maddrs), default=0)), list[str]()
+    least_scope = min(2, max(map(maddr_scope, maddrs), default=0))
+    chosen = list[str]()
     for maddr in ranked(maddrs):
         if _network_of(maddr) not in map(_network_of, chosen) and maddr_scope(maddr) >= least_scope:
             chosen.append(maddr)
@@ -156,7 +157,8 @@ def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str =
 
     `others`: addresses of more peers, the best first. One that reaches as far is added, in case this peer is away.
     `key`: of an open run."""
-    direct, forwarded = [one for one in maddrs if not is_forwarded(one)], [one for one in maddrs if is_forwarded(one)]
+    direct = [one for one in maddrs if not is_forwarded(one)]
+    forwarded = [one for one in maddrs if is_forwarded(one)]
     rendezvous = located_forwarders(forwarded)
     farthest = max(map(maddr_scope, [*direct, *rendezvous]), default=0)
     chosen = [maddr for maddr in best_maddrs(direct) if maddr_scope(maddr) >= min(2, farthest)]
@@ -177,7 +179,8 @@ def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str =
 
 def _network_of(maddr: str) -> tuple[int, bool, str]:
     """A key that distinguishes the IPv4 internet, the IPv6 internet, the home network and a VPN."""
-    scope, is_ipv6 = maddr_scope(maddr), maddr.startswith("/ip6")
+    scope = maddr_scope(maddr)
+    is_ipv6 = maddr.startswith("/ip6")
     return scope, is_ipv6, maddr.partition(".")[0] if scope == 2 and not is_ipv6 else ""
 
 

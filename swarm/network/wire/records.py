@@ -447,7 +447,8 @@ def unseal(
         return None
     try:
         document = frames.parse_json(value)
-        payload, signature = document["payload"], bytes.fromhex(document["sig"])
+        payload = document["payload"]
+        signature = bytes.fromhex(document["sig"])
         signed = _signed_bytes(key, payload, expires)
     except BadMessage, ValueError, KeyError, TypeError, AttributeError:
         return None

@@ -140,7 +140,8 @@ def decide(
 
     `load_s`: the time that this peer needs to load one fragment; `now_s`: a monotonic clock.
     """
-    gaps, absences = snapshot.gaps(me), absences or Absences()
+    gaps = snapshot.gaps(me)
+    absences = absences or Absences()
     missing = set(np.flatnonzero(gaps).tolist())
     if missing:
         claim = None if missing & absences.awaited else _healing(snapshot, me, gaps)
@@ -175,7 +176,8 @@ def _pursue(
     """Claim the move, carry it out after `claim_s`, or yield to a peer that claims a larger gain."""
     if memory.claim is not None and (memory.claim.stage, memory.claim.heals) == (claim.stage, claim.heals):
         claim = memory.claim  # all must compare the same gains, or two peers could each find their own the larger
-    seen_s, mine = dict(memory.ahead), _rank(me.peer_id, claim)
+    seen_s = dict(memory.ahead)
+    mine = _rank(me.peer_id, claim)
     ahead = tuple(
         (peer_id, seen_s.get(peer_id, now_s))
         for peer_id, other in snapshot.claims.items()
@@ -340,7 +342,8 @@ def peers_needed(gaps: Bools, stages: Collection[StageSpan]) -> float:
     count = covered = 0
     for gap in np.flatnonzero(gaps).tolist():
         if gap >= covered:
-            count, covered = count + 1, max((end for first, end in stages if first <= gap), default=0)
+            count += 1
+            covered = max((end for first, end in stages if first <= gap), default=0)
         if gap >= covered:
             return math.inf
     return count
@@ -348,10 +351,12 @@ def peers_needed(gaps: Bools, stages: Collection[StageSpan]) -> float:
 
 def equal_share(longest: StageSpan, gaps: Bools, stages: Collection[StageSpan], fragments: FragmentCosts) -> StageSpan:
     """The part of `longest` that is closest to an equal share of the gaps' work, and needs no additional peer."""
-    left, peers = gaps_after(gaps, longest), peers_needed(gaps, stages)
+    left = gaps_after(gaps, longest)
+    peers = peers_needed(gaps, stages)
     if not gaps[slice(*longest)].any() or peers == math.inf:
         return longest
-    work, others = np.array(fragments.work) * gaps, peers_needed(left, stages)
+    work = np.array(fragments.work) * gaps
+    others = peers_needed(left, stages)
 
     def suffices(stage: StageSpan) -> bool:
         rest = gaps_after(gaps, stage)

@@ -172,7 +172,8 @@ class _Places:
         self, me: PlacedPeer, options: Ints, speed: float | Floats, *, sweeps: int, serving: bool = False
     ) -> tuple[Floats, Floats, Floats]:
         """`fair_rates` with this peer at each of the options."""
-        others, num_fragments = self.others(me), len(self.work)
+        others = self.others(me)
+        num_fragments = len(self.work)
         first, end = (self.serving if serving else self.target)[others].T
         stages = stages_of(first, end, self.speed[others], num_fragments=num_fragments)
         own = masks_of(options[:, 0], options[:, 1], num_fragments)

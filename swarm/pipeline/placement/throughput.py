@@ -50,7 +50,8 @@ def stages_of(firsts: Ints, ends: Ints, speeds: Floats, *, num_fragments: int) -
     """The stages [first, end) of peers, with equal ones combined and empty ones left out."""
     kept = ends > firsts
     keys, place = np.unique(firsts[kept] * (num_fragments + 1) + ends[kept], return_inverse=True)
-    speed, largest = np.zeros(len(keys)), np.zeros(len(keys))
+    speed = np.zeros(len(keys))
+    largest = np.zeros(len(keys))
     np.add.at(speed, place, speeds[kept])
     np.maximum.at(largest, place, speeds[kept])
     return Stages(masks_of(keys // (num_fragments + 1), keys % (num_fragments + 1), num_fragments), speed, largest)

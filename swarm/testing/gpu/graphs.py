@@ -95,7 +95,8 @@ class Pool:
 
     def resize(self, num_bytes: int) -> int:
         """Returns the size before."""
-        before, self._memory = self._memory.numel(), torch.empty(0)
+        before = self._memory.numel()
+        self._memory = torch.empty(0)
         self._memory = torch.empty(num_bytes, dtype=torch.uint8, device="cuda")
         return before
 

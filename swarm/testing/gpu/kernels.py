@@ -38,7 +38,8 @@ _libraries: list[Any] = []
 def register_aten() -> None:
     """Register the stand-in's kernels with torch. This also replaces every kernel that the build of torch has for the
     real device."""
-    key, library = meter.kind.upper(), _library("aten")
+    key = meter.kind.upper()
+    library = _library("aten")
     emulated: dict[str, Callable[..., Any]] = {}
     if meter.kind != "mps":  # Metal has no fused backward
         emulated |= {"_fused_rms_norm": _rms_norm, "_fused_rms_norm_backward": _rms_norm_backward}
@@ -150,7 +151,8 @@ def _in_fp32(operator: Any, name: str, args: list[Any], options: dict[str, Any])
         left, right = args
         total = torch.zeros(len(left), right.shape[1])
         for row, column in itertools.product(range(0, len(right), TILE), range(0, right.shape[1], TILE)):
-            inner, outer = slice(row, row + TILE), slice(column, column + TILE)
+            inner = slice(row, row + TILE)
+            outer = slice(column, column + TILE)
             total[:, outer].addmm_(left[:, inner].float(), right[inner, outer].float())
         return total.to(left.dtype)
 
@@ -189,7 +191,8 @@ class _KernelCall:
     def __init__(self, args: Sequence[Any]) -> None:
         self._args = args
         self._operands: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
-        self.has_host_operand, self.num_bytes = False, 0
+        self.has_host_operand = False
+        self.num_bytes = 0
 
     def lower(self, value: Any) -> Any:
         if isinstance(value, torch.device):

@@ -37,13 +37,15 @@ class Usage:
 
 class Meter:
     def __init__(self) -> None:
-        self.kind, self.capability = "cuda", 8
+        self.kind = "cuda"
+        self.capability = 8
         self.total_bytes = self.allocated_bytes = 0
         self.fraction = 1.0
         """The share of `total_bytes` that this process may allocate"""
         self.overall = Usage()
         self._open = [self.overall]
-        self._allocating, self._launching = threading.RLock(), threading.RLock()
+        self._allocating = threading.RLock()
+        self._launching = threading.RLock()
 
     @contextmanager
     def measure(self) -> Iterator[Usage]:
@@ -59,7 +61,8 @@ class Meter:
     def limited(self, free_bytes: int) -> Iterator[None]:
         """Leave the device only this much memory beyond what is allocated now, within the block."""
         before = self.total_bytes, self.fraction
-        self.total_bytes, self.fraction = self.allocated_bytes + free_bytes, 1.0
+        self.total_bytes = self.allocated_bytes + free_bytes
+        self.fraction = 1.0
         try:
             yield
         finally:

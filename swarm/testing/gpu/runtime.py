@@ -53,7 +53,9 @@ class _Generator(torch.Generator):
 
 def install(settings: StandIn) -> None:
     """Install the stand-in device. It is called once, directly after torch is imported."""
-    meter.kind, meter.capability, meter.total_bytes = settings.kind, settings.capability, settings.memory_bytes
+    meter.kind = settings.kind
+    meter.capability = settings.capability
+    meter.total_bytes = settings.memory_bytes
     kernels.register_aten()
     if settings.kind != "mps":
         with contextlib.suppress(ImportError):

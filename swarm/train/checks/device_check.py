@@ -332,7 +332,8 @@ def choose_checked_device(
 def _checked_gpu(
     device: torch.device, reason: str, config: PeerConfig, home: Path, emit: Callable[[Event], None]
 ) -> tuple[torch.device, str, PeerConfig]:
-    name, problem = device_name(device), _problem(device, "fp32", home)
+    name = device_name(device)
+    problem = _problem(device, "fp32", home)
     if not problem and config.weights != "fp32":
         problem = _problem(device, config.weights, home)
         if problem and config.weights == "auto":

@@ -286,7 +286,9 @@ class PrecisionCheck:
             elif planned.size > tolerance:
                 parts, widened = self._find_parts(stage, comparison, spans, tolerance)
                 if better := self._try_float16(stage, comparison, parts, tolerance):
-                    parts, widened, uses_float16 = {}, better, True
+                    parts = {}
+                    widened = better
+                    uses_float16 = True
                 is_all_fp32 = not (parts or uses_float16)
             if is_all_fp32:
                 compute.dtype = torch.float32

@@ -78,7 +78,8 @@ class BlockMeter:
         return self._known[setting]
 
     def _measure(self, setting: BlockSetting) -> BlockBytes:
-        model, config = self._model, self._model.config.get_text_config()
+        model = self._model
+        config = self._model.config.get_text_config()
         longest = longest_packed_row(model)
         is_unpacked = setting.is_packed and longest is not None and longest < setting.sequence_length
         has_window = (getattr(config, "sliding_window", None) or math.inf) <= setting.sequence_length
@@ -154,7 +155,8 @@ def _trace(model: Any, setting: BlockSetting, mask: torch.dtype | None) -> list[
     dtype = torch.bfloat16 if setting.uses_bf16 else torch.float32
     blocks = _one_of_each_kind(model)
     batch = _batch_for(model, blocks, setting.sequence_length)
-    rows, length = batch.rows, batch.length
+    rows = batch.rows
+    length = batch.length
     width = model.get_input_embeddings().weight.shape[1]
     inputs = {"inputs_embeds": torch.empty(rows, length, width, dtype=dtype, device="meta"), "use_cache": False}
     if getattr(model.config.get_text_config(), "hidden_size_per_layer_input", 0):  # its blocks read the token ids
@@ -267,11 +269,13 @@ class _DeviceKernels(TorchFunctionMode):
         self._setting = setting
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, options = getattr(func, "__name__", ""), kwargs or {}
+        name = getattr(func, "__name__", "")
+        options = kwargs or {}
         is_widened = func is functional.scaled_dot_product_attention and not torch.is_autocast_enabled("cpu")
         if self._setting.autocast and not is_widened and name in HALF_FUNCTIONS | FP32_FUNCTIONS:
             dtype = torch.bfloat16 if name in HALF_FUNCTIONS else torch.float32
-            args, options = [_cast(one, dtype) for one in args], {key: _cast(options[key], dtype) for key in options}
+            args = [_cast(one, dtype) for one in args]
+            options = {key: _cast(options[key], dtype) for key in options}
         if func is functional.scaled_dot_product_attention:
             return self._attention(*args, **options)
         if name == "_grouped_mm":

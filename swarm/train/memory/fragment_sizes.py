@@ -73,19 +73,23 @@ def optimizer_bytes(run: RunConfig, fragments: Sequence[FragmentSpec], bits: int
 def _with_base(
     run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec], sizes: Sequence[StageSize]
 ) -> list[StageSize]:
-    block_of, frozen, config = block_of_each(skeleton), dict(frozen_tensors(skeleton)), architecture(run)
+    block_of = block_of_each(skeleton)
+    frozen = dict(frozen_tensors(skeleton))
+    config = architecture(run)
     weights = Counter[int]()
     for name, count in frozen_counts(skeleton).items():
         weights[block_of[name]] += count
     is_half = run.model.source is not None and config.dtype in (torch.bfloat16, torch.float16)
     tables = table_names(skeleton)
     tied_lm_head = tables[1] if tables and getattr(config, "tie_word_embeddings", False) else ""
-    found, matrix = [], largest_matrix(skeleton)
+    found = []
+    matrix = largest_matrix(skeleton)
     for fragment, size in zip(fragments, sizes, strict=True):
         blocks = range(*fragment.blocks)
         own = {name: tensor for name, tensor in frozen.items() if block_of[name] in blocks}
         compact = {name for name in own if is_frozen_matrix_name(name) or own[name].element_size() == BF16_BYTES}
-        base_bytes, counts = sum(own[name].nbytes for name in compact), [weights[block] for block in blocks]
+        base_bytes = sum(own[name].nbytes for name in compact)
+        counts = [weights[block] for block in blocks]
         read_at_once = min(sum(counts), max(SOURCE_VALUES_AT_ONCE, *counts))
         found.append(
             replace(

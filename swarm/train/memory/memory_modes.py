@@ -197,7 +197,8 @@ def memory_levels(
     `round_bytes`: the results of one round of the largest fragment, which must be kept until they are applied.
     `problem(device, halved=, bits=)`: why a device cannot use a precision, or "". By default it is tried, but only when
     the iteration gets there. `fast_bf16`: whether bfloat16 is fast on it; by default this is detected."""
-    sync, problem = run.averaging.method.is_exact, problem or precision_problem
+    sync = run.averaging.method.is_exact
+    problem = problem or precision_problem
     exact = sync or (run.model.lora is not None and run.model.lora.base == "fp32")
     if exact and config.weights == "bf16":
         kind = "its averaging is sync, which is exact" if sync else "its frozen base is fp32"
@@ -205,7 +206,8 @@ def memory_levels(
             "--weights bf16 does not apply to this run", why=f"{kind}: weights are fp32 there", do="leave it out"
         )
     half = fast_half_dtype(device) if fast_bf16 is None else torch.bfloat16 if fast_bf16 else None
-    is_fast, adapters = half == torch.bfloat16, run.model.lora is not None
+    is_fast = half == torch.bfloat16
+    adapters = run.model.lora is not None
     casts = not exact and config.weights == "auto" and half is not None
 
     @functools.cache
@@ -236,8 +238,11 @@ def memory_levels(
     for recompute, halved, bits in levels:
         is_optional = halved and not is_fast and config.weights == "auto"
         if not (is_optional and is_bf16_slow()) and is_possible(halved, bits):
-            # autocast lets fp32 adapters meet bfloat16 activations in any module
-            autocast = adapters and (is_fast or (half is None and device.type != "mps")) if halved else casts
+            if halved:  # autocast lets fp32 adapters meet bfloat16 activations in any module
+                can_cast = is_fast or (half is None and device.type != "mps")
+                autocast = adapters and can_cast
+            else:
+                autocast = casts
             mode = MemoryMode(
                 halved,
                 bits,
@@ -325,7 +330,8 @@ def cpu_bf16_slowdown() -> float:
     """The time of a linear layer's forward and backward products in bfloat16, relative to fp32."""
 
     def seconds(dtype: torch.dtype) -> float:
-        inputs, weight = torch.ones(64, 512, dtype=dtype), torch.ones(512, 512, dtype=dtype)
+        inputs = torch.ones(64, 512, dtype=dtype)
+        weight = torch.ones(512, 512, dtype=dtype)
         return min(timeit.repeat(lambda: inputs @ weight.T @ weight, timer=thread_seconds, repeat=5, number=1))
 
     return seconds(torch.bfloat16) / max(seconds(torch.float32), 1e-9)

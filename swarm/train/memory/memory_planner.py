@@ -94,8 +94,11 @@ class HoldingPlan:
     def needed(self) -> MemoryPlan:
         """The part of `memory_plan` that the peer's own training takes. The rest is used only on demand, by further
         microbatches."""
-        mode, is_whole = self.planner.memory_mode, self.fragment_span == (0, len(self.planner.sizes))
-        run, kept, sizes = self.planner.run, mode.retention, self.planner.sizes[slice(*self.fragment_span)]
+        mode = self.planner.memory_mode
+        is_whole = self.fragment_span == (0, len(self.planner.sizes))
+        run = self.planner.run
+        kept = mode.retention
+        sizes = self.planner.sizes[slice(*self.fragment_span)]
         values = math.ceil(run.train.total_tokens / run.averaging.tokens_per_round) * sum(
             size.num_parameters for size in sizes
         )
@@ -242,7 +245,8 @@ class MemoryPlanner:
     def piece_limits(self, held: Collection[int], in_flight: int, overflow: int = 0) -> PieceLimits | None:
         """The limits on the pieces that this stage takes. None if the run cuts no microbatches, if this peer has no
         memory for the graph of a whole one, or if it would compile its blocks again for each length."""
-        mode, work = self.memory_mode, self.work
+        mode = self.memory_mode
+        work = self.work
         is_sliced = 0 < mode.forward_sequences < work.microbatch_sequences and not mode.keeps_parts
         if not self.run.averaging.pace.needs_fresh_gradients or is_sliced or mode.always_compiles:
             return None
@@ -370,7 +374,9 @@ class MemoryPlanner:
 
     @cached_property
     def _block(self) -> BlockBytes | None:
-        mode, work, blocks = self.memory_mode, self.work, sum(size.num_blocks for size in self.sizes)
+        mode = self.memory_mode
+        work = self.work
+        blocks = sum(size.num_blocks for size in self.sizes)
         bound = work.block_bytes.kept * blocks * self.run.train.batch_sequences
         if self.block_meter is None or (bound < MEASURE_ABOVE_BYTES and not self.block_meter.pads_to_chunks):
             return None
@@ -390,7 +396,8 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     """Create the planner of a run, in the default memory mode. Builds only the model's skeleton: names and shapes, no
     weights."""
     whole = build_skeleton(run)
-    text_config, fragments = whole.config.get_text_config(), fragments_of(run, whole)
+    text_config = whole.config.get_text_config()
+    fragments = fragments_of(run, whole)
     hidden = ([tensor.shape for tensor in fragment.tensors if tensor.is_hidden_matrix] for fragment in fragments)
     phase = run.all_phases()[0]
     sampled_tokens = phase.group_size * run.train.sequence_length if phase.spec.samples_answers else 0

@@ -137,7 +137,8 @@ def _in_bfloat16_if_needed(
 def plan_chain(first: HoldingPlan, config: PeerConfig, device: torch.device) -> list[HoldingPlan]:
     """The plans, in layer order, of a starter and of the friends with equal machines that it needs for the rest of the
     model. Empty if a fragment needs a larger machine."""
-    modes, plans = MemoryModeSelector(first.planner, config, device=device), [first]
+    modes = MemoryModeSelector(first.planner, config, device=device)
+    plans = [first]
     friend = PlacedPeer("friend", NO_STAGE, NO_STAGE, {}, 1.0)
     speed = _speed_here(config, device)
     while True:

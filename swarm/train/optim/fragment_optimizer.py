@@ -39,8 +39,8 @@ class _ParameterGroup(NamedTuple):
 class FragmentOptimizer:
     """The inner optimizer of one fragment.
 
-    `bits` of AdamW's two moments: 32, 8 or `NO_MOMENTS`. `hidden` and `by_token`: for each parameter, what `TensorSpec`
-    says of it; empty: false for all."""
+    `bits` is the size of AdamW's two moments: 32, 8 or `NO_MOMENTS`. `hidden` and `by_token` have the flags of
+    `TensorSpec` for each parameter. An empty sequence means that the flag is false for all."""
 
     def __init__(
         self,

@@ -77,7 +77,8 @@ def _section(code: str, epoch: datetime.datetime) -> _Section:
     write = _writer(_SETTING.sub("", code), epoch)
     if (condition := _CONDITION.search(code)) is None:
         return _Section(lambda value: True, write, has_sign=True)
-    compare, limit = _COMPARISONS.get(condition[1], operator.eq), float(condition[2])
+    compare = _COMPARISONS.get(condition[1], operator.eq)
+    limit = float(condition[2])
     is_for_negatives = condition[1] in ("<", "<=") and limit <= 0
     return _Section(lambda value: compare(value, limit), write, has_sign=not is_for_negatives)
 
@@ -115,25 +116,31 @@ def _decimal_writer(code: str) -> Write:
     before, point, after = code.partition(".")
     before += "" if _DIGIT.search(before) else "#"
     whole, decimals = ("".join(_DIGIT.findall(part)) for part in (before, after))
-    fewest_whole, fewest_decimals = len(whole.lstrip("#?")), len(decimals.rstrip("#?"))
+    fewest_whole = len(whole.lstrip("#?"))
+    fewest_decimals = len(decimals.rstrip("#?"))
     template = "{}".join(map(_in_template, _DIGIT.split(before + point + after)))
     unit = Decimal(1).scaleb(-len(decimals))
 
     def write(value: float) -> str:
         rounded = _ROUNDING.quantize(Decimal(_general(value)).scaleb(shift), unit)
         left, _, right = f"{rounded:f}".partition(".")
-        left, right = left.lstrip("0").zfill(fewest_whole), right.rstrip("0").ljust(fewest_decimals, "0")
+        left = left.lstrip("0").zfill(fewest_whole)
+        right = right.rstrip("0").ljust(fewest_decimals, "0")
         if commas and len(left) > 3:
             left = f"{int(left):0{len(left) + (len(left) - 1) // 3},}"
         spare = len(whole) - len(left)
-        digits = [*[""] * spare, *left] if spare >= 0 else [left[: 1 - spare], *left[1 - spare :]]
+        if spare >= 0:
+            digits = [""] * spare + list(left)
+        else:  # the first place takes the digits that have none
+            digits = [left[: 1 - spare], *left[1 - spare :]]
         return template.format(*digits, *right, *[""] * len(decimals))
 
     return write
 
 
 def _scientific_writer(mantissa: str, letter: str, sign: str, exponent: str) -> Write:
-    write_mantissa, write_exponent = _decimal_writer(mantissa), _decimal_writer(exponent)
+    write_mantissa = _decimal_writer(mantissa)
+    write_exponent = _decimal_writer(exponent)
     whole, decimals = (len(_DIGIT.findall(part)) for part in mantissa.partition(".")[::2])
     step = max(1, whole)  # as in ##0.0E+0, which has only powers of 1,000
 
@@ -189,7 +196,8 @@ def _date_writer(code: str, epoch: datetime.datetime) -> Write:
 
 def _date_field(part: str, *, is_minute: bool) -> str:
     """The field of the template in `_date_writer` for a part of a code, such as `mmm`."""
-    letter, width = part[0], min(len(part), 2)
+    letter = part[0]
+    width = min(len(part), 2)
     if letter == "[":
         return f"{{elapsed[{'hms'.index(part[1])}]:0{len(part) - 2}}}"
     if letter == ".":

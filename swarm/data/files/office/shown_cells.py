@@ -34,13 +34,15 @@ _TRUE = ("1", "true")
 
 def sheet_lines(sheet: Any, where: str, note: Note, ignored_marks: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
     """The number and the cells of each visible row. The cells of hidden columns are empty."""
-    book, named = sheet.parent, set[int]()
+    book = sheet.parent
+    named = set[int]()
     as_shown, hides = (mark not in ignored_marks for mark in ("shown_text", "hidden_text"))
     writer_of = functools.cache(lambda style: _shown_writer(book, style) if as_shown else _stored_text)
     with sheet._get_source() as source:
         parser = WorkSheetParser(source, sheet._shared_strings, data_only=True, epoch=book.epoch, rich_text=as_shown)
         if not as_shown:
-            parser.date_formats, parser.timedelta_formats = book._date_formats, book._timedelta_formats
+            parser.date_formats = book._date_formats
+            parser.timedelta_formats = book._timedelta_formats
         is_hidden = functools.cache(lambda column: hides and _is_hidden_column(parser, column))
         for line, cells in parser.parse():
             filled = {cell["column"]: cell for cell in cells if cell["value"] is not None}

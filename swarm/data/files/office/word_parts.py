@@ -32,7 +32,8 @@ def _plain_body(content: bytes, rewrite: Rewrite) -> bytes:
     body = rewrite(ElementTree.fromstring(content))
     for line_break in [*body.iter(f"{WORD}br"), *body.iter(f"{WORD}cr")]:
         line_break.clear()
-        line_break.tag, line_break.text = f"{WORD}t", "\n"
+        line_break.tag = f"{WORD}t"
+        line_break.text = "\n"
     for formula in [*body.iter(f"{_MATH}oMathPara"), *body.iter(f"{_MATH}oMath")]:
         text = _written(formula)
         formula.clear()

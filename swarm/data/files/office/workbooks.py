@@ -25,7 +25,9 @@ def read_workbook(
     require("openpyxl", path.name)
     import openpyxl
 
-    number, problems, hidden = 0, [], dict[str, None]()
+    number = 0
+    problems = []
+    hidden = dict[str, None]()
 
     def note_hidden(remark: str) -> None:
         hidden[remark] = None
