@@ -115,7 +115,6 @@ def _freeze(matrices: torch.Tensor, kind: str, correction_rank: int) -> Matrix:
     def tensors_of(matrix: Matrix) -> list[torch.Tensor]:
         correction = matrix.correction or ()
         scales = [] if matrix.scales is None else [matrix.scales]
-
         return [matrix.values, *correction, *scales]
 
     stacks = [like.new_empty(len(matrices), *like.shape) for like in tensors_of(first)]
