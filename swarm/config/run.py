@@ -369,10 +369,22 @@ def _document(value: Any, *, is_brief: bool = False) -> Any:
 
 
 def load_run(path: str | Path) -> RunConfig:
-    """Read a run config from YAML. Raises ConfigError naming the file and the key."""
+    """Read the settings of a new run from a run file.
+
+    Args:
+        path: A YAML file.
+
+    Returns:
+        The checked settings.
+
+    Raises:
+        ConfigError: The file cannot be read, or a setting is wrong. The error names the file and the key.
+    """
     document = load_yaml(Path(path))
     folder = Path(path).expanduser().absolute().parent
-    return run_from_dict(in_home(document, folder.parent) if folder.name == RUN_FILES else document, origin=str(path))
+    if folder.name == RUN_FILES:
+        document = in_home(document, folder.parent)
+    return run_from_dict(document, origin=str(path))
 
 
 def keys_beside_defaults(run: RunConfig, file: Path) -> list[str] | None:
@@ -387,10 +399,18 @@ def keys_beside_defaults(run: RunConfig, file: Path) -> list[str] | None:
 
 
 def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
-    """Read a stored run config, from disk or from the network. With `run_id`, check that it is that of this run.
+    """Read a stored run config, from disk or from the network.
 
-    Raises ConfigError if it is too long, is not a run config, does not match `run_id`, or has a folder as the model's
-    source: a run that was started from one names its config instead.
+    Args:
+        text: The config's canonical JSON, in the format of any release.
+        run_id: The id that the config must have, if it is known.
+
+    Returns:
+        The settings by today's rules, with the stored run's id.
+
+    Raises:
+        ConfigError: The text is too long, is not a run config, or does not match `run_id`. Or the model's source is a
+            folder, which cannot be right: a run that was started from one names its config instead.
     """
     if len(text) > MAX_RUN_CONFIG_BYTES:
         raise ConfigError("a run config from the swarm is too long", why=f"{len(text)} > {MAX_RUN_CONFIG_BYTES} bytes")

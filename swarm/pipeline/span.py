@@ -40,6 +40,8 @@ from swarm.pipeline.oom_splitter import OomSplitter
 
 @dataclass(frozen=True, eq=False)
 class Span:
+    """Consecutive layers of a stage, which are computed together."""
+
     stage: Stage
     layers: range
     weights: Mapping[str, torch.Tensor]
@@ -65,13 +67,13 @@ class Microbatch:
     batch: Batch
     loss: TrainingLoss
     inputs: torch.Tensor
-    """Token ids before the first layer, and hidden states after it"""
+    """The token ids before the first layer, and hidden states after it"""
     reference_inputs: torch.Tensor | None = None
-    """The same for the reference model, if the loss has one"""
+    """The inputs of the reference model, if the loss has one"""
     uses_trees: bool = False
     """Whether padding and repeated prefixes are skipped (model/compute/compact_rows.py)"""
     trains: bool = True
-    """False turns dropout off"""
+    """Whether dropout is on"""
 
     @property
     def count(self) -> int:
@@ -94,9 +96,15 @@ class SpanGraph:
 
 
 class SpanCompute:
-    """A peer has one, so all of its passes share a loss scale, a memory limit and the compiled code.
+    """Computes passes. A peer has one, so all its passes share a loss scale, a memory limit and the compiled code.
 
-    `dtype` is that of the hidden states. Without `trials`, nothing is compiled."""
+    Args:
+        device: The device that computes.
+        dtype: The type of the hidden states.
+        autocast: Whether the passes use mixed precision.
+        oom_splitter: Limits the rows of a microbatch, and lowers that limit when memory runs out.
+        trials: The trials that decide what is compiled. Without them, nothing is.
+    """
 
     def __init__(
         self,
@@ -115,9 +123,20 @@ class SpanCompute:
         self._replayed_pass = ReplayedPass(self.trials.graphs, self.precision.autocast)
 
     def retrying[T](self, attempt: Callable[[int], T], is_finite: Callable[[T], bool], *, rows: int, tokens: int) -> T:
-        """Call `attempt(rows at once)`, and repeat it if memory runs out, float16 overflows or a fast path fails.
+        """Run some passes, and repeat them if memory runs out, float16 overflows or a fast path fails.
 
-        `rows` is the size of the largest microbatch, and `tokens` is what the attempt trains."""
+        Args:
+            attempt: Runs the passes. Its argument is the most rows that it may compute at once.
+            is_finite: Tells whether the gradients of an attempt were finite.
+            rows: The size of the largest microbatch.
+            tokens: The tokens that an attempt trains.
+
+        Returns:
+            The result of the last attempt.
+
+        Raises:
+            torch.OutOfMemoryError: Not even one row fits into the device's memory.
+        """
 
         def with_fallback(at_once: int) -> T:
             with self.trials.timing(tokens=tokens) as kinds:
@@ -136,17 +155,33 @@ class SpanCompute:
         return self.precision.run(lambda: self.oom_splitter.run(rows, with_fallback), is_finite)
 
     def forward(self, span: Span, microbatch: Microbatch, *, total_count: int, loss_scale: float) -> SpanGraph:
-        """Compute the forward pass of a microbatch through a span. A loss is weighted by the microbatch's share of a
-        mean over `total_count` terms."""
+        """Compute the forward pass of a microbatch through a span.
+
+        Args:
+            span: The layers.
+            microbatch: The rows at their entrance.
+            total_count: The number of terms in the mean loss of the whole step. A loss is weighted by the
+                microbatch's share of them.
+            loss_scale: The factor by which the backward pass multiplies the gradient.
+
+        Returns:
+            The outputs with their graph, which `backward` takes.
+        """
         kind = _kind_of(span, microbatch.batch, self.device)
         is_replayable = self._can_replay(span, microbatch)
         with self.trials.running(kind, can_replay=is_replayable) if span.learns else nullcontext():
             return self._forward(span, microbatch, total_count, loss_scale)
 
     def backward(self, graph: SpanGraph, gradient: torch.Tensor | None) -> torch.Tensor | None:
-        """Add to the gradients of the span's weights, and return that of its inputs unless these are token ids.
+        """Compute a backward pass, and add to the gradients of the span's weights. Only these keep the loss scale.
 
-        `gradient` is that of the outputs, or None for a loss. Only the weights' gradients keep the loss scale."""
+        Args:
+            graph: The result of `forward`.
+            gradient: The gradient of the outputs, or None if they are a loss.
+
+        Returns:
+            The gradient of the inputs, or None if they are token ids.
+        """
         if not graph.outputs.requires_grad:
             return None
         if gradient is None:
@@ -160,11 +195,11 @@ class SpanCompute:
 
     @torch.no_grad()
     def outputs(self, span: Span, microbatch: Microbatch) -> torch.Tensor:
-        """A forward pass without a graph."""
+        """Compute a forward pass without a graph."""
         return self._run(span, microbatch, self.on_device(microbatch.inputs))
 
     def reference_outputs(self, span: Span, microbatch: Microbatch, **options: Any) -> torch.Tensor:
-        """A forward pass with the adapters off."""
+        """Compute a forward pass with the adapters off."""
         assert microbatch.reference_inputs is not None
         with as_reference(span.stage), self.precision.autocast():
             return self._call_stage(span, microbatch, self.on_device(microbatch.reference_inputs), **options)
@@ -278,7 +313,7 @@ def _kind_of(span: Span, batch: Batch, device: torch.device) -> str:
 
 
 def _trial_gradient(outputs: torch.Tensor, batch: Batch) -> torch.Tensor:
-    """Noise at the positions that predict a target. Trees do not compute some of the others."""
+    """Draw noise at the positions that predict a target. Trees do not compute some of the others."""
     targets = targets_of(torch.zeros(batch.tokens.shape, dtype=torch.long), batch.segments)
     predicts = (targets == 0).roll(-1, dims=1).to(outputs.device)
     return torch.randn_like(outputs) * predicts[..., None] / outputs.numel()

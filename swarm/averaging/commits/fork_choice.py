@@ -47,15 +47,15 @@ class Branch:
     tokens: int
     digest: str
     rollback: int = 0
-    """number of the newest signed rollback that it contains; 0: none"""
+    """The number of the newest signed rollback that it contains, or 0 if it has none"""
     rollback_tokens: int = 0
-    """tokens that it had at that rollback"""
+    """The tokens that it had at that rollback"""
     is_finished: bool = False
-    """it has trained all tokens of the run"""
+    """Whether it has trained all tokens of the run"""
     finisher: tuple[bool, str] = (False, "")
-    """(whether the owner is among the contributors of its last commit, the highest peer id among them)"""
+    """Whether the owner is among the contributors of its last commit, and the highest peer id among them"""
     supporters: Set[str] = frozenset()
-    """peers that are at this state, or have signed its commits since the fork"""
+    """The peers that are at this state, or have signed its commits since the fork"""
 
 
 @dataclass(frozen=True)
@@ -65,34 +65,44 @@ class ForkView:
     own: Branch
     other: Branch
     common: int | None
-    """the newest version in both histories; None if it is unknown"""
+    """The newest version in both histories, or None if it is unknown"""
     sides: Sides
     weights: Mapping[str, float] = field(default_factory=dict)
-    """of the voters at the common version, or at the run's start if that is unknown; empty: all peers count alike"""
+    """The weights of the voters at the common version, or at the run's start if that is unknown. Without any, all
+    peers count alike"""
     remembers_voters: bool = True
-    """the peer still has the commits that name those voters"""
+    """Whether the peer still has the commits that name those voters"""
     has_votes: bool = True
-    """False for a peer that is still joining or returning, and for a fragment that was just rebuilt"""
+    """Whether votes count. They do not at a peer that is still joining or returning, or for a fragment that was just
+    rebuilt"""
     is_invite_only: bool = False
     is_owner_there: bool = False
     is_final: bool = False
-    """`own` is the fragment's final version (decisions/finality.py)"""
+    """Whether `own` is the fragment's final version (decisions/finality.py)"""
     fresh_tokens: float = math.inf
-    """a larger difference in tokens makes a fork among invited peers long (decisions/staleness.py)"""
+    """A larger difference in tokens makes a fork among invited peers long (decisions/staleness.py)"""
     is_outvoted: bool = False
-    """see `Voters.is_outvoted_at`"""
+    """Whether half the voters have ended their training at `other` (`Voters.is_outvoted_at`)"""
     is_confirmed: bool = False
-    """most of the newest committee has been at `other`"""
+    """Whether most of the newest committee has been at `other`"""
     has_half_of_votes: bool = False
-    """the supporters of `other` have half of the live votes at `own`"""
+    """Whether the supporters of `other` have half of the live votes at `own`"""
     is_model_outranked: bool | None = None
-    """see model_rank.py"""
+    """Whether the other side's whole model has the higher rank, or None if that does not decide (model_rank.py)"""
 
 
 def choose(view: ForkView) -> ForkChoice:
-    """Whether the peer leaves its own history for the other one, and by which rule."""
+    """Decide whether a peer leaves its own history for another one.
+
+    Args:
+        view: What the peer knows of both histories.
+
+    Returns:
+        Whether it switches, and the first rule that applies.
+    """
     own, other = view.own, view.other
-    is_ancestor, is_continuation = view.common == other.version, view.common == own.version
+    is_ancestor = view.common == other.version
+    is_continuation = view.common == own.version
     is_outranked = _is_outranked(view)
     is_credible = view.is_invite_only or view.is_owner_there or not view.has_votes or long_forks.is_known(view.sides)
     if own.digest == other.digest:
@@ -105,11 +115,9 @@ def choose(view: ForkView) -> ForkChoice:
         return ForkChoice(other.is_finished, Rule.F4)
     if is_ancestor:
         return ForkChoice(view.is_outvoted, Rule.F5)
-    if (
-        view.is_invite_only
-        and _has_full_rank(view)
-        and ((own.is_finished and other.is_finished) or own.rollback_tokens != other.rollback_tokens)
-    ):
+    are_finished = own.is_finished and other.is_finished
+    differ_in_rollback = own.rollback_tokens != other.rollback_tokens
+    if view.is_invite_only and _has_full_rank(view) and (are_finished or differ_in_rollback):
         return ForkChoice(is_outranked, Rule.F6)
     if not view.has_votes:
         return ForkChoice(is_outranked, Rule.F7)
@@ -129,7 +137,7 @@ def weigh(weights: Mapping[str, float], peers: Iterable[str]) -> float:
 
 
 def votes_of(weights: Mapping[str, float], peers: Collection[str]) -> float:
-    """Where nobody has contributed before, all peers weigh the same."""
+    """Add up the votes of these peers. Where nobody has contributed before, all peers weigh the same."""
     return weigh(weights, peers) if weights else float(len(set(peers)))
 
 
@@ -150,22 +158,33 @@ def _ranks_models(view: ForkView) -> bool:
 
 
 def _is_outranked(view: ForkView) -> bool:
-    """Tokens from before a rollback do not count. Two finished histories have nearly the same tokens, which would
+    """Whether the other history has the higher rank.
+
+    Tokens from before a rollback do not count. Two finished histories have nearly the same tokens, which would
     choose each fragment at random and so mix two models; their finishers choose all fragments alike."""
+    if _ranks_models(view):
+        return bool(view.is_model_outranked)
+    is_full = _has_full_rank(view)
+    ranks_finishers = is_full and view.own.is_finished and view.other.is_finished
+    discards_tokens = is_full and view.own.rollback == view.other.rollback
 
     def rank(branch: Branch) -> tuple[tuple[bool, str], int, int]:
-        is_full = _has_full_rank(view)
-        finisher = branch.finisher if is_full and view.own.is_finished and view.other.is_finished else (False, "")
-        discarded = branch.rollback_tokens if is_full and view.own.rollback == view.other.rollback else 0
+        finisher = branch.finisher if ranks_finishers else (False, "")
+        discarded = branch.rollback_tokens if discards_tokens else 0
         return finisher, branch.tokens - discarded, -int(branch.digest, 16)
 
-    return bool(view.is_model_outranked) if _ranks_models(view) else rank(view.other) > rank(view.own)
+    return rank(view.other) > rank(view.own)
 
 
 def _follows_from_start(view: ForkView) -> bool:
-    """This peer's own vote does not make a tie: it could then neither follow nor get a majority for a commit."""
-    here, there = view.own.supporters, view.other.supporters
-    return weigh(view.weights, there) > weigh(view.weights, here) if view.weights else len(there) > len(here) + 1
+    """Whether a peer without a commit follows the other side.
+
+    This peer's own vote does not make a tie: it could then neither follow nor get a majority for a commit."""
+    here = view.own.supporters
+    there = view.other.supporters
+    if view.weights:
+        return weigh(view.weights, there) > weigh(view.weights, here)
+    return len(there) > len(here) + 1
 
 
 def _is_short(view: ForkView) -> bool:
@@ -184,5 +203,6 @@ def _has_fewer_votes(view: ForkView, *, is_outranked: bool) -> bool:
         if weigh(weights, view.own.supporters):
             return False
         weights = {}  # all voters are gone, and the survivors must still agree
-    ours, theirs = votes_of(weights, view.own.supporters), votes_of(weights, view.other.supporters)
+    ours = votes_of(weights, view.own.supporters)
+    theirs = votes_of(weights, view.other.supporters)
     return theirs > ours or (theirs == ours and is_outranked)

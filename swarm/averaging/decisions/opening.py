@@ -23,7 +23,7 @@ FOLLOW_ROLLBACK_S = 15.0
 
 
 class OpeningDecision(enum.Enum):
-    """The reasons to wait in the order in which they are tried."""
+    """Whether this peer opens a round, or why it waits. The reasons are listed in the order in which they are tried."""
 
     NOT_REACHABLE = "some holders cannot connect to this peer"
     AWAITS_INVITATION = "this peer has just arrived, and does not know the others' queue"
@@ -38,9 +38,9 @@ class OpeningView:
     """What a peer sees of a round that is due, and for which the queue has room."""
 
     due_s: float
-    """For how long that has been so"""
+    """How long the round has been due, with room in the queue"""
     place: int | None
-    """Of this peer in the order of openers. None if it is not among them"""
+    """This peer's place in the order of openers, or None if it is not among them"""
     is_queued: bool = False
     """Whether other fragments wait for this round"""
     crowd_factor: float = 1.0
@@ -52,6 +52,16 @@ class OpeningView:
 
 
 def decide(view: OpeningView) -> OpeningDecision:
+    """Decide whether this peer opens the round at the head of the queue.
+
+    Each peer before this one in the order of openers gets some time to open it first.
+
+    Args:
+        view: What this peer sees of the round.
+
+    Returns:
+        `OPEN`, or the first reason to wait that applies.
+    """
     if view.place is None:
         return OpeningDecision.NOT_REACHABLE
     if view.awaits_invitation:
@@ -66,7 +76,9 @@ def decide(view: OpeningView) -> OpeningDecision:
         wait_s += MIN_PATIENCE_S
     if view.due_s < wait_s:
         return OpeningDecision.OTHERS_FIRST
-    return OpeningDecision.HAS_FAILED if view.has_just_failed else OpeningDecision.OPEN
+    if view.has_just_failed:
+        return OpeningDecision.HAS_FAILED
+    return OpeningDecision.OPEN
 
 
 class RoundQueue:
@@ -77,7 +89,7 @@ class RoundQueue:
         self._head: int | None = None
         self._head_since = 0.0
         self._overtaken: set[int] = set()
-        """Fragments that lost their place to a member who does not hold them, or who has another order"""
+        """The fragments that lost their place to a member who does not hold them, or who has another order"""
         self._versions: dict[int, int] = {}
         self._transfer_s = 0.0
         self._sending_until: dict[int, float] = {}
@@ -116,18 +128,21 @@ class RoundQueue:
             self._head = None
 
     def free_at(self, fragment: int, version: int, *, spares_line: bool) -> float:
-        """When the uplinks are free for the round to this version. If it `spares_line`, rounds keep to `LINE_SHARE`.
+        """Return when the uplinks are free for the round to this version.
 
-        Otherwise it only waits for the bytes of other rounds. Estimates would let those pile up, so that lasts until
-        their commits, unless it takes far longer, as with a slow member."""
+        With `spares_line`, rounds keep to `LINE_SHARE`. Otherwise a round only waits for the bytes of other rounds.
+        Estimates would let those pile up, so it waits until their commits, unless these take far longer, as with a slow
+        member."""
         if self._versions.get(fragment) == version:  # a failed round is repeated at once
             return -math.inf
         if not spares_line:
             return max(self._sending_until.values(), default=-math.inf)
-        return self._sent_at if fragment in self._overtaken else max(self._sent_at, self._rested_at)
+        if fragment in self._overtaken:
+            return self._sent_at
+        return max(self._sent_at, self._rested_at)
 
     def head(self, ready: Collection[int], now: float) -> int | None:
-        """The next of the fragments that could open a round now."""
+        """Return the fragment that goes next among the `ready` ones, which could open a round now."""
         if self._head is not None and self._head in ready and now - self._head_since > HEAD_S:
             self._queued_at[self._head] = now
         head = min(ready, key=lambda index: (self._queued_at.get(index, -math.inf), index), default=None)

@@ -61,7 +61,7 @@ class LongRun(Method):
     steps_per_squared_peer = 36
     """The critical batch size grows with the square root of the run's steps"""
     round_share = 0.05
-    """Less than in a fine-tune, since momentum takes several rounds to apply an average"""
+    """The share is less than in a fine-tune, since momentum takes several rounds to apply an average"""
     lm_head_share = 0.25
     """The share of the momentum's step that the LM head takes"""
 
@@ -70,7 +70,8 @@ class LongRun(Method):
         return Limits(math.sqrt(self.run.train.steps / self.steps_per_squared_peer), self.round_share)
 
     def gain(self, speed_up: float) -> float:
-        """The power 3/4, from square roots because `pow` is not rounded alike everywhere."""
+        """Raise the speed-up to the power 3/4. This uses square roots, because `pow` is not rounded alike
+        everywhere."""
         return math.sqrt(speed_up * math.sqrt(speed_up))
 
     def inner_scale(self, history: ContributorHistory) -> float:
@@ -83,6 +84,16 @@ class LongRun(Method):
         return 1 - 1 / self.gain(speed_up)
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
+        """Apply a round's average to the global weights, with Nesterov momentum.
+
+        Args:
+            state: The fragment's state before the round. It does not change.
+            result: The round's average, whose memory is reused for the new weights.
+            layout: The positions of the tensors in the fragment's flat vectors.
+
+        Returns:
+            The new weights, and the new momentum as the only buffer.
+        """
         beta = 0.0 if result.restart else self.momentum(state, result.trained)
         weights, momentum = (vector[:] for vector in state.vectors)
         average = result.average
@@ -104,21 +115,23 @@ class LongRun(Method):
         return result
 
     def _velocity_shares(self, layout: FragmentLayout) -> Iterator[tuple[slice, float]]:
-        """Consecutive spans of the layout, and the share of the momentum's step that each takes."""
+        """Yield consecutive spans of the layout, and the share of the momentum's step that each takes."""
         end = 0
         for slot in layout.slots:
             if len(slot.shape) >= 2:
                 if end < slot.start:
                     yield slice(end, slot.start), 0.0
                 end = slot.start + slot.numel
-                yield slice(slot.start, end), self.lm_head_share if slot.is_lm_head else 1.0
+                share = self.lm_head_share if slot.is_lm_head else 1.0
+                yield slice(slot.start, end), share
         if end < layout.numel:
             yield slice(end, layout.numel), 0.0
 
     def with_defaults(self, new: NewRun) -> RunConfig:
-        """The run with the defaults of a long run, which describe one peer. `scripts/bench.py worth` measures the
-        result."""
-        return _with_rounds(_with_inner_steps(self.run, new), new, self.rounds)
+        """Return the run with the defaults of a long run, which describe one peer. `scripts/bench.py worth` measures
+        the result."""
+        run = _with_inner_steps(self.run, new)
+        return _with_rounds(run, new, self.rounds)
 
 
 def _with_inner_steps(run: RunConfig, new: NewRun) -> RunConfig:
@@ -150,8 +163,10 @@ def _with_inner_steps(run: RunConfig, new: NewRun) -> RunConfig:
 def _with_rounds(run: RunConfig, new: NewRun, rounds: RoundDefaults) -> RunConfig:
     step = run.train.step_tokens
     steps = run.train.total_tokens // step
-    tokens = step * min(max(steps // rounds.usual_count, rounds.fewest_steps), rounds.most_steps)
-    tokens = max(tokens, steps // rounds.highest_count * step)
+    round_steps = max(steps // rounds.usual_count, rounds.fewest_steps)
+    round_steps = min(round_steps, rounds.most_steps)
+    round_steps = max(round_steps, steps // rounds.highest_count)
+    tokens = step * round_steps
     has_own_rounds = "averaging.tokens_per_round" in new.given and run.averaging.tokens_per_round != tokens
     return new.fill(
         run,
